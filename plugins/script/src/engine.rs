@@ -4,14 +4,18 @@ use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
 
-use lictor_plugin::{Error, Outcome, Result, Status, anyhow};
+use lictor_plugin::{Error, Outcome, Problem, Result, Status, anyhow, ensure};
+use rquickjs::promise::PromiseState;
 use rquickjs::{Coerced, Context, Ctx, Module, Persistent, Runtime, Value};
 
 use crate::report::SharedReport;
-use crate::{host, http, report, sockets};
+use crate::{host, http, locale, report, sockets, timers, web};
 
 /// The name of the script in stack traces.
 const MODULE_NAME: &str = "check.js";
+
+/// The export that holds the value of a top-level `return`.
+const RETURN_EXPORT: &str = "__returned";
 
 /// The stack size that a script may use, which is enough for about 900 nested calls. Deeper recursion throws an error
 /// with a line number before it can overflow the plugin's own stack, whose size `build.rs` sets.
@@ -21,11 +25,17 @@ const STACK_BYTES_MAX: usize = 256 << 10;
 type UnhandledRejections = Rc<RefCell<Vec<(Persistent<Value<'static>>, Persistent<Value<'static>>)>>>;
 
 /// Compiles a script without running any part of it.
-pub fn check_syntax(source: &str) -> Result<()> {
-    start_interpreter()?.with(|js| match Module::declare(js.clone(), MODULE_NAME, source) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(anyhow!(describe_error(&js, error.into()))),
-    })
+pub fn check_syntax(source: &str) -> Result<(), Problem> {
+    start_interpreter()?.with(|js| compile(&js, source).map(drop).map_err(|error| describe_error(&js, source, error)))
+}
+
+/// Formats a problem, for example as `line 3: TypeError: not a function`. With `syntax_only`, `lictor fleet validate`
+/// of version 0.8 parses the line number.
+pub fn format_problem(Problem { message, line }: Problem) -> String {
+    match line {
+        Some(line) => format!("line {line}: {message}"),
+        None => message,
+    }
 }
 
 /// Runs a script. If the script fails, the check becomes critical, but keeps the lines and metrics that the script
@@ -35,7 +45,7 @@ pub fn run(source: &str, settings: &serde_json::Value) -> Result<Outcome> {
     let rejections = track_rejections(context.runtime());
     context.with(|js| {
         if let Err(error) = define_globals(&js, settings, &report).and_then(|()| evaluate(&js, source, &rejections)) {
-            let message = describe_error(&js, error);
+            let message = format_problem(describe_error(&js, source, error));
             report.borrow_mut().add_line(Status::Critical, message);
         }
     });
@@ -55,6 +65,8 @@ fn define_globals(js: &Ctx<'_>, settings: &serde_json::Value, report: &SharedRep
     report::define_functions(&globals, report)?;
     http::define_functions(&globals)?;
     sockets::define_functions(&globals)?;
+    web::define_globals(&globals)?;
+    locale::guard_methods(&globals)?;
     host::define_functions(&globals)
 }
 
@@ -73,24 +85,47 @@ fn track_rejections(runtime: &Runtime) -> UnhandledRejections {
     rejections
 }
 
-/// Runs the script and all of its promises to their end.
+/// Compiles a script. A module cannot `return`, so a script that does becomes the body of a function. The function
+/// starts on the script's first line, which preserves the line numbers.
+fn compile<'js>(js: &Ctx<'js>, source: &str) -> Result<Module<'js>> {
+    let thrown = match Module::declare(js.clone(), MODULE_NAME, source) {
+        Err(rquickjs::Error::Exception) => js.catch(),
+        result => return Ok(result?),
+    };
+    if thrown.as_exception().and_then(|error| error.message()).as_deref() != Some("return not in a function") {
+        return Err(js.throw(thrown).into());
+    }
+    let comment = if source.starts_with("#!") { "//" } else { "" };
+    let wrapped = format!("export const {RETURN_EXPORT} = await (async () => {{{comment}{source}\n}})()");
+    Ok(Module::declare(js.clone(), MODULE_NAME, wrapped)?)
+}
+
+/// Runs the script and all of its promises and timers to their end.
 fn evaluate(js: &Ctx<'_>, source: &str, rejections: &UnhandledRejections) -> Result<()> {
-    let (_, completion) = Module::declare(js.clone(), MODULE_NAME, source)?.eval()?;
-    if let Err(error) = js.drain_jobs() {
-        return Err(js.throw(error.into_value(js)?).into());
+    let timers = timers::define_functions(&js.globals())?;
+    let (module, completion) = compile(js, source)?.eval()?;
+    loop {
+        if let Err(error) = js.drain_jobs() {
+            return Err(js.throw(error.into_value(js)?).into());
+        }
+        if completion.state() == PromiseState::Rejected || !timers.fire_next()? {
+            break;
+        }
     }
     completion.result::<()>().ok_or_else(|| anyhow!("the script awaits a promise that is never resolved"))??;
+    ensure!(
+        module.get::<_, Value<'_>>(RETURN_EXPORT)?.is_undefined(),
+        "the script returned a value, which sets no status: return passing(), warning() or critical() instead"
+    );
     match rejections.take().into_iter().next() {
         Some((_, reason)) => Err(js.throw(reason.restore(js)?).into()),
         None => Ok(()),
     }
 }
 
-/// Describes an error, for example as `line 3: TypeError: not a function`. `lictor fleet validate` parses the line
-/// number.
-fn describe_error(js: &Ctx<'_>, error: Error) -> String {
+fn describe_error(js: &Ctx<'_>, source: &str, error: Error) -> Problem {
     if !matches!(error.downcast_ref(), Some(rquickjs::Error::Exception)) {
-        return format!("{error:#}");
+        return error.into();
     }
     let thrown = js.catch();
     let text = thrown.get::<Coerced<String>>().map_or_else(|_| "an unknown error".to_owned(), |text| text.0);
@@ -103,10 +138,9 @@ fn describe_error(js: &Ctx<'_>, error: Error) -> String {
         format!("the script threw {text}")
     };
     let stack = thrown.as_exception().and_then(|exception| exception.stack());
-    match stack.as_deref().and_then(innermost_line) {
-        Some(line) => format!("line {line}: {message}"),
-        None => message,
-    }
+    // An unclosed bracket is found only in the line that `compile` appends.
+    let last_line = source.split('\n').count() as u32;
+    Problem { message, line: stack.as_deref().and_then(innermost_line).map(|line| line.min(last_line)) }
 }
 
 /// Returns the first script line number in a stack trace, such as 3 for `at read (check.js:3:14)`.

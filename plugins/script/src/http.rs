@@ -1,95 +1,160 @@
-//! The `http` object of scripts.
+//! The `http` object and the `fetch` function of scripts. [`crate::response`] builds their results.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::time::Duration;
 
-use lictor_plugin::http::{Request, Response};
-use lictor_plugin::{Result, anyhow, ensure, explain};
-use rquickjs::{Ctx, Object, Value};
+use lictor_plugin::http::{AuthScheme, Request, display_url, redact_url};
+use lictor_plugin::text::Charset;
+use lictor_plugin::{Result, anyhow, bail, ensure, explain};
+use rquickjs::Object;
 
 use crate::call::{Argument, Call, DEFAULT_TIMEOUT, READ_BYTES_MAX, define_function, define_namespace};
-use crate::redact::redact_url;
+use crate::response::Page;
 
 /// The HTTP methods for which scripts have a function. The flag is true if the function's second argument is a request
 /// body.
 const METHODS: [(&str, bool); 6] =
     [("get", false), ("head", false), ("delete", false), ("post", true), ("put", true), ("patch", true)];
 
-/// Defines `http.get`, `http.post` and the functions of the other methods.
+/// Defines `fetch`, `http.get`, `http.post` and the functions of the other methods.
 pub fn define_functions(globals: &Object<'_>) -> Result<()> {
     let http = define_namespace(globals, "http")?;
     for (method, has_body) in METHODS {
         define_function(&http, method, move |call| send(call, method, has_body))?;
     }
-    Ok(())
+    define_function(globals, "fetch", |call| call.create_promise(fetch(call).map(Object::into_value)))
 }
 
 fn send<'js>(call: &Call<'js>, method: &str, has_body: bool) -> Result<Object<'js>> {
-    let url = call.argument(0, "the URL").text()?;
-    let mut request = Request::new(method, &url).timeout(DEFAULT_TIMEOUT).body_max(READ_BYTES_MAX);
-    let (mut headers, mut accepts_any_status, mut follows_redirects) = (BTreeMap::new(), false, true);
+    let (mut options, mut accepts_any_status) = (Options::new(call, method)?, false);
     if has_body {
-        request = request.body(encode_body(&call.argument(1, "the body"), &mut headers)?);
+        options.set_body(&call.argument(1, "the body"))?;
     }
     for (key, value) in call.argument(if has_body { 2 } else { 1 }, "options").fields()? {
         match key.as_str() {
-            "headers" => read_headers(&value, &mut headers)?,
-            "timeout_seconds" => request = request.timeout(value.seconds()?),
             "any_status" => accepts_any_status = value.boolean()?,
-            "follow_redirects" => follows_redirects = value.boolean()?,
-            _ => value.fail_with_unknown_field("headers, timeout_seconds, any_status or follow_redirects")?,
+            "follow_redirects" => options.follows_redirects = value.boolean()?,
+            _ => options.set(&key, &value, "any_status, follow_redirects")?,
         }
     }
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
-    let response = if follows_redirects { request.send_following_redirects() } else { request.send() };
-    // Redact the URL in the error by searching for the exact URL string. `redact_urls` could miss the URL or a part of
-    // it, because the URL may contain spaces or lack a scheme.
-    let shown = redact_url(&url);
-    let response = response.map_err(|error| anyhow!(explain(&error).replacen(&url, &shown, 1)))?;
-    ensure!(accepts_any_status || response.status < 400, "{shown} answered {}", response.status);
-    response_object(&call.js, response)
+    let shown = redact_url(&options.url);
+    let page = options.send()?;
+    ensure!(accepts_any_status || page.response.status < 400, "{shown} answered {}", page.response.status);
+    page.into_plain_object(&call.js)
 }
 
-/// Encodes an object or array as JSON, and sets the content type for it.
-fn encode_body(body: &Argument<'_>, headers: &mut BTreeMap<String, String>) -> Result<Vec<u8>> {
-    if body.is_object_or_array() {
-        headers.insert("content-type".to_owned(), "application/json".to_owned());
-        return Ok(body.json()?.into_bytes());
-    }
-    if body.is_undefined() { Ok(Vec::new()) } else { body.bytes() }
-}
-
-fn read_headers(argument: &Argument<'_>, headers: &mut BTreeMap<String, String>) -> Result<()> {
-    for (name, value) in argument.fields()? {
-        headers.insert(name.to_ascii_lowercase(), value.text()?);
-    }
-    Ok(())
-}
-
-fn response_object<'js>(js: &Ctx<'js>, response: Response) -> Result<Object<'js>> {
-    let mut headers = BTreeMap::<String, String>::new();
-    for (name, value) in &response.headers {
-        let value = String::from_utf8_lossy(value);
-        headers.entry(name.clone()).and_modify(|all| *all = format!("{all}, {value}")).or_insert(value.into_owned());
-    }
-    let object = Object::new(js.clone())?;
-    object.set("status", response.status)?;
-    object.set("headers", headers)?;
-    let response = Rc::new(response);
-    let (for_text, for_json) = (response.clone(), response.clone());
-    define_function(&object, "text", move |_| Ok(for_text.text()))?;
-    define_function(&object, "json", move |call| parse_json(&call.js, &for_json.text()))?;
-    define_function(&object, "bytes", move |call| call.create_byte_array(&response.body))?;
-    Ok(object)
-}
-
-/// Parses a response body as JSON. Ignores a byte order mark or a final NUL, because some devices add these characters.
-fn parse_json<'js>(js: &Ctx<'js>, text: &str) -> Result<Value<'js>> {
-    js.json_parse(text.trim_matches(['\u{feff}', '\0'])).map_err(|_| {
-        // Leave the body out of the error message, because the body may contain credentials.
-        match js.catch().as_exception().and_then(|exception| exception.message()) {
-            Some(reason) => anyhow!("could not parse the response as JSON: {reason}"),
-            None => anyhow!("could not parse the response as JSON"),
+fn fetch<'js>(call: &Call<'js>) -> Result<Object<'js>> {
+    let mut options = Options::new(call, "GET")?;
+    for (key, value) in call.argument(1, "options").fields()? {
+        match key.as_str() {
+            "method" | "body" | "headers" | "signal" if value.is_undefined() || value.is_null() => {}
+            "method" => options.method = value.text()?.to_ascii_uppercase(),
+            "body" => options.set_body(&value)?,
+            "redirect" => options.follows_redirects = value.choice(&[("follow", true), ("manual", false)])?,
+            "signal" => options.timeout = value.field("timeout_seconds")?.seconds()?,
+            // These values describe what happens anyway.
+            "cache" => value.choice(&[("no-store", ()), ("no-cache", ())])?,
+            "credentials" => value.choice(&[("include", ()), ("same-origin", ())])?,
+            _ => options.set(&key, &value, "method, body, redirect, signal")?,
         }
-    })
+    }
+    let allows_body = !matches!(options.method.as_str(), "GET" | "HEAD");
+    ensure!(allows_body || options.body.is_empty(), "fetch(): options.body needs a method such as POST");
+    options.send()?.into_fetch_object(&call.js)
+}
+
+/// A request as a script describes it.
+struct Options {
+    method: String,
+    url: String,
+    headers: BTreeMap<String, String>,
+    body: Vec<u8>,
+    timeout: Duration,
+    follows_redirects: bool,
+    username: Option<String>,
+    password: Option<String>,
+    auth: AuthScheme,
+    charset: Option<Charset>,
+}
+
+impl Options {
+    fn new(call: &Call<'_>, method: &str) -> Result<Options> {
+        let url = call.argument(0, "the URL");
+        Ok(Options {
+            method: method.to_owned(),
+            url: if url.is_instance_of("URL") { url.coerce_to_text()? } else { url.secret().text()? },
+            headers: BTreeMap::new(),
+            body: Vec::new(),
+            timeout: DEFAULT_TIMEOUT,
+            follows_redirects: true,
+            username: None,
+            password: None,
+            auth: AuthScheme::Auto,
+            charset: None,
+        })
+    }
+
+    /// Sets an option that `http` and `fetch` share. `others` lists the caller's own options for the error message.
+    fn set(&mut self, key: &str, value: &Argument<'_>, others: &str) -> Result<()> {
+        let schemes = [("auto", AuthScheme::Auto), ("basic", AuthScheme::Basic), ("digest", AuthScheme::Digest)];
+        match key {
+            "headers" => {
+                for (name, value) in value.secret().entries()? {
+                    self.headers.insert(name.to_ascii_lowercase(), value.text()?);
+                }
+            }
+            "timeout_seconds" => self.timeout = value.seconds()?,
+            "username" => self.username = Some(value.secret().text()?),
+            "password" => self.password = Some(value.secret().text()?),
+            // Other libraries take the password in an option of this name.
+            "auth" => self.auth = value.secret().choice(&schemes)?,
+            "charset" => self.charset = Some(value.charset()?),
+            _ => value.fail_with_unknown_field(&format!(
+                "{others}, headers, timeout_seconds, username, password, auth or charset"
+            ))?,
+        }
+        Ok(())
+    }
+
+    /// Encodes `URLSearchParams` as a form, and any other object or array as JSON.
+    fn set_body(&mut self, body: &Argument<'_>) -> Result<()> {
+        let (content_type, text) = if body.is_instance_of("URLSearchParams") {
+            ("application/x-www-form-urlencoded", body.coerce_to_text()?)
+        } else if body.is_object_or_array() {
+            ("application/json", body.json()?)
+        } else {
+            self.body = if body.is_undefined() { Vec::new() } else { body.bytes()? };
+            return Ok(());
+        };
+        self.headers.entry("content-type".to_owned()).or_insert(content_type.to_owned());
+        self.body = text.into_bytes();
+        Ok(())
+    }
+
+    fn send(self) -> Result<Page> {
+        let Options { method, url, headers, body, timeout, follows_redirects, username, password, auth, charset } =
+            self;
+        let request = Request::new(&method, &url).body(body).timeout(timeout).body_max(READ_BYTES_MAX);
+        let request =
+            headers.iter().fold(request.auth_scheme(auth), |request, (name, value)| request.header(name, value));
+        let request = match (username, password) {
+            (Some(username), Some(password)) => request.credentials(&username, &password),
+            (None, None) => request,
+            _ => bail!("set both options.username and options.password"),
+        };
+        let result = match follows_redirects {
+            true => request.send_tracking_redirects(),
+            false => request.send().map(|response| (response, None)),
+        };
+        // Redact the URL in the error by searching for the exact URL string. `redact_urls` could miss the URL or a part
+        // of it, because the URL may contain spaces or lack a scheme.
+        let (response, target) =
+            result.map_err(|error| anyhow!(explain(&error).replacen(&url, &redact_url(&url), 1)))?;
+        Ok(Page {
+            response,
+            charset,
+            is_redirected: target.is_some(),
+            url: target.unwrap_or_else(|| display_url(&url)),
+        })
+    }
 }

@@ -1,24 +1,32 @@
 //! Runs a health check that is written in JavaScript.
 //!
 //! The interpreter, QuickJS, is a part of this plugin, so a script has exactly the plugin's grants and limits.
-//! [`engine`] runs the script. [`report`], [`http`], [`sockets`] and [`host`] define the functions that it can call.
+//! [`engine`] runs the script. [`report`], [`http`], [`sockets`], [`host`], [`timers`] and [`web`] define the functions
+//! that it can call.
 
 mod call;
+mod connection;
 mod engine;
 mod host;
 mod http;
+mod locale;
 mod redact;
 mod report;
+mod response;
 mod sockets;
 #[cfg(test)]
 mod tests;
+mod timers;
+mod web;
 
-use lictor_plugin::{Outcome, Result, bail, files};
+use lictor_plugin::{Outcome, Problem, Result, anyhow, bail, files};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
 /// The maximum size of a script file. It equals the size limit of a check definition that `fleet apply` deploys.
 const FILE_BYTES_MAX: u64 = 256 << 10;
+
+const SOURCE_OR_FILE: &str = "set either source or file, but not both";
 
 #[derive(Deserialize)]
 struct Config {
@@ -37,14 +45,26 @@ lictor_plugin::check! {
     run: run,
 }
 
+lictor_plugin::validator! { validate: validate }
+
+fn validate(config: Config, _template: &str) -> Result<(), Problem> {
+    match (config.source, config.file) {
+        (Some(source), None) => engine::check_syntax(&source),
+        // The file exists only on the node that runs the check.
+        (None, Some(_)) => Ok(()),
+        _ => Err(anyhow!(SOURCE_OR_FILE).into()),
+    }
+}
+
 fn run(config: Config) -> Result<Outcome> {
     let source = match (config.source, config.file) {
         (Some(source), None) => source,
         (None, Some(path)) => files::read_to_string(path, FILE_BYTES_MAX)?,
-        _ => bail!("set either source or file, but not both"),
+        _ => bail!(SOURCE_OR_FILE),
     };
-    match config.syntax_only {
-        true => engine::check_syntax(&source).map(|()| Outcome::passing("the syntax is valid")),
-        false => engine::run(&source, &Value::Object(config.settings)),
+    if !config.syntax_only {
+        return engine::run(&source, &Value::Object(config.settings));
     }
+    engine::check_syntax(&source).map_err(|problem| anyhow!(engine::format_problem(problem)))?;
+    Ok(Outcome::passing("the syntax is valid"))
 }

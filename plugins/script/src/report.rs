@@ -18,7 +18,7 @@ pub type SharedReport = Rc<RefCell<Report>>;
 #[derive(Default)]
 pub struct Report {
     findings: Findings,
-    counters: Vec<(String, f64)>,
+    counters: Vec<Metric>,
     has_status: bool,
 }
 
@@ -28,16 +28,16 @@ impl Report {
         self.has_status = true;
     }
 
-    fn add_gauge(&mut self, Gauge { name, value, labels }: &Gauge) {
-        let labels: Vec<_> = labels.iter().map(|(label, value)| (label.as_str(), value.as_str())).collect();
-        self.findings.add_gauge(name, *value, &labels);
+    fn add_gauge(&mut self, gauge: &Metric) {
+        self.findings.add_gauge(&gauge.name, gauge.value, &gauge.labels());
     }
 
     /// Returns the check's result. Fails if the script reported no status, because such a script may have checked
     /// nothing.
     pub fn into_outcome(self) -> Result<Outcome> {
         ensure!(self.has_status, "the script reported no status: call measure(), passing(), warning() or critical()");
-        let add_counter = |outcome: Outcome, (name, value): &(String, f64)| outcome.counter(name, *value);
+        let add_counter =
+            |outcome: Outcome, counter: &Metric| outcome.counter_with(&counter.name, counter.value, &counter.labels());
         Ok(self.counters.iter().fold(self.findings.outcome(), add_counter))
     }
 }
@@ -66,7 +66,7 @@ pub fn define_functions(globals: &Object<'_>, report: &SharedReport) -> Result<(
 }
 
 fn report_gauge_with_thresholds(call: &Call<'_>, report: &SharedReport) -> Result<()> {
-    let (gauge, thresholds) = (Gauge::from_arguments(call, 3)?, read_thresholds(&call.argument(2, "thresholds"))?);
+    let (gauge, thresholds) = (Metric::from_arguments(call, 3)?, read_thresholds(&call.argument(2, "thresholds"))?);
     let Outcome { status, output, .. } = thresholds.outcome(&gauge.title(), gauge.value);
     let mut report = report.borrow_mut();
     report.add_line(status, output);
@@ -75,33 +75,36 @@ fn report_gauge_with_thresholds(call: &Call<'_>, report: &SharedReport) -> Resul
 }
 
 fn report_gauge(call: &Call<'_>, report: &SharedReport) -> Result<()> {
-    let gauge = Gauge::from_arguments(call, 2)?;
+    let gauge = Metric::from_arguments(call, 2)?;
     report.borrow_mut().add_gauge(&gauge);
     Ok(())
 }
 
 fn report_counter(call: &Call<'_>, report: &SharedReport) -> Result<()> {
-    let (name, increase) = read_name_and_value(call)?;
-    ensure!(increase >= 0.0, call.argument(1, &name).mismatch_error("zero or more"));
-    ensure!(call.argument(2, "labels").is_undefined(), "counter(): a counter cannot have labels");
-    report.borrow_mut().counters.push((name, increase));
+    let counter = Metric::from_arguments(call, 2)?;
+    ensure!(counter.value >= 0.0, call.argument(1, &counter.name).mismatch_error("zero or more"));
+    report.borrow_mut().counters.push(counter);
     Ok(())
 }
 
-struct Gauge {
+struct Metric {
     name: String,
     value: f64,
     labels: Vec<(String, String)>,
 }
 
-impl Gauge {
-    fn from_arguments(call: &Call<'_>, labels_position: usize) -> Result<Gauge> {
+impl Metric {
+    fn from_arguments(call: &Call<'_>, labels_position: usize) -> Result<Metric> {
         let (name, value) = read_name_and_value(call)?;
         let labels = call.argument(labels_position, "labels").fields()?.into_iter();
         let labels = labels
             .map(|(label, value)| Ok((validate_metric_or_label_name(label)?, value.text()?)))
             .collect::<Result<_>>()?;
-        Ok(Gauge { name, value, labels })
+        Ok(Metric { name, value, labels })
+    }
+
+    fn labels(&self) -> Vec<(&str, &str)> {
+        self.labels.iter().map(|(label, value)| (label.as_str(), value.as_str())).collect()
     }
 
     /// The name and the labels, as in `volts phase=1`.

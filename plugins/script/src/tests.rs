@@ -23,6 +23,13 @@ fn assert_errors(cases: &[(&str, &str)]) {
     }
 }
 
+#[track_caller]
+fn assert_outputs(cases: &[(&str, &str)]) {
+    for (source, output) in cases {
+        assert_eq!(run(source), (Status::Passing, (*output).to_owned()), "{source}");
+    }
+}
+
 #[test]
 fn the_worst_status_decides_the_result_and_its_message_is_listed_first() {
     let expected = (Status::Warning, "low 3 {\"a\":[1]}\nfine".to_owned());
@@ -46,7 +53,7 @@ fn an_error_includes_its_line_number() {
     assert_errors(&[
         ("passing()\nlet = = 1", "line 2: SyntaxError"),
         ("const a = {}\n\npassing(a.b.c)", "line 3: TypeError"),
-        ("\nfetch('http://a/')", "line 2: ReferenceError: fetch is not defined"),
+        ("\nrequire('fs')", "line 2: ReferenceError: require is not defined"),
         ("function f() {\n  throw new Error('no')\n}\nf()", "line 2: no"),
         ("\r\n\r\nJSON.parse('<html>')", "line 3: SyntaxError"),
         ("\nfunction f() { f() }\nf()", "line 2: RangeError"),
@@ -97,4 +104,133 @@ fn the_syntax_check_does_not_run_the_script() {
     assert_eq!(check("throw new Error('ran')").0, Status::Passing);
     assert!(check("\nif (").1.starts_with("line 2: SyntaxError"));
     assert_eq!(check("import fs from 'fs'").0, Status::Critical);
+}
+
+#[test]
+fn the_validator_returns_the_line_of_a_syntax_error() {
+    let validate =
+        |config| super::validate(serde_json::from_value(config).expect("a config"), "").map_err(|it| it.line);
+    assert_eq!(validate(json!({"source": "\nif ("})), Err(Some(2)));
+    assert_eq!(validate(json!({"source": "for (;;); return"})), Ok(()));
+    assert_eq!(validate(json!({"file": "/missing.js"})), Ok(()));
+    assert_eq!(validate(json!({"file": "/a.js", "source": "1"})), Err(None));
+}
+
+#[test]
+fn a_script_can_return_at_its_top_level() {
+    assert_outputs(&[
+        ("await 1; if (true) return passing('early'); critical() // end", "early"),
+        ("#!/usr/bin/env node\npassing(this); return", "undefined"),
+        ("export default 1; passing(typeof import.meta)", "object"),
+    ]);
+    assert_errors(&[
+        ("if (false) return\n\nnull.a", "line 3: TypeError"),
+        ("return\nlet = = 1\n", "line 2: SyntaxError"),
+        ("return\nif (true) {", "line 2: SyntaxError"),
+        ("undeclared = 1; return", "line 1: ReferenceError"),
+        ("passing(); return false", "the script returned a value"),
+    ]);
+}
+
+#[test]
+fn a_script_can_use_the_names_of_globals_for_itself() {
+    assert_outputs(&[
+        ("const URL = 1, sleep = 2; let serial = 3; function fetch() {} passing(URL, sleep, serial)", "1 2 3"),
+        ("var crypto = 1; const ping = 2; return passing(crypto, ping)", "1 2"),
+        ("globalThis.URL = 1; URL++; passing(URL, Headers === Headers)", "2 true"),
+    ]);
+}
+
+#[test]
+fn timers_fire_in_order_after_their_delay() {
+    assert_outputs(&[
+        ("const t = performance.now(); sleep(3); await sleep(3); passing(performance.now() - t > 5)", "true"),
+        (
+            "const t = performance.now(); await new Promise(r => setTimeout(r, 6)); passing(performance.now() - t > 5)",
+            "true",
+        ),
+        ("setTimeout(passing, 0, 'b'); setTimeout(passing, 0, 'c'); passing('a')", "a\nb\nc"),
+        ("const late = setTimeout(critical, 1e6); setTimeout(() => passing(clearTimeout(late) ?? 'a'))", "a"),
+    ]);
+    assert_errors(&[
+        ("passing()\nsetTimeout(() => null.a, 1)", "line 2: TypeError"),
+        ("setTimeout(passing, 1e6)\nnull.a", "line 2: TypeError"),
+        ("sleep(config.pause)", "line 1: sleep(): the pause must be a number"),
+    ]);
+}
+
+#[test]
+fn urls_and_their_queries_are_parsed_and_changed() {
+    assert_outputs(&[
+        (
+            "const u = new URL('../%2F/a b?x=1', 'HTTP://H:80/q/r/'); passing(u.origin, u.pathname)",
+            "http://h /q/%2F/a%20b",
+        ),
+        (
+            "const u = new URL('http://h?a=1&b&a=3'); u.searchParams.set('a', '& ö'); passing(u.search)",
+            "?a=%26+%C3%B6&b=",
+        ),
+        ("const u = new URL('http://h'), p = u.searchParams; u.search = 'a=b+c'; passing([...p])", r#"[["a","b c"]]"#),
+        (
+            "const p = new URLSearchParams({b: 1}); p.append('a', 2); p.sort(); passing(`${p}`, p.get('c'))",
+            "a=2&b=1 null",
+        ),
+        ("passing(URL.canParse('/a'), new Headers([['A', 1], ['a', 2]]).get('A'))", "false 1, 2"),
+    ]);
+    assert_errors(&[
+        ("\nnew URL('camera')", "line 2: URL(): the URL is invalid"),
+        ("new URL('http://h').port = 70000", "line 1: the new port of the URL is invalid"),
+        ("new URLSearchParams({key: config.key})", "line 1: TypeError: URLSearchParams: the value of key"),
+    ]);
+}
+
+#[test]
+fn invalid_text_is_an_error_unless_the_script_accepts_it() {
+    assert_outputs(&[
+        ("passing(new TextDecoder('latin1').decode(Uint8Array.of(1, 246).subarray(1)))", "ö"),
+        ("passing(new TextDecoder().decode(new TextEncoder().encode('ö').buffer))", "ö"),
+        ("passing(new TextDecoder('utf-8', {fatal: false}).decode([246]))", "\u{fffd}"),
+    ]);
+    assert_errors(&[("\nnew TextDecoder().decode([246])", "line 2: the text is not valid UTF-8")]);
+}
+
+#[test]
+fn hashes_match_their_test_vectors() {
+    let hmac = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
+    let subtle = "const key = await crypto.subtle.importKey('raw', 'Jefe', {name: 'HMAC', hash: 'SHA-256'});
+        passing(new Uint8Array(await crypto.subtle.sign('HMAC', key, 'what do ya want for nothing?')).toHex())";
+    assert_outputs(&[
+        ("passing(crypto.createHash('md5').update('a').update([98, 99]).digest('base64'))", "kAFQmDzST7DWlj99KOF/cg=="),
+        ("passing(new Uint8Array(await crypto.subtle.digest('SHA-1', 'abc'), 0, 4).toHex())", "a9993e36"),
+        ("passing(crypto.createHash('sha384').update('abc').digest('hex').slice(0, 8))", "cb00753f"),
+        ("passing(crypto.createHash('sha512').update('abc').digest('hex').slice(0, 8))", "ddaf35a1"),
+        ("passing(crypto.createHmac('sha256', 'Jefe').update('what do ya want for nothing?').digest('hex'))", hmac),
+        (subtle, hmac),
+    ]);
+    assert_errors(&[("crypto.createHmac('md5', config.key)", "line 1: createHmac(): the key must be")]);
+}
+
+#[test]
+fn an_unsupported_option_is_an_error() {
+    assert_errors(&[
+        ("new Date().toLocaleString('de', {timeZone: 'CET'})", "line 1: toLocaleString(): the option timeZone"),
+        ("(1.5).toLocaleString('de')", "line 1: toLocaleString(): a locale is not supported"),
+        ("'a'.localeCompare('b', undefined, {numeric: true})", "line 1: localeCompare(): the option numeric"),
+        ("passing()\nfetch('http://a/', {agent: 1})", "line 2: fetch(): options.agent is unknown"),
+        ("await fetch('http://a/', {credentials: 'omit'})", "line 1: fetch(): options.credentials must be"),
+        ("new TextDecoder().decode([], {stream: true})", "line 1: TypeError: TextDecoder: the option stream"),
+        ("serial.open('/dev/a', {baudRate: 1})", "line 1: open(): options.baudRate is unknown"),
+    ]);
+    assert_outputs(&[(
+        "for (const key in []) critical(key); passing([1].toLocaleString(), 'a'.localeCompare('b'))",
+        "1 -1",
+    )]);
+}
+
+#[test]
+fn an_error_does_not_quote_a_misplaced_password() {
+    for options in ["{auth: 'admin:hunter2'}", "{auth: {password: 'hunter2'}}", "{headers: 'Bearer hunter2'}"] {
+        let (_, output) = run(&format!("http.get('http://a/', {options})"));
+        assert!(output.contains("must be") && !output.contains("hunter2"), "{output}");
+    }
 }

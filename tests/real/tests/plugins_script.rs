@@ -97,7 +97,8 @@ fn url_passwords_and_query_strings_are_omitted_from_script_errors() {
         ("http.get(`http://${host}/status?key=${secret}`)", "/status answered 503"),
         ("http.get(`http://${host}/other?key=${secret}`)", "/other: access to the URL is not granted"),
         ("http.get(`http://${host}/status?name=a b&key=${secret}`)", "/status: "),
-        ("http.get(`http://admin:${secret}@${host}/status`)", "/status: "),
+        ("http.get(`http://admin:${secret}@${host}/status`)", "/status answered 503"),
+        ("await fetch(`http://admin:${secret}@${host}/other?key=${secret}`)", "/other: access to the URL"),
         ("http.get(`http://admin:${secret}/@${host}/status`)", "could not request http://..."),
         ("http.get(`admin:${secret}@${host}/status?key=${secret}`)", "must start with http://"),
         ("tcp.connect(`redis://admin:${secret}@${host}/0`)", "is not an address"),
@@ -151,6 +152,7 @@ fn a_script_loaded_from_a_file_can_read_files_and_save_state_and_report_metrics(
     let script = "const runs = (state.load()?.runs ?? 0) + 1;
         state.save({runs});
         gauge('celsius', files.read('/data/sensor') / 1000, {room: 'cellar'});
+        counter('door_openings', 2, {room: 'attic'});
         passing(files.list('/data'), runs > 1 ? 'again' : 'first')";
     fs::write(directory.path().join("check.js"), script).unwrap();
     fs::write(directory.path().join("sensor"), "21500\n").unwrap();
@@ -162,6 +164,7 @@ fn a_script_loaded_from_a_file_can_read_files_and_save_state_and_report_metrics(
     let metrics = get(agent.agent.address, "/v1/agent/metrics");
     let is_reading = |gauge: &&serde_json::Value| gauge["Labels"]["room"] == "cellar";
     assert_eq!(metrics["Gauges"].as_array().unwrap().iter().find(is_reading).unwrap()["Value"], 21.5);
+    assert!(metrics.to_string().contains(r#""room":"attic""#), "{metrics}");
 }
 
 #[test]
@@ -172,6 +175,11 @@ fn a_script_has_no_access_without_a_grant() {
         script_case_with_address(server, "tcp.connect(config.address)", "critical", "allow.network"),
         script_case_with_address(server, "udp.connect(config.address)", "critical", "allow.network"),
         script_case("files.list('/')", "critical", "allow.directories"),
+        script_case_with_address(server, "await fetch('http://' + config.address)", "critical", "allow.urls"),
+        script_case("files.age('/missing')", "critical", "allow.directories"),
+        script_case("serial.open('/missing/port')", "critical", "allow.serial"),
+        script_case("unix.connect('/missing/socket')", "critical", "allow.unix"),
+        script_case("ping('127.0.0.1')", "critical", "allow.icmp"),
         script_case("env('PATH')", "critical", "allow.environment"),
         script_case("state.load()", "critical", "allow.state"),
     ];
