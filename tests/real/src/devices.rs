@@ -1,5 +1,5 @@
 //! Real devices and services for the check plugins to query: snmpd, pymodbus on a pseudo-terminal or behind a gateway,
-//! and systemd with its own bus. Each of these peers has a temporary directory, and stops when it is dropped.
+//! a serial UPS, RabbitMQ, and systemd with its own bus. Each has a temporary directory, and stops when it is dropped.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -9,8 +9,9 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use crate::agent::AGENT_TIMEOUT;
+use crate::namespaces::Host;
 use crate::pool::poll_until;
-use crate::tools::{installed_tool_command, tools_dir};
+use crate::tools::{expect_success, installed_tool_command, third_party_cache_dir, tools_dir};
 
 /// A running process that acts as a device or service for a check plugin to query.
 pub struct Device {
@@ -51,6 +52,24 @@ impl Device {
             .arg(directory.path().join("port"))
             .arg(delay_seconds.to_string());
         Device::start(command, directory, false, |device| device.output().contains("ready"))
+    }
+
+    /// Starts `peers/serial_ups.py`. Its serial port is the file `port` in the device's temporary directory.
+    pub fn start_serial_ups() -> Device {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut command = Command::new(tools_dir().join("python/bin/python"));
+        command.arg(peer_script_path("serial_ups.py")).arg(directory.path().join("port"));
+        Device::start(command, directory, false, |device| device.output().contains("ready"))
+    }
+
+    /// Starts `peers/rabbitmq` on the default ports of `host`. Its user `monitor` has this password.
+    pub fn start_rabbitmq(host: &Host, password: &str) -> Device {
+        let (script, packages) = (peer_script_path("rabbitmq"), third_party_cache_dir().join("rabbitmq"));
+        expect_success(Command::new(&script).arg(&packages).output().expect("the script runs"));
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut command = host.command(&script);
+        command.arg(packages).arg(directory.path()).arg(password);
+        Device::start(command, directory, false, |device| device.output().contains("Server startup complete"))
     }
 
     /// Starts `peers/modbus_gateway.py`, which uses both the port of `address` and the next higher port.

@@ -21,6 +21,7 @@ pub mod plugins;
 pub mod pool;
 pub mod readme;
 pub mod releases;
+pub mod script_examples;
 pub mod servers;
 pub mod tls_files;
 pub mod tools;

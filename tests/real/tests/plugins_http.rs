@@ -1,10 +1,11 @@
 //! The HTTP requests of plugins, against servers that behave like embedded devices.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use real::plugins::{PluginAgent, assert_plugin_results, precompiled_component_path};
+use real::plugins::{PluginAgent, assert_plugin_results, lictor_command, precompiled_component_path};
 use real::servers::start_mock_server;
+use real::tools::expect_success;
 use serde_json::{Value, json};
 
 fn read_head(stream: &TcpStream) -> Vec<String> {
@@ -93,5 +94,38 @@ fn a_check_with_tls_pins_reports_that_an_http_url_lacks_tls() {
     for name in ["http-0", "http-1"] {
         let (_, output) = agent.wait_for_check_result(name);
         assert!(output.lines().count() == 1 && !output.contains("allow.urls"), "{output}");
+    }
+}
+
+#[test]
+fn a_request_has_default_headers_unless_it_sets_its_own() {
+    let device = start_mock_server(|mut stream| {
+        let mut head = read_head(&stream);
+        head.retain(|line| line.starts_with("Accept") || line.starts_with("User-Agent"));
+        head.sort();
+        let _ = write!(stream, "HTTP/1.0 200 OK\r\n\r\n{head:?}");
+    });
+    let config = |headers| json!({"url": format!("http://{device}/"), "pointer": "", "headers": headers});
+    let cases = [
+        (config(json!({})), "passing", r#"["Accept: */*","User-Agent: lictor"]"#),
+        (config(json!({"Accept": "a/b", "user-agent": "c"})), "passing", r#"["Accept: a/b","User-Agent: c"]"#),
+    ];
+    assert_plugin_results("http-json", &url_grant([device]), &cases);
+}
+
+#[test]
+fn an_accepted_notification_is_delivered_whatever_the_response_body_is() {
+    for header in ["Content-Encoding: br", "Content-Encoding: gzip", "Content-Length: 99"] {
+        let receiver = start_mock_server(move |mut stream| {
+            let mut reader = BufReader::new(&stream);
+            let head = reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+            let length = head.filter_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok()).last();
+            reader.read_exact(&mut vec![0; length.unwrap()]).unwrap();
+            let _ = write!(stream, "HTTP/1.1 200 OK\r\n{header}\r\n\r\nok");
+        });
+        let url = format!("http://{receiver}/");
+        let config = json!({"url": url}).to_string();
+        let mut command = lictor_command(&["plugin", "run", "-cpu=2s", "-allow-url", &url, "-config", &config]);
+        expect_success(command.arg(precompiled_component_path("webhook")).output().unwrap());
     }
 }
