@@ -1,0 +1,66 @@
+//! Respells or rejects the tags and string literals that minijinja would compile differently from Jinja2.
+
+use lictor_plugin::Problem;
+use minijinja::machinery::{Span, Token, tokenize};
+
+use crate::config::Dialect;
+use crate::source::Source;
+
+/// Returns the respelled template, with the same line numbers. Syntax errors are left to the parser.
+pub fn respell(source: &Source) -> Result<String, Problem> {
+    let tokens: Vec<_> = tokenize(&source.body, false, source.syntax.clone()).map_while(Result::ok).collect();
+    let is_foreign = source.dialect != Dialect::Lictor;
+    let (mut result, mut copied) = (String::new(), 0);
+    for (index, (token, span)) in tokens.iter().enumerate().skip(1) {
+        let range = span.start_offset as usize..span.end_offset as usize;
+        let problem = |message| source.problem(Some(span.start_line.into()), message);
+        let replacement = match (&tokens[index - 1].0, token) {
+            // minijinja's `do` accepts only calls, and leaves their result on its stack.
+            (Token::BlockStart, Token::Ident("do")) => "set __discarded =".to_owned(),
+            (Token::BlockStart, Token::Ident(tag @ ("with" | "macro"))) if is_foreign => {
+                let Some(name) = find_reused_name(&tokens[index..], (*tag == "macro").into()) else { continue };
+                return Err(problem(format!("a {tag} tag cannot both assign and use {name}: add a set tag")));
+            }
+            (_, Token::String(_)) if is_foreign => respell_string(&source.body[range.clone()]).map_err(problem)?,
+            _ => continue,
+        };
+        result.extend([&source.body[copied..range.start], &replacement]);
+        copied = range.end;
+    }
+    Ok(result + &source.body[copied..])
+}
+
+/// Finds `a` in `with a=1, b=a` and `macro m(a, b=a)`. The names are listed within `list_depth` parentheses.
+fn find_reused_name<'a>(tag: &[(Token<'a>, Span)], list_depth: i32) -> Option<&'a str> {
+    let (mut depth, mut assigned, mut current) = (0, Vec::new(), None);
+    for [(previous, _), (token, _)] in tag.array_windows() {
+        match token {
+            Token::BlockEnd => break,
+            Token::ParenOpen | Token::BracketOpen | Token::BraceOpen => depth += 1,
+            Token::ParenClose | Token::BracketClose | Token::BraceClose => depth -= 1,
+            Token::Comma if depth == list_depth => assigned.extend(current.take()),
+            Token::Ident(name) if depth == list_depth && current.is_none() => current = Some(*name),
+            Token::Ident(name) if assigned.contains(name) && !matches!(previous, Token::Dot | Token::Pipe) => {
+                return Some(name);
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+fn respell_string(literal: &str) -> Result<String, String> {
+    let (mut result, mut characters, mut joined_lines) = (String::new(), literal.chars(), 0);
+    while let Some(character) = characters.next() {
+        match if character == '\\' { characters.next() } else { None } {
+            None => result.push(character),
+            Some('/') => result.push_str(r"\\/"),
+            Some('a') => result.push('\x07'),
+            Some('v') => result.push('\x0b'),
+            Some('\n') => joined_lines += 1,
+            Some('N' | 'U') => return Err(r"\N and \U are not supported in strings: write the character itself".into()),
+            Some(escaped) => result.extend(['\\', escaped]),
+        }
+    }
+    Ok(result + &"\n".repeat(joined_lines))
+}
