@@ -1,12 +1,13 @@
 //! The renderers in `plugins/`: nginx and HAProxy accept their output, and their templates can read the catalog.
+//! Jinja templates give the same text as in Jinja2 and Ansible.
 
 use std::fs;
 use std::process::Command;
 
 use real::http::get_until;
-use real::plugins::PluginAgent;
+use real::plugins::{PluginAgent, lictor_command, precompiled_component_path};
 use real::servers::nginx_path_directives;
-use real::tools::installed_tool_command;
+use real::tools::{expect_success, installed_tool_command, tools_dir};
 use serde_json::{Value, json};
 
 /// Starts an agent whose catalog contains the agent itself and two instances of the service `web`. Also writes the KV
@@ -71,6 +72,73 @@ fn a_minijinja_template_can_read_services_and_keys() {
                     {{ key('color') }} {{ key('none', 'default') }} {{ greeting }} {{ services()|length }}\n";
     let text = start_agent_with_catalog().render("minijinja", &json!({"vars": {"greeting": "hello"}}), template);
     assert_eq!(text, "10.0.0.1:8080 edge-1 a\n2001:db8::1:8080 edge-2 b\n\"blue\" default hello 2\n");
+}
+
+#[test]
+fn minijinja_renders_as_jinja2_does() {
+    assert_cases_match_reference("jinja2");
+}
+
+#[test]
+fn minijinja_renders_as_ansible_does() {
+    assert_cases_match_reference("ansible");
+}
+
+#[test]
+fn minijinja_keeps_the_order_of_rules_by_default() {
+    let template = "{% for who in rules %}{{ rules[who] }} {{ who }}{{ ';' if loop.nextitem is defined }}{% endfor %}";
+    let config = r#"{"vars": {"rules": {"office": "allow", "all": "deny"}}}"#;
+    assert_eq!(run_minijinja("", config, template).as_deref(), Ok("allow office;deny all"));
+}
+
+#[test]
+fn a_minijinja_error_names_the_line_and_hides_values() {
+    let agent = start_agent_with_catalog();
+    let address = format!("{}:8500", agent.agent.address);
+    for (template, expected) in [
+        ("\n{{ key('absent') }}", "line 2: key absent does not exist"),
+        ("\n{{ key(key('color')) }}", "line 2: key (hidden) does not exist"),
+        ("\n\n{{ port }}", "line 3: `port` is undefined"),
+    ] {
+        let error = run_minijinja(&address, "{}", template).expect_err(template);
+        // In other lines, `plugin run` lists the keys that were read.
+        assert!(error.lines().any(|line| line.contains(expected) && !line.contains("blue")), "{error}");
+    }
+}
+
+/// Renders each template in `jinja/DIALECT.txt` with the real program and with the plugin.
+fn assert_cases_match_reference(dialect: &str) {
+    let home = tempfile::tempdir().expect("a directory");
+    let reference = Command::new(tools_dir().join("python/bin/python"))
+        .args([concat!(env!("CARGO_MANIFEST_DIR"), "/jinja/reference.py"), dialect])
+        .env("ANSIBLE_HOME", home.path())
+        .output();
+    let cases = expect_success(reference.expect("run tests/setup first"));
+    let cases: Vec<(String, String)> = serde_json::from_str(&cases).expect("templates and their results");
+    // Not `json!`, which would sort the maps.
+    let config = format!(r#"{{"dialect": "{dialect}", "vars": {}}}"#, include_str!("../jinja/vars.json"));
+    let compare = |(template, expected): &(String, String)| {
+        let found = run_minijinja("", &config, template);
+        (found.as_ref() != Ok(expected)).then(|| format!("{template}\n  expected {expected:?}\n  found {found:?}\n"))
+    };
+    let differences: String = cases.iter().filter_map(compare).collect();
+    assert!(!cases.is_empty() && differences.is_empty(), "{differences}");
+}
+
+/// Returns the rendered text or the error. `address` is needed only if the template reads the catalog.
+fn run_minijinja(address: &str, config: &str, template: &str) -> Result<String, String> {
+    let directory = tempfile::tempdir().expect("a directory");
+    fs::write(directory.path().join("template"), template).expect("a file");
+    let done = lictor_command(&["plugin", "run", "-cpu=2s", "-template=template", "-out=.", "-config", config])
+        .arg(precompiled_component_path("minijinja"))
+        .env("CONSUL_HTTP_ADDR", address)
+        .current_dir(&directory)
+        .output()
+        .expect("the binary can be started");
+    if !done.status.success() {
+        return Err(String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned());
+    }
+    Ok(fs::read_to_string(directory.path().join("out")).expect("the renderer's file"))
 }
 
 fn assert_config_is_accepted(command: &mut Command, text: &str) {

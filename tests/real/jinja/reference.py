@@ -1,0 +1,32 @@
+"""Usage: reference.py jinja2|ansible
+
+Prints a JSON list of the templates in DIALECT.txt, each with the text that the real program renders from vars.json.
+Each line of the file is one template, in which ⏎ stands for a line break.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+import jinja2
+from ansible.parsing.dataloader import DataLoader
+from ansible.plugins.loader import init_plugin_loader
+from ansible.template import Templar
+
+
+def render_with_jinja2(template, variables):
+    extensions = ["jinja2.ext.do", "jinja2.ext.loopcontrols"]
+    environment = jinja2.Environment(undefined=jinja2.StrictUndefined, extensions=extensions)
+    return environment.from_string(template).render(variables)
+
+
+def render_with_ansible(template, variables):
+    return Templar(DataLoader(), variables).do_template(template, escape_backslashes=False, disable_lookups=True)
+
+
+init_plugin_loader()
+directory, dialect = Path(__file__).parent, sys.argv[1]
+render = {"jinja2": render_with_jinja2, "ansible": render_with_ansible}[dialect]
+templates = [line.replace("⏎", "\n") for line in (directory / f"{dialect}.txt").read_text("utf-8").splitlines()]
+variables = (directory / "vars.json").read_bytes()
+json.dump([(template, render(template, json.loads(variables))) for template in templates], sys.stdout)
