@@ -7,7 +7,7 @@ use minijinja::{AutoEscape, Environment, UndefinedBehavior, Value, context, test
 use regex_lite::Regex;
 
 use crate::config::{Config, Dialect};
-use crate::error::NO_OTHER_FILES;
+use crate::error::{NO_OTHER_FILES, invalid};
 use crate::program::Program;
 use crate::python::{containers, print};
 use crate::source::Source;
@@ -22,6 +22,7 @@ pub fn render(config: Config, template: &str, agent: Value) -> Result<String, Pr
     if vars.kind() != ValueKind::Map {
         return Err(source.problem(None, "vars must be a map".into()));
     }
+    let unexpanded = if source.dialect == Dialect::Ansible { strings_with_expressions(&vars) } else { Vec::new() };
     if program.mutates() {
         vars = containers::to_mutable(&vars).map_err(explain)?;
     }
@@ -29,7 +30,7 @@ pub fn render(config: Config, template: &str, agent: Value) -> Result<String, Pr
         Dialect::Lictor => context! { ..agent, ..vars },
         Dialect::Jinja2 | Dialect::Ansible => context! { ..vars, ..agent },
     };
-    let environment = build_environment(&program, source.dialect);
+    let environment = build_environment(&program, source.dialect, unexpanded);
     Ok(source.restore_final_newlines(program.run(&environment, variables).map_err(explain)?))
 }
 
@@ -39,7 +40,7 @@ pub fn validate(config: Config, template: &str) -> Result<(), Problem> {
     let template = placeholder.replace_all(template, "string");
     let source = Source::new(&config, &template)?;
     let program = Program::compile(&source).map_err(|error| source.explain(&error))?;
-    let environment = build_environment(&program, source.dialect);
+    let environment = build_environment(&program, source.dialect, Vec::new());
     let state = environment.empty_state();
     // A template that tests for filters knows that some are missing.
     if program.contains(|instruction| matches!(instruction, Instruction::PerformTest("filter" | "test", ..))) {
@@ -59,14 +60,29 @@ pub fn validate(config: Config, template: &str) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Undefined variables are errors, because an incomplete file is worse than a stale file.
-fn build_environment(program: &Program, dialect: Dialect) -> Environment<'static> {
+/// Returns the strings in `value` that Ansible would render as templates.
+fn strings_with_expressions(value: &Value) -> Vec<String> {
+    if let Some(text) = value.as_str() {
+        return (text.contains("{{") || text.contains("{%")).then(|| text.to_owned()).into_iter().collect();
+    }
+    let element =
+        |item: Value| if value.kind() == ValueKind::Map { value.get_item(&item).unwrap_or_default() } else { item };
+    value.try_iter().into_iter().flatten().flat_map(|item| strings_with_expressions(&element(item))).collect()
+}
+
+/// Undefined variables are errors, because an incomplete file is worse than a stale file. So is printing one of the
+/// `unexpanded` strings.
+fn build_environment(program: &Program, dialect: Dialect, unexpanded: Vec<String>) -> Environment<'static> {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     // Errors name an undefined variable only in debug mode.
     environment.set_debug(true);
     environment.set_formatter(move |output, state, value| match state.auto_escape() {
         _ if value.is_none() && dialect == Dialect::Ansible => Ok(()),
+        _ if unexpanded.iter().any(|text| value.to_string().contains(text)) => Err(invalid(
+            "a variable contains an expression, which only Ansible evaluates: put its result into vars, or move it \
+             into the template",
+        )),
         AutoEscape::None => Ok(output.write_str(&print::text(value)?)?),
         AutoEscape::Html if !value.is_safe() => Ok(output.write_str(&print::html(value)?)?),
         _ => minijinja::escape_formatter(output, state, value),

@@ -31,6 +31,18 @@ fn the_default_dialect_keeps_its_whitespace_and_variables() {
 }
 
 #[test]
+fn a_value_that_ansible_would_evaluate_is_not_printed() {
+    let render = |dialect: &str, text| {
+        let config = serde_json::json!({"dialect": dialect, "vars": {"a": 1, "b": [{"c": "{{ a }}/log"}]}});
+        let config = serde_json::from_value(config).expect("a valid config");
+        template::render(config, text, context! {}).unwrap_or_else(describe)
+    };
+    assert!(render("ansible", "\n{{ b[0].c }}").starts_with("2: a variable contains an expression"));
+    assert_eq!(render("ansible", "{{ a }} {{ '{{' }}"), "1 {{");
+    assert_eq!(render("jinja2", "{{ b[0].c }}"), "{{ a }}/log");
+}
+
+#[test]
 fn maps_keep_the_order_of_the_config() {
     assert_eq!(render("", "{{ rules | join(' ') }}"), "office all");
 }
