@@ -30,7 +30,9 @@ pub fn guard_methods<'js>(globals: &Object<'js>) -> Result<()> {
                 bail!("{method}(): the option {option} is not supported: scripts have no locales, and use only UTC");
             }
             let locale = call.argument(position, "the locale");
-            ensure!(locale.is_undefined(), "{method}(): a locale is not supported: remove it");
+            // The interpreter's own formats are English.
+            let is_english = || locale.text().is_ok_and(|name| ["en", "en-US"].contains(&name.as_str()));
+            ensure!(locale.is_undefined() || is_english(), "{method}(): a locale is not supported: remove it");
             Ok(original.call::<_, Value<'js>>((This(call.this.clone()), Rest(call.arguments.clone())))?)
         })?;
     }

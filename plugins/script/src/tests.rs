@@ -222,7 +222,7 @@ fn an_unsupported_option_is_an_error() {
         ("serial.open('/dev/a', {baudRate: 1})", "line 1: open(): options.baudRate is unknown"),
     ]);
     assert_outputs(&[(
-        "for (const key in []) critical(key); passing([1].toLocaleString(), 'a'.localeCompare('b'))",
+        "for (const key in []) critical(key); passing([1].toLocaleString(), 'a'.localeCompare('b', 'en-US'))",
         "1 -1",
     )]);
 }
