@@ -335,7 +335,7 @@ fn read_plugin_settings(reader: &mut SettingsReader<'_>, resources: &ResourceLim
     }
     reader.mistakes.append(&mut mistakes);
     let directory = document.text("plugin_dir").filter(|text| !text.is_empty());
-    let directory = directory.unwrap_or(crate::plugin_updates::bundled::DEFAULT_PLUGIN_DIRECTORY).into();
+    let directory = directory.map_or_else(crate::plugin_updates::bundled::default_directory, Into::into);
     PluginsConfig {
         declared,
         memory_bytes_max,

@@ -5,7 +5,8 @@
 //! it trusts the file named by a plugin block's `path`.
 
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use agent_core::plugin::release::{PORTABLE_TARGET, Platform};
 use agent_core::plugin::saved_state::FileProvenance;
@@ -13,8 +14,24 @@ use agent_core::plugin::saved_state::FileProvenance;
 use super::offered_version::{NO_COMPILER_MESSAGE, OfferedVersion};
 use crate::release::handover::Handover;
 
-/// The default of `plugin_dir`.
-pub const DEFAULT_PLUGIN_DIRECTORY: &str = "/usr/lib/lictor/plugins";
+/// The directory in which packages and images install the plugins.
+const SYSTEM_DIRECTORY: &str = "/usr/lib/lictor/plugins";
+
+/// How a user of a source build gets the plugins.
+pub const INSTALL_ADVICE: &str = "check the name, run cross/plugins in lictor's source directory";
+
+/// Returns the default of `plugin_dir`. On a host without the system's directory, that is the directory in which
+/// `cross/plugins` has installed the user's own plugins.
+///
+/// The directory may hold native code. It must therefore belong to this user, which `HOME` alone does not guarantee
+/// under `sudo`.
+pub fn default_directory() -> PathBuf {
+    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let data = variable("XDG_DATA_HOME").or_else(|| Some(variable("HOME")?.join(".local/share")));
+    let is_own = |path: &PathBuf| path.metadata().is_ok_and(|found| found.uid() == rustix::process::geteuid().as_raw());
+    let own = data.map(|data| data.join("lictor/plugins")).filter(is_own);
+    own.filter(|_| !Path::new(SYSTEM_DIRECTORY).exists()).unwrap_or_else(|| SYSTEM_DIRECTORY.into())
+}
 
 /// Reads the first of `NAME.ARCHITECTURE.cwasm`, `NAME.wasm` and `NAME.portable.cwasm` that runs on `platform`. Returns
 /// `None` if none of these files exists. `name` must be a valid plugin name. Performs blocking I/O.
@@ -64,8 +81,5 @@ fn require_runnable_plugin(offer: OfferedVersion, platform: &Platform) -> io::Re
 
 /// Returns the error message for a plugin that is not in the directory.
 pub fn not_found_message(directory: &Path, name: &str) -> String {
-    format!(
-        "there is no bundled plugin {name:?} in {}: install the plugin there, or set plugin_dir",
-        directory.display()
-    )
+    format!("there is no bundled plugin {name:?} in {}: {INSTALL_ADVICE}, or set plugin_dir", directory.display())
 }

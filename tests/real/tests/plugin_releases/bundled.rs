@@ -95,3 +95,17 @@ fn the_plugin_run_command_finds_a_bundled_plugin_by_name() {
     let error = site.try_run(&["plugin", "run", "absent", &directory]).unwrap_err();
     assert!(error.starts_with("absent is neither a file nor a bundled plugin"), "{error}");
 }
+
+#[test]
+fn a_source_build_finds_the_plugins_in_the_home_directory() {
+    let (home, plugin) = (tempfile::tempdir().unwrap(), real::plugins::precompiled_component_path("script"));
+    let directory = home.path().join(".local/share/lictor/plugins");
+    std::fs::create_dir_all(&directory).unwrap();
+    std::fs::copy(&plugin, directory.join(plugin.file_name().unwrap())).unwrap();
+    let mut command =
+        real::plugins::lictor_command(&["plugin", "run", "script", "-cpu=5s", r#"-config={"source": "passing()"}"#]);
+
+    let output = command.env("HOME", home.path()).env_remove("XDG_DATA_HOME").output().unwrap();
+
+    assert!(output.status.success(), "{output:?}");
+}

@@ -38,7 +38,7 @@ use agent_wasm::{
 };
 pub use command_table::COMMANDS;
 
-use crate::plugin_updates::bundled;
+use crate::plugin_updates::bundled::{self, INSTALL_ADVICE};
 
 /// Returns the command's only positional argument. `what` names the argument in errors.
 pub(super) fn single_argument(run: &Invocation, what: &str) -> Result<String, Failure> {
@@ -81,7 +81,7 @@ fn read_file_or_bundled_plugin(run: &Invocation, word: &str) -> Result<Vec<u8>, 
         Some(mut offer) => Ok(offer.files.swap_remove(0).into()),
         None if is_script => Err(Failure::new(missing_bundled_plugin_message(directory, name))),
         None => Err(Failure::new(format!(
-            "{word} is neither a file nor a bundled plugin in {}: specify a file, or another directory with -plugin-dir",
+            "{word} is neither a file nor a bundled plugin in {}: {INSTALL_ADVICE}, or pass -plugin-dir",
             directory.display()
         ))),
     }
@@ -89,14 +89,11 @@ fn read_file_or_bundled_plugin(run: &Invocation, word: &str) -> Result<Vec<u8>, 
 
 /// Returns the directory of the bundled plugins.
 pub(super) fn plugin_directory(run: &Invocation) -> PathBuf {
-    run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_PLUGIN_DIRECTORY).into()
+    run.flags.last("plugin-dir").map_or_else(bundled::default_directory, Into::into)
 }
 
 pub(super) fn missing_bundled_plugin_message(directory: &Path, name: &str) -> String {
-    format!(
-        "there is no bundled plugin {name:?} in {}: install the plugin there, or pass -plugin-dir",
-        directory.display()
-    )
+    format!("there is no bundled plugin {name:?} in {}: {INSTALL_ADVICE}, or pass -plugin-dir", directory.display())
 }
 
 /// Reads a config, script or template in UTF-8 or UTF-16.
