@@ -249,7 +249,7 @@ fn validating_a_fleet_directory_reports_syntax_errors_in_scripts() {
     assert!(!is_valid && parts.iter().all(|part| output.contains(part)), "{output}");
 
     let (is_valid, output) = run_fleet_command(&["validate"], directory.path(), directory.path());
-    assert!(is_valid && output.contains("the syntax of the scripts was not checked"), "{output}");
+    assert!(is_valid && output.contains("and its uses were not checked"), "{output}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Scripts and Jinja templates in a fleet directory: their grants, their validation and their errors.
 
 use real::plugins::{lictor_command, precompiled_component_path};
+use real::script_examples::{PASSWORD, example_script, start_web_device};
 
 use super::*;
 
@@ -60,6 +61,39 @@ fn each_assignment_has_its_own_grants_for_one_loaded_plugin() {
     wait_for_json(&hub, "/v1/site/shop", |site| {
         site["Report"]["Converged"] == true && site["Report"]["ProblemCount"] == 0
     });
+}
+
+#[test]
+fn two_devices_of_the_manual_are_checked_at_one_site_that_permits_their_subnet() {
+    let (lab, plugins) = (Lab::new(), plugin_directory(&["script"]));
+    let (hub, devices) = (lab.start_hub("hub", ""), [(); 2].map(|()| start_web_device(&[])));
+    let subnets = devices.each_ref().map(|device| format!("http://[127.0.0.0/8]:{}", device.address.port()));
+    let limits = format!("plugin_dir = {plugins:?} fleet {{ plugin_allow {{ urls = {subnets:?} }} }}");
+    let site = lab.start("site", unique_address(), &[], &(site_config(&[&hub], 1) + &limits));
+    let [camera, boiler] = devices.each_ref().map(|device| format!("http://{}", device.address));
+    let assignment = |name: &str, example: &str, url: &str, granted: &str| {
+        lab.write(&format!("fleet/{name}.js"), &example_script(example));
+        format!(
+            r#"assignment "{name}" {{
+                plugin "script" {{ bundled = true allow {{ urls = ["{granted}"] }} limits {{ cpu = "2s" }} }}
+                service {{ name = "{name}" check {{ plugin = "script" interval = "1s" source = "{name}.js"
+                    config {{ url = "{url}" password = "{PASSWORD}" }} }} }}
+            }}"#
+        )
+    };
+    let assignments = [
+        assignment("camera", "A camera", &camera, &format!("{camera}/ISAPI")),
+        assignment("boiler", "A page behind", &boiler, &boiler),
+        assignment("borrower", "A camera", &camera, &boiler),
+    ];
+
+    lab.apply(&hub, &assignments.concat());
+
+    for (name, output) in [("camera", "free_percent is 40"), ("boiler", "is 61.5"), ("borrower", "not granted")] {
+        wait_for_json(&site, "/v1/agent/checks", |checks| {
+            checks[format!("service:{name}")]["Output"].to_string().contains(output)
+        });
+    }
 }
 
 #[test]
