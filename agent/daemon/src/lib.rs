@@ -1,7 +1,5 @@
-//! The `lictor` process: configuration, command dispatch, and the wiring of all subsystems.
+//! The agent: its configuration, and the wiring of all subsystems.
 //!
-//! - [`cli`] finds and runs a command. It also has the commands that need more than the HTTP API, and generates the
-//!   man pages and `docs/reference`.
 //! - [`config`] turns files and flags into validated values, with Consul's names, defaults and error messages.
 //! - [`agent`] is the composition root. Start reading at [`agent::Agent::start`].
 //! - [`release`] updates the agent from its hub, and supervises the updated agent.
@@ -18,15 +16,14 @@
 //!   restart.
 //!
 //! To add a setting, list it in `config/schema.rs`, read it into [`config::Config`], and describe it in
-//! `cli/docs/settings.txt`. Tests fail if the setting has no effect, or if its documented default or reloadability is
+//! `config/settings.txt`. Tests fail if the setting has no effect, or if its documented default or reloadability is
 //! wrong.
 
 pub mod agent;
-mod auto_join;
+pub mod auto_join;
 mod backup;
-pub mod cli;
 pub mod config;
 mod memory;
-mod plugin_updates;
+pub mod plugin_updates;
 pub mod release;
-mod release_package;
+pub mod release_package;

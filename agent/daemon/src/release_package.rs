@@ -49,7 +49,7 @@ pub(crate) fn unpack(
 }
 
 /// Like [`unpack`], for files in memory.
-pub(crate) fn unpack_bytes(
+pub fn unpack_bytes(
     mut package: &[u8],
     encoding: Encoding,
     base: Option<&[u8]>,
@@ -67,7 +67,7 @@ pub(crate) fn unpack_bytes(
 }
 
 /// Compresses a whole file. An x86-64 or ARM64 executable first passes through the BCJ filter for its architecture.
-pub(crate) fn pack_whole_file(content: &[u8]) -> io::Result<(Encoding, Vec<u8>)> {
+pub fn pack_whole_file(content: &[u8]) -> io::Result<(Encoding, Vec<u8>)> {
     let filter = |mut writer: BcjWriter<Vec<u8>>| writer.write_all(content).and_then(|()| writer.finish());
     let (encoding, filtered) = match elf_architecture(content) {
         Some("x86_64") => (Encoding::Lzma2X86, Some(filter(BcjWriter::new_x86(Vec::new(), 0))?)),
@@ -78,7 +78,7 @@ pub(crate) fn pack_whole_file(content: &[u8]) -> io::Result<(Encoding, Vec<u8>)>
 }
 
 /// Returns a package with [`Encoding::Delta`] that turns `base` into `content`.
-pub(crate) fn pack_delta(base: &[u8], content: &[u8]) -> io::Result<Vec<u8>> {
+pub fn pack_delta(base: &[u8], content: &[u8]) -> io::Result<Vec<u8>> {
     // bidiff panics if it has to search an empty base.
     if base.is_empty() {
         let mut patch = bidiff::enc::Writer::new(Vec::new())?;
@@ -93,7 +93,7 @@ pub(crate) fn pack_delta(base: &[u8], content: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// The architecture in the header of an ELF file. `None` for other files.
-pub(crate) fn elf_architecture(content: &[u8]) -> Option<&'static str> {
+pub fn elf_architecture(content: &[u8]) -> Option<&'static str> {
     match content.get(18..20).filter(|_| content.starts_with(b"\x7fELF"))? {
         [0x3e, 0] => Some("x86_64"),
         [0xb7, 0] => Some("aarch64"),

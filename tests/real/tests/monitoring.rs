@@ -62,7 +62,7 @@ fn promtool_accepts_the_alert_rules_and_their_tests() {
 
 #[test]
 fn the_dashboard_and_the_rules_use_only_documented_metrics() {
-    let documented = read("agent/daemon/src/cli/docs/metrics.txt").replace(['.', '-'], "_");
+    let documented = read("agent/lictor/src/cli/docs/metrics.txt").replace(['.', '-'], "_");
     for name in Regex::new(r"consul_(\w+)").unwrap().captures_iter(&(read(DASHBOARD) + &read(ALERTS))) {
         let name = name[1].trim_end_matches("_count");
         assert!(documented.contains(&format!("\n{name} |")), "{name}");

@@ -64,9 +64,9 @@ use crate::release::UpdaterDependencies;
 use disks::Disks;
 
 pub use error::AgentError;
-pub(crate) use fleet::limits_from_summary;
+pub use fleet::limits_from_summary;
 pub use settings::Settings;
-pub(crate) use validate::validate_startup;
+pub use validate::validate_startup;
 
 use background_tasks::{AbortOnDropTask, BackgroundTasks};
 use templates::Templates;

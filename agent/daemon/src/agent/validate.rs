@@ -14,7 +14,7 @@ use crate::config::{self, LoadedConfig};
 const PLACEHOLDER_NODE_ID: &str = "00000000-0000-4000-8000-000000000000";
 
 /// Validates the agent's files and flags. Returns the error with which the agent would refuse to start.
-pub(crate) fn validate_startup(given: &ParsedFlags) -> Result<(), String> {
+pub fn validate_startup(given: &ParsedFlags) -> Result<(), String> {
     let LoadedConfig { config, definitions, .. } =
         config::load_for_validation(given).map_err(|error| error.message_with_hints())?;
     let mut settings = Settings::from_config(&config, PLACEHOLDER_NODE_ID.to_owned(), definitions, 0);

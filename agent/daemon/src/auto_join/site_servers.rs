@@ -13,6 +13,7 @@ const MDNS_BROWSE_DURATION: Duration = Duration::from_secs(3);
 
 /// Why the servers of a site were not found.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum FindServersError {
     #[error("could not look for the site's server: {0}")]
     Multicast(String),

@@ -10,7 +10,7 @@ use super::{audit, notify, shared};
 
 /// The table of service and check definition fields. Each row starts with a field's name in files and its name in the
 /// API, as in `weights.passing Weights.Passing | ...`.
-pub(crate) const DEFINITION_FIELDS: &str = include_str!("../cli/docs/definitions.txt");
+pub const DEFINITION_FIELDS: &str = include_str!("definitions.txt");
 
 const WATCH_KEYS: &str = "type datacenter token stale filter key prefix service service_id tag passingonly state name \
     failing handler handler_type args http_handler_config";

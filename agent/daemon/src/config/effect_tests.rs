@@ -11,7 +11,7 @@ use super::*;
 
 /// Loads a base configuration plus one setting. `key` holds the setting's dotted path and its value. Discards warnings.
 /// Returns `None` if the value is rejected.
-pub(crate) fn load_config_with_setting(
+fn load_config_with_setting(
     key: Option<(&str, &Value)>,
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
     let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
@@ -41,7 +41,7 @@ pub(crate) fn load_config_with_setting(
 
 /// Returns sample values of the type `kind`. The samples must include a valid, non-default value for each `Used` key of
 /// that type.
-pub(crate) fn sample_values(kind: ValueKind) -> Vec<Value> {
+fn sample_values(kind: ValueKind) -> Vec<Value> {
     const SAMPLE_KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
     const ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
     const SUITE: &str = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
@@ -114,12 +114,55 @@ fn every_supported_config_key_affects_the_loaded_config() {
     assert_eq!(idle, Vec::<&str>::new(), "these change nothing: call them ignored, or add a value they take");
 }
 
-/// Appends all source files under `folder` to `text`, except the files of the `config` and `cli/docs` modules.
+/// Each key of `settings.txt` with its kind, default and reloadability.
+fn settings() -> impl Iterator<Item = (&'static str, ValueKind, &'static str, &'static str)> {
+    let rows = SETTING_DESCRIPTIONS.lines().skip(1).filter(|line| !line.is_empty() && !line.starts_with("# "));
+    rows.flat_map(|row| {
+        let mut cells = row.splitn(4, '|').map(str::trim);
+        let [names, default, reloadable, about] = std::array::from_fn(|_| cells.next().unwrap_or_default());
+        assert!(about.ends_with('.'), "{names} has no description");
+        names.split(' ').map(move |name| {
+            let key = schema::find_key(name).filter(|key| key.tier != KeySupport::Ignored);
+            (name, key.unwrap_or_else(|| panic!("{name} is not a working setting")).kind, default, reloadable)
+        })
+    })
+}
+
+#[test]
+fn specifying_the_documented_default_is_equivalent_to_omitting_the_setting() {
+    for (name, kind, default, _) in settings() {
+        let Some(literal) = default.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) else { continue };
+        let value = match kind {
+            ValueKind::Text | ValueKind::Size => Value::from(literal),
+            _ => serde_json::from_str(literal).unwrap(),
+        };
+        let mut unset = load_config_with_setting(Some((name, &Value::Null))).unwrap();
+        // Stating the WAN port also opens it.
+        unset.0.wan.is_port_set |= name == "ports.serf_wan";
+        assert!(
+            load_config_with_setting(Some((name, &value))) == Some(unset),
+            "the default of {name} is not {literal}"
+        );
+    }
+}
+
+#[test]
+fn a_reload_applies_exactly_the_reloadable_settings() {
+    let old = load_config_with_setting(None).unwrap().0;
+    for (name, kind, _, reloadable) in settings() {
+        let mut changed =
+            sample_values(kind).into_iter().filter_map(|value| load_config_with_setting(Some((name, &value))));
+        let needs_restart = changed.any(|(new, ..)| !diff_for_reload(&old, &new).ignored.is_empty());
+        assert_eq!(reloadable, if needs_restart { "no" } else { "yes" }, "{name}");
+    }
+}
+
+/// Appends all source files under `folder` to `text`, except the files of the `config` module.
 fn read_agent_sources_into(folder: &Path, text: &mut String) {
     for entry in fs::read_dir(folder).expect("the sources are there") {
         let path = entry.expect("the sources are there").path();
         match path.is_dir() {
-            true if path.ends_with("src/config") || path.ends_with("cli/docs") => {}
+            true if path.ends_with("src/config") => {}
             true => read_agent_sources_into(&path, text),
             false => text.push_str(&fs::read_to_string(&path).unwrap_or_default()),
         }
@@ -143,7 +186,9 @@ fn config_struct_fields() -> Vec<(&'static str, &'static str, &'static str)> {
 #[test]
 fn every_config_field_is_used_by_the_agent() {
     let mut sources = String::new();
-    read_agent_sources_into(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), &mut sources);
+    for folder in ["src", "../lictor/src"] {
+        read_agent_sources_into(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(folder), &mut sources);
+    }
     let fields = config_struct_fields();
     let is_named = |place: &str| {
         let goes_on = |rest: &str| rest.starts_with(|next: char| next.is_alphanumeric() || next == '_');

@@ -11,14 +11,14 @@ use super::{ConfigError, Format, decode};
 const DIRECTORY_FILES_MAX: usize = 10_000;
 
 /// The variable that holds a container's inline configuration.
-pub(crate) const LOCAL_CONFIG_VARIABLE: &str = "CONSUL_LOCAL_CONFIG";
+pub const LOCAL_CONFIG_VARIABLE: &str = "CONSUL_LOCAL_CONFIG";
 
 /// An environment variable that the container entrypoint sets if the configuration directory is read-only.
 ///
 /// The entrypoint normally saves the value of [`LOCAL_CONFIG_VARIABLE`] as a file in that directory. If it cannot, it
 /// sets this variable to the path that the file would have had. The agent then loads the value as if that file existed.
 /// The path matters because files are merged in the order of their names.
-pub(crate) const LOCAL_CONFIG_PATH_VARIABLE: &str = "LICTOR_LOCAL_CONFIG_PATH";
+pub const LOCAL_CONFIG_PATH_VARIABLE: &str = "LICTOR_LOCAL_CONFIG_PATH";
 
 /// Merges each file in `paths` into `document`, in order. A directory expands to its files, sorted by name.
 pub(super) fn merge_config_files(

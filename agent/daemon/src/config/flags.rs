@@ -148,7 +148,7 @@ pub fn agent_flags() -> Vec<FlagSpec> {
 }
 
 /// The flag that sets the configuration key `path`.
-pub(crate) fn flag_for(path: &str) -> Option<&'static str> {
+pub fn flag_for(path: &str) -> Option<&'static str> {
     FLAGS.iter().find(|flag| flag.1 == path).map(|flag| flag.0)
 }
 

@@ -34,7 +34,7 @@ const RESERVED_KEYS: [&str; 9] = [
 /// # Errors
 /// The text is malformed, has an unknown key or one of `RESERVED_KEYS`, or would prevent the hub from delivering later
 /// releases.
-pub(crate) fn check_config_fragment(source: &str, text: &str) -> Result<(), ConfigError> {
+pub fn check_config_fragment(source: &str, text: &str) -> Result<(), ConfigError> {
     decode_config_fragment(source, text).map(drop)
 }
 

@@ -28,7 +28,7 @@ mod raw;
 mod reload;
 mod remote_write;
 mod resources;
-pub(crate) mod schema;
+pub mod schema;
 mod shared;
 mod summary;
 mod tls;
@@ -48,18 +48,21 @@ use agent_runtime::env::ListenAddress;
 use agent_runtime::interfaces;
 use serde_json::Value;
 
-pub(crate) use block_keys::DEFINITION_FIELDS;
-pub(crate) use files::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
+pub use block_keys::DEFINITION_FIELDS;
+pub use files::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
 pub use flags::agent_flags;
-pub(crate) use flags::flag_for;
+pub use flags::flag_for;
 pub use fleet::FleetLimits;
-pub(crate) use fragment::check_config_fragment;
+pub use fragment::check_config_fragment;
 pub use mesh::GatewaySettings;
 pub use reload::{ReloadDiff, ReloadableConfig, diff_for_reload};
 pub use resources::ResourceLimits;
 pub use shared::SharedResources;
-pub(crate) use unsupported::REJECTED_SETTINGS;
+pub use unsupported::REJECTED_SETTINGS;
 pub use validated_config::{Config, UnixSockets};
+
+/// The default, reloadability and description of each setting, as a table for the reference manual.
+pub const SETTING_DESCRIPTIONS: &str = include_str!("settings.txt");
 
 use crate::release::handover::Handover;
 
@@ -85,7 +88,7 @@ impl ConfigError {
     }
 
     /// The message for the operator: Consul's text, followed by any hints.
-    pub(crate) fn message_with_hints(&self) -> String {
+    pub fn message_with_hints(&self) -> String {
         self.hints.iter().fold(self.message.clone(), |text, hint| format!("{text}\nHint: {hint}"))
     }
 }
@@ -203,7 +206,7 @@ pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfi
 ///
 /// # Errors
 /// A file cannot be read or parsed.
-pub(crate) fn read_string_settings<const N: usize>(
+pub fn read_string_settings<const N: usize>(
     files: &[PathBuf],
     keys: [&str; N],
 ) -> Result<[Option<String>; N], ConfigError> {
@@ -217,10 +220,7 @@ pub(crate) fn read_string_settings<const N: usize>(
 ///
 /// # Errors
 /// A file cannot be read, or the merged settings are invalid, as in [`load`].
-pub(crate) fn load_with_in_memory_files(
-    unwritten: &[(&str, &str)],
-    files: &[PathBuf],
-) -> Result<LoadedConfig, ConfigError> {
+pub fn load_with_in_memory_files(unwritten: &[(&str, &str)], files: &[PathBuf]) -> Result<LoadedConfig, ConfigError> {
     let (mut document, mut warnings) = (ConfigDocument::default(), Vec::new());
     for (name, text) in unwritten {
         document.merge(decode(name, text, Format::Hcl)?);
@@ -233,7 +233,7 @@ pub(crate) fn load_with_in_memory_files(
 ///
 /// # Errors
 /// A file cannot be read or has a malformed definition. The messages match Consul's.
-pub(crate) fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<String>), ConfigError> {
+pub fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<String>), ConfigError> {
     let mut warnings = Vec::new();
     let mut document = ConfigDocument::default();
     files::merge_config_files(paths, None, &mut document, &mut warnings)?;
@@ -370,6 +370,6 @@ fn decode_definitions_at_key<T, E: fmt::Display>(
 }
 
 #[cfg(test)]
-pub(crate) mod effect_tests;
+mod effect_tests;
 #[cfg(test)]
 mod tests;

@@ -10,11 +10,14 @@ use std::sync::LazyLock;
 
 /// The type of a configuration value. Consul does not convert between types, except that it unwraps a single-item list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ValueKind {
+pub enum ValueKind {
+    /// A string.
     Text,
+    /// A boolean.
     Bool,
     /// An integer; fractions are truncated.
     Int,
+    /// A number.
     Float,
     /// A byte size: an integer, or a string with a unit such as `32MiB`.
     Size,
@@ -28,7 +31,7 @@ pub(crate) enum ValueKind {
 
 /// How the agent treats a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum KeySupport {
+pub enum KeySupport {
     /// The key has an effect.
     Used,
     /// The key has no effect. Setting it to a non-default value causes a warning.
@@ -39,8 +42,10 @@ pub(crate) enum KeySupport {
 
 /// The schema of one configuration key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Key {
+pub struct Key {
+    /// The type of the key's value.
     pub kind: ValueKind,
+    /// Whether the key takes effect.
     pub tier: KeySupport,
     /// The default value as a string. Setting the key to this value causes no warning.
     pub default: &'static str,
@@ -351,7 +356,7 @@ static KEY_INDEX: LazyLock<KeyIndex> = LazyLock::new(|| {
 });
 
 /// Whether the string setting at `path` is a duration, based on its name.
-pub(crate) fn is_duration(path: &str) -> bool {
+pub fn is_duration(path: &str) -> bool {
     const DURATION_KEY_SUFFIXES: [&str; 13] = [
         "_interval",
         "_timeout",
@@ -372,17 +377,17 @@ pub(crate) fn is_duration(path: &str) -> bool {
 }
 
 /// Looks up the key at `path`, such as `ports.http`.
-pub(crate) fn find_key(path: &str) -> Option<Key> {
+pub fn find_key(path: &str) -> Option<Key> {
     KEY_INDEX.keys.get(path).copied()
 }
 
 /// Whether `path` names a block that contains other configuration keys, such as `ports`.
-pub(crate) fn has_nested_keys(path: &str) -> bool {
+pub fn has_nested_keys(path: &str) -> bool {
     KEY_INDEX.groups.contains(path)
 }
 
 /// Returns all keys, sorted by path.
-pub(crate) fn all() -> impl Iterator<Item = (&'static str, Key)> {
+pub fn all() -> impl Iterator<Item = (&'static str, Key)> {
     KEY_INDEX.keys.iter().map(|(path, key)| (path.as_str(), *key))
 }
 

@@ -28,7 +28,7 @@ impl Config {
     }
 
     /// Whether HTTPS or encrypted DNS is enabled.
-    pub(crate) fn has_tls_port(&self) -> bool {
+    pub fn has_tls_port(&self) -> bool {
         !self.network.https.is_empty() || !self.network.encrypted_dns.is_empty()
     }
 }

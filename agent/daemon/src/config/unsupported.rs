@@ -15,7 +15,7 @@ use super::{Config, ConfigError};
 const DEFAULT_SERVER_REJOIN_AGE_MAX_NS: i64 = 168 * duration::HOUR;
 
 /// The settings that can be rejected, each with the condition for its rejection as worded in the reference manual.
-pub(crate) const REJECTED_SETTINGS: [(&str, &str); 9] = [
+pub const REJECTED_SETTINGS: [(&str, &str); 9] = [
     ("partition", "unless it is `default`"),
     ("segment", "unless it is empty"),
     ("segments", "if it names a segment"),

@@ -46,7 +46,7 @@ pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> ReportedLimits {
 
 /// Rebuilds a site's limits from the summary that the site reported. The result accepts everything that the site
 /// accepts, and possibly more.
-pub(crate) fn limits_from_summary(summary: &Arc<ReportedLimits>) -> SiteLimits {
+pub fn limits_from_summary(summary: &Arc<ReportedLimits>) -> SiteLimits {
     let reported = Arc::clone(summary);
     SiteLimits {
         hub: None,

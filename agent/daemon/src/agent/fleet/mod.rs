@@ -43,7 +43,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinSet;
 
 pub(super) use kv_revision_fence::KvRevisionFence;
-pub(crate) use limit_summary::limits_from_summary;
+pub use limit_summary::limits_from_summary;
 pub(super) use plan::NodeConfig;
 use plan::NodePlan;
 use source::BundleStatus;

@@ -2,8 +2,9 @@
 //!
 //! The tests compare the fields in `definitions.txt` with the fields that the decoder accepts.
 
+use agent_daemon::config::DEFINITION_FIELDS as TABLE;
+
 use super::table;
-use crate::config::DEFINITION_FIELDS as TABLE;
 
 const INTRODUCTION: &str = "\
 # Service and check definitions

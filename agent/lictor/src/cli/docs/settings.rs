@@ -1,15 +1,14 @@
 //! `settings.md`: every configuration key.
 //!
 //! Names, types, flags and the lists of ignored keys come from the configuration schema. `settings.txt` adds defaults,
-//! reloadability and descriptions. The tests verify the defaults and reloadability against the configuration loader.
+//! reloadability and descriptions.
 
 use std::collections::BTreeSet;
 
-use super::table;
-use crate::config::schema::{self, KeySupport, ValueKind};
-use crate::config::{REJECTED_SETTINGS, flag_for};
+use agent_daemon::config::schema::{self, KeySupport, ValueKind};
+use agent_daemon::config::{REJECTED_SETTINGS, SETTING_DESCRIPTIONS as TABLE, flag_for};
 
-const TABLE: &str = include_str!("settings.txt");
+use super::table;
 
 const INTRODUCTION: &str = "\
 # Settings
@@ -76,54 +75,10 @@ fn format_undescribed_keys(tier: KeySupport) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
-    use crate::config::diff_for_reload;
-    use crate::config::effect_tests::{load_config_with_setting, sample_values};
-
-    /// Each key with its kind, default and reloadability.
-    fn settings() -> impl Iterator<Item = (&'static str, ValueKind, &'static str, &'static str)> {
-        table::rows(TABLE).flat_map(|[names, default, reloadable, about]| {
-            assert!(about.ends_with('.'), "{names} has no description");
-            names.split(' ').map(move |name| {
-                let key = schema::find_key(name).filter(|key| key.tier != KeySupport::Ignored);
-                (name, key.unwrap_or_else(|| panic!("{name} is not a working setting")).kind, default, reloadable)
-            })
-        })
-    }
 
     #[test]
     fn every_supported_setting_is_documented() {
         assert_eq!(format_undescribed_keys(KeySupport::Used), "", "add these to settings.txt");
-    }
-
-    #[test]
-    fn specifying_the_documented_default_is_equivalent_to_omitting_the_setting() {
-        for (name, kind, default, _) in settings() {
-            let Some(literal) = default.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) else { continue };
-            let value = match kind {
-                ValueKind::Text | ValueKind::Size => Value::from(literal),
-                _ => serde_json::from_str(literal).unwrap(),
-            };
-            let mut unset = load_config_with_setting(Some((name, &Value::Null))).unwrap();
-            // Stating the WAN port also opens it.
-            unset.0.wan.is_port_set |= name == "ports.serf_wan";
-            assert!(
-                load_config_with_setting(Some((name, &value))) == Some(unset),
-                "the default of {name} is not {literal}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_reload_applies_exactly_the_reloadable_settings() {
-        let old = load_config_with_setting(None).unwrap().0;
-        for (name, kind, _, reloadable) in settings() {
-            let mut changed =
-                sample_values(kind).into_iter().filter_map(|value| load_config_with_setting(Some((name, &value))));
-            let needs_restart = changed.any(|(new, ..)| !diff_for_reload(&old, &new).ignored.is_empty());
-            assert_eq!(reloadable, if needs_restart { "no" } else { "yes" }, "{name}");
-        }
     }
 }

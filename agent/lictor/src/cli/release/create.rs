@@ -9,13 +9,13 @@ use agent_compat::goflag::ParsedFlags;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::release::{Encoding, Manifest, Package, PlatformBuild, ReleaseFile, ReleaseKey, SignedRelease};
 use agent_core::plugin::signature::SigningKey;
+use agent_daemon::{config, release_package};
 use agent_runtime::env::{Clock, SystemClock};
 
 use super::dist::{Distribution, read_text};
 use super::{ContentStore, directory, show, warn};
 use crate::cli::plugin::sign::read_signing_key;
 use crate::cli::plugin::single_argument;
-use crate::{config, release_package};
 
 /// The Unix time of 2026-01-01T00:00:00Z. A clock that shows an earlier time is wrong. If a release took its sequence
 /// number from such a clock, nodes would reject the release as a replay.

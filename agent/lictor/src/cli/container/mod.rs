@@ -17,10 +17,10 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use agent_daemon::config::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
 use agent_runtime::reexec;
-use ownership::ChownScope;
 
-use crate::config::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
+use ownership::ChownScope;
 
 /// The executable name that activates the entrypoint behavior.
 pub const ENTRYPOINT_NAME: &str = "docker-entrypoint.sh";

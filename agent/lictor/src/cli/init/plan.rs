@@ -7,13 +7,13 @@ use agent_compat::goflag::ParsedFlags;
 use agent_core::ca::enrollment::check_node_name;
 use agent_core::ca::invitation::{Invitation, Invitee, InviteeSettings, check_site_eligibility};
 use agent_core::fleet::release::ReleaseKey;
+use agent_daemon::config::{self, Config};
 use agent_runtime::durable_file::read_bounded;
 use agent_runtime::env::hostname;
 use agent_runtime::host_memory;
 
 use super::error::InitError;
 use super::render::{GENERATED_FILES, GeneratedFile};
-use crate::config::{self, Config};
 
 /// The configuration directory of the system service that lictor's packages install.
 pub(super) const SERVICE_CONFIG_DIR: &str = "/etc/lictor.d";

@@ -7,13 +7,13 @@
 //! plugin of the same name instead. That may be a different version, so a schema violation is only a warning.
 
 use agent_core::local::Definitions;
+use agent_daemon::config::Config;
 use agent_local::plugin::CheckRunParameters;
 use agent_local::plugin::settings::PluginOrigin;
 use agent_template::settings::TemplateSettings;
 use agent_wasm::{Host, WitWorld};
 
 use super::validation::{Mistake, PluginInput, find_mistakes};
-use crate::config::Config;
 
 /// The size limit of a plugin file, in bytes. Larger files are not loaded.
 const FILE_BYTES_MAX: u64 = 64 << 20;

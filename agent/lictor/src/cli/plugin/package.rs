@@ -10,11 +10,11 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::digest::Digest;
 use agent_core::plugin::release::{PORTABLE_TARGET, Release};
 use agent_core::plugin::signature::{Signature, SigningKey};
+use agent_daemon::plugin_updates::offered_version::compress;
 use agent_local::plugin::trust::format_sig_file;
 use agent_wasm::{CompileTarget, Host, PLATFORM, PluginDescription};
 
 use super::{block_on, read_plugin, read_signature, sign};
-use crate::plugin_updates::offered_version::compress;
 
 /// The targets of a release, unless `-target` selects others.
 const TARGETS: [&str; 3] = ["x86_64", "aarch64", PORTABLE_TARGET];

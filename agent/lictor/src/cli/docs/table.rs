@@ -1,9 +1,9 @@
-//! Reads the description tables (`*.txt` in this directory) and writes Markdown tables.
+//! Reads the description tables (`*.txt` in this directory and in `agent_daemon::config`), and writes Markdown.
 //!
 //! A description table starts with a line that names its columns. `# Title` opens a section, and `|` separates the
 //! cells of a row. For each generated page, tests compare the description table with the code.
 
-/// Parses `table`, the text of a `*.txt` file in this directory. Returns the title and the rows of each section.
+/// Parses a description table. Returns the title and the rows of each section.
 pub(super) fn sections<const N: usize>(table: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = [&str; N]>)> {
     table.split("\n# ").skip(1).filter_map(|section| section.split_once('\n')).map(|(title, body)| {
         let rows = body.lines().filter(|line| !line.is_empty()).map(|line| {
@@ -19,8 +19,7 @@ pub(super) fn rows<const N: usize>(table: &str) -> impl Iterator<Item = [&str; N
     sections(table).flat_map(|(_, rows)| rows)
 }
 
-/// Renders each section of `table` as a Markdown heading and table. `table` is the text of a `*.txt` file in this
-/// directory.
+/// Renders each section of a description table as a Markdown heading and table.
 pub(super) fn render<const N: usize, const M: usize>(
     table: &str,
     columns: [&str; M],

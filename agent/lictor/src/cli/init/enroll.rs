@@ -13,13 +13,13 @@ use agent_cluster::wan::first_contact::{FederationError, redeem_wan_invitation};
 use agent_cluster::wan::fleet::first_contact::{FirstContactError, NewSite, SiteAdmission, redeem_site_invitation};
 use agent_core::acl::secondary_tokens::SecondaryTokens;
 use agent_core::ca::invitation::Invitation;
+use agent_daemon::auto_join::find_site_servers;
+use agent_daemon::config::Config;
 use agent_runtime::env::Env;
 
 use super::directories::InitTransaction;
 use super::error::InitError;
 use super::plan::{EnrollmentKind, Plan};
-use crate::auto_join::find_site_servers;
-use crate::config::Config;
 
 /// The result of enrollment.
 pub(super) struct Enrollment {

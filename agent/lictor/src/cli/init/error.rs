@@ -8,8 +8,7 @@ use agent_cluster::wan::fleet::first_contact::FirstContactError;
 use agent_compat::go;
 use agent_core::ca::invitation::{InvitationError, SiteEligibilityError};
 use agent_core::fleet::release::{InvalidReleaseKey, ReleaseKey};
-
-use crate::config::ConfigError;
+use agent_daemon::config::ConfigError;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InitError {
@@ -90,7 +89,7 @@ pub(super) enum InitError {
     #[error("{0}")]
     Hub(#[from] FirstContactError),
     #[error("{0}")]
-    FindSite(#[from] crate::auto_join::FindServersError),
+    FindSite(#[from] agent_daemon::auto_join::FindServersError),
     #[error("could not join the site: {0}")]
     Site(#[from] agent_cluster::ca::site_client::JoinError),
     #[error("the host is initialized, but {0}")]

@@ -3,9 +3,9 @@
 use agent_cli::command::Command;
 use agent_cli::options;
 use agent_compat::goflag::{self, FlagSpec};
+use agent_daemon::config;
 
 use super::commands;
-use crate::config;
 
 /// Returns every flag of a command: the shared flags, then the command's own flags.
 pub fn flags(command: &Command) -> Vec<FlagSpec> {

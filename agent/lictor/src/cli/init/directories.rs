@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
+use agent_daemon::config::{self, Config};
 use agent_runtime::accounts::{look_up_group_id, look_up_user_id};
 use agent_runtime::durable_file::{add_file_name_to_error, read_bounded, remove_durably, replace_secret};
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use super::error::InitError;
 use super::plan::{Options, Plan, SERVICE_CONFIG_DIR};
 use super::render::{GENERATED_FILES, GeneratedFile, MAIN_FILE};
-use crate::config::{self, Config};
 
 /// The file in the data directory that holds the [`InitRecord`].
 const INIT_RECORD_FILE: &str = "init.json";

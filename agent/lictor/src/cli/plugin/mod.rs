@@ -38,7 +38,7 @@ use agent_wasm::{
 };
 pub use command_table::COMMANDS;
 
-use crate::plugin_updates::bundled::{self, INSTALL_ADVICE};
+use agent_daemon::plugin_updates::bundled::{self, INSTALL_ADVICE};
 
 /// Returns the command's only positional argument. `what` names the argument in errors.
 pub(super) fn single_argument(run: &Invocation, what: &str) -> Result<String, Failure> {

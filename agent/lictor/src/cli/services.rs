@@ -10,9 +10,8 @@ use agent_cli::command::{COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, j
 use agent_cli::options::RequestScope;
 use agent_compat::go::{atoi, escape_path, quote};
 use agent_compat::goflag::FlagSpec;
+use agent_daemon::config;
 use serde_json::{Map, Value, json};
-
-use crate::config;
 
 /// The command table rows.
 pub const COMMANDS: &[Command] = &[

@@ -8,13 +8,13 @@ use std::path::Path;
 
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::ItemKind;
+use agent_daemon::plugin_updates::bundled;
 use agent_wasm::{Host, PLATFORM};
 
 use super::plugin_uses::PluginUse;
 use super::{Diagnostic, Directory, SourceLocation};
 use crate::cli::plugin::validation::{Mistake, find_mistakes};
 use crate::cli::plugin::{missing_bundled_plugin_message, script_file};
-use crate::plugin_updates::bundled;
 
 /// Where the sites get a plugin.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,9 +9,8 @@ use agent_cli::options::RequestScope;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_core::ca::invitation::looks_like_invitation;
-
-use crate::agent;
-use crate::config::{self, Config, Format};
+use agent_daemon::agent;
+use agent_daemon::config::{self, Config, Format};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -74,8 +73,8 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         config::validate(&paths, format).map_err(|error| invalid(error.message_with_hints()))?;
     warnings.extend(missing_certificate_warnings(&config));
     warnings.extend(templates.iter().flat_map(agent_template::validate::collect_template_warnings));
-    warnings.extend(crate::plugin_updates::validate::unloadable_plugin_warnings(&config));
-    warnings.extend(crate::plugin_updates::validate::undeclared_plugin_warnings(&config, &definitions));
+    warnings.extend(agent_daemon::plugin_updates::validate::unloadable_plugin_warnings(&config));
+    warnings.extend(agent_daemon::plugin_updates::validate::undeclared_plugin_warnings(&config, &definitions));
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls))
             .map_err(|error| invalid(error.to_string()))?,

@@ -9,12 +9,12 @@ use agent_cli::command::Failure;
 use agent_compat::go;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::release::{ReleaseFile, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
+use agent_daemon::release_package::unpack_bytes;
 use agent_runtime::durable_file::replace_secret;
 
 use super::ContentStore;
 use super::dist::read_text;
 use crate::cli::plugin::read_bounded_file;
-use crate::release_package::unpack_bytes;
 
 const MANIFEST_FILE: &str = "release.json";
 

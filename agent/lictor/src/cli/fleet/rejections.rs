@@ -10,10 +10,10 @@ use agent_core::fleet::desired::check::LabelsBySite;
 use agent_core::fleet::desired::placeholder::PlaceholderValues;
 use agent_core::fleet::desired::{Assignment, ItemKind, Items};
 use agent_core::fleet::report::SitesWithSameLimits;
+use agent_daemon::agent::limits_from_summary;
 
 use super::directory::Directory;
 use super::format_site_list;
-use crate::agent::limits_from_summary;
 
 type ItemName<'a> = (ItemKind, &'a str);
 

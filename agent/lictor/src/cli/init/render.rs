@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use agent_cluster::gossip::encode_key;
 use agent_compat::hcl::quote;
 use agent_core::acl::secondary_tokens::SecondaryTokens;
+use agent_daemon::config::Config;
 use agent_runtime::env::Env;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rand::Rng;
 
 use super::plan::{EnrollmentKind, Plan};
-use crate::config::Config;
 
 /// The name of the main configuration file. The host is initialized once this file exists.
 pub(super) const MAIN_FILE: &str = "init.hcl";

@@ -1,4 +1,9 @@
 //! The `lictor` binary: selects the allocator and runs the command line.
+//!
+//! [`cli`] finds and runs a command. It also has the commands that need more than the HTTP API, and generates the man
+//! pages and `docs/reference`. The agent itself is in [`agent_daemon`].
+
+mod cli;
 
 /// The global allocator. Stored records consist of many small allocations, which one thread may allocate and another
 /// may free. With the C library's allocator, those allocations take a third of the time of a write, and memory is never
@@ -7,5 +12,5 @@
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    agent_daemon::cli::main()
+    cli::main()
 }

@@ -8,11 +8,11 @@ use agent_compat::{go, text};
 use agent_core::digest::Digest;
 use agent_core::fleet::release::{FILE_BYTES_MAX, PlatformBuild};
 use agent_core::plugin::release::PORTABLE_TARGET;
+use agent_daemon::release_package::elf_architecture;
 use flate2::read::GzDecoder;
 
 use super::ContentStore;
 use crate::cli::plugin::read_bounded_file;
-use crate::release_package::elf_architecture;
 
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
 
