@@ -84,6 +84,7 @@ pub mod store;
 pub mod subscription;
 pub mod token_bucket;
 pub mod trace;
+mod version_0_7;
 pub mod wan;
 pub mod watch;
 

@@ -20,6 +20,10 @@ pub use facts::{
     UnrenderedTemplate,
 };
 
+// Version 0.7 exposed this through `agent-api`.
+#[doc(hidden)]
+pub use self::TemplateReadFailure as DataFault;
+
 /// The maximum number of names that one message lists.
 const LISTED_NAMES_MAX: usize = 10;
 

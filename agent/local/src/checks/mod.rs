@@ -98,7 +98,7 @@ impl Prober for SystemProber {
             let of_agent = self
                 .agent_tls
                 .as_ref()
-                .filter(|_| !spec.permit.withholds_certificate)
+                .filter(|_| !spec.permit.withholds_certificate && !spec.without_agent_tls)
                 .and_then(|tls| tls.health_check_connector());
             let connector = of_agent.as_deref().unwrap_or(&self.tls);
             match &spec.kind {

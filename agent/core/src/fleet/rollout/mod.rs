@@ -42,3 +42,7 @@ pub use record::{Activity, Counts, Phase, Rollout, RolloutHead, RolloutMember, S
 pub use revision_parts::RevisionPart;
 pub use selection::{SiteFacts, Sites};
 pub use targets::TargetRevisions;
+
+// Version 0.7 exposed these through `agent-api`.
+#[doc(hidden)]
+pub use self::{CountOrPercent as Amount, StageScope as Scope};
