@@ -83,7 +83,7 @@ area NAME *ARGS:
     #!/usr/bin/env bash
     set -euo pipefail
     case $1 in
-    fleet) packages='none()'
+    fleet) packages='package(agent-fleet*)'
         modules='fleet|site_|desired_state|rollout|stranding|updates?::|release|dialing|(alert::tests|notify)::sites' ;;
     mesh) packages='package(agent-proxy)' modules='(stalled_)?mesh|gateway|intention|last_known|power_cut::' ;;
     plugins) packages='package(agent-wasm)' modules='plugin|sdk::|discovery::|notify::|measurements::' ;;

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use agent_cluster::wan::LinkView;
-use agent_cluster::wan::fleet::Fleet;
 use agent_core::fleet::report::SiteOverview;
 use agent_core::leader::autopilot::Report;
 use agent_core::state::State;
 use agent_core::state::tables::UnixMs;
+use agent_fleet::Fleet;
 use agent_gossip::{Counters, Stats};
 use agent_local::plugin::{PluginMetric, Plugins};
 use agent_raft::consensus;

@@ -4,10 +4,10 @@
 #![no_main]
 
 use agent_core::fleet::Labels;
-use agent_core::fleet::values::exposition::Exposition;
-use agent_core::fleet::values::recent::{RecentValues, memory_limit_per_site_bytes};
-use agent_core::fleet::values::remote_write::RemoteWriteQueue;
-use agent_core::fleet::values::wire::{BatchDecoder, BatchEncoder};
+use agent_fleet_rules::values::exposition::Exposition;
+use agent_fleet_rules::values::recent::{RecentValues, memory_limit_per_site_bytes};
+use agent_fleet_rules::values::remote_write::RemoteWriteQueue;
+use agent_fleet_rules::values::wire::{BatchDecoder, BatchEncoder};
 use libfuzzer_sys::fuzz_target;
 
 /// 2027-01-01T00:00:00Z.

@@ -37,7 +37,7 @@ pub fn is_site_request_token(secret: &str) -> bool {
 }
 
 /// A guard for a temporary token. The token is valid until the guard is dropped.
-pub(crate) struct DelegatedTokenGuard<'a> {
+pub struct DelegatedTokenGuard<'a> {
     access: &'a AccessControl,
     secret: String,
 }
@@ -62,7 +62,7 @@ impl AccessControl {
 
     /// Creates a temporary token for a remote caller. `index` is the local index at which the caller's permissions last
     /// changed.
-    pub(crate) fn create_delegated_token(&self, caller: Caller, index: Index) -> DelegatedTokenGuard<'_> {
+    pub fn create_delegated_token(&self, caller: Caller, index: Index) -> DelegatedTokenGuard<'_> {
         let secret = format!(
             "{}{}",
             if caller.site.is_some() { SITE_CALLER_SECRET_PREFIX } else { DELEGATED_SECRET_PREFIX },
@@ -79,7 +79,7 @@ impl AccessControl {
 
     /// Resolves a token from this datacenter's state. Returns its permissions in `datacenter`, and its expiry time
     /// (zero if it never expires).
-    pub(crate) fn caller_permissions_in_datacenter(
+    pub fn caller_permissions_in_datacenter(
         &self,
         store: &Store,
         secret: &str,

@@ -18,7 +18,7 @@ use agent_runtime::env::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-pub use supervisor::{Deps, run};
+pub use supervisor::{Deps, SiteSource, run};
 
 /// Delivers notifications. The agent's plugins implement this trait, and the simulator supplies its own implementation.
 pub trait NotificationSender: Send + Sync {

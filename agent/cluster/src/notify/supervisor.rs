@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use agent_core::alert::declared_notifiers::{self, UnusedNotifierCleanup};
 use agent_core::alert::settings::NotifierDeclarations;
+use agent_core::fleet::report::SiteOverview;
 use agent_core::level::ALERTS_LEVEL;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::store::{Store, Watch};
@@ -15,13 +16,13 @@ use agent_raft::Consensus;
 use agent_runtime::env::Env;
 use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Metrics;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::{Notifiers, runner};
 use crate::leader::levels::FeatureLevels;
 use crate::leader::{Leader, LeaderScope};
-use crate::wan::fleet::Fleet;
 use crate::{Server, ServerError};
 
 /// The delay after a failed read or write of the replicated state.
@@ -31,12 +32,21 @@ pub(super) const RAFT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Raft members.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The sites of a hub.
+pub trait SiteSource: Send + Sync {
+    /// Returns a receiver that is notified when a site's report or connection changes.
+    fn site_changes(&self) -> watch::Receiver<u64>;
+
+    /// Returns an overview of every site, sorted by name.
+    fn site_overviews(&self) -> Vec<SiteOverview>;
+}
+
 /// The dependencies of a server's notifiers.
 pub struct Deps {
     /// The notifiers.
     pub notifiers: Arc<Notifiers>,
     /// The hub's fleet of sites. Notifiers read the sites' states from it.
-    pub fleet: Arc<Fleet>,
+    pub fleet: Arc<dyn SiteSource>,
     /// This server's node ID.
     pub node_id: String,
     /// This server's node name.

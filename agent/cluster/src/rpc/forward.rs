@@ -63,7 +63,7 @@ impl<'a> HttpHead<'a> {
 }
 
 /// Builds a header map, skipping invalid headers. The values share the buffer of `message`.
-pub(crate) fn header_map(headers: &[(&str, &[u8])], message: &Bytes) -> HeaderMap {
+pub fn header_map(headers: &[(&str, &[u8])], message: &Bytes) -> HeaderMap {
     let mut map = HeaderMap::with_capacity(headers.len());
     for (name, value) in headers {
         let value = HeaderValue::from_maybe_shared(message.slice_ref(value));

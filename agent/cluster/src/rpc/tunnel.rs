@@ -44,7 +44,7 @@ pub enum TunnelTarget {
     Peer(String),
     /// A port at a fleet site. The tunnel request still contains a [`ProxyAddress`], but the server ignores all of its
     /// fields except the token. The tunnel's data starts with a reply; read it with
-    /// [`crate::wan::fleet::forward::read_reply`].
+    /// `agent_fleet::forward::read_reply`.
     Forward(PortForwardRequest),
 }
 

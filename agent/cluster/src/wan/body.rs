@@ -53,7 +53,7 @@ pub(super) fn take_length(headers: &mut HeaderMap) -> Option<usize> {
 
 /// Reads the rest of `stream` as a response body. A short body is returned whole, and a long body in chunks as it
 /// arrives.
-pub(super) async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>) -> io::Result<Content> {
+pub async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>) -> io::Result<Content> {
     let check_length = move |read: usize| match length {
         Some(length) if length != read => Err(io::Error::other(format!("received {read} of {length} bytes"))),
         _ => Ok(()),
@@ -72,7 +72,7 @@ pub(super) async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>
 }
 
 /// Copies a stream until it ends or the body is dropped. Returns the number of bytes.
-pub(super) async fn copy_to_body(mut from: impl AsyncRead + Unpin, to: &ChunkSender) -> io::Result<usize> {
+pub async fn copy_to_body(mut from: impl AsyncRead + Unpin, to: &ChunkSender) -> io::Result<usize> {
     let mut total = 0;
     loop {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);

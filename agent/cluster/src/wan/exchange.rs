@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use agent_core::fleet::release::transfer::{ChunkLookupScope, ChunkRequest};
+use agent_core::fleet::report::ConnectionDetails;
 use agent_core::peering::PeerHandshake;
 use agent_core::wan::Server;
 use bytes::Bytes;
@@ -116,6 +117,13 @@ pub struct DuplicateConnectionCheck {
     pub address: SocketAddr,
 }
 
+impl DuplicateConnectionCheck {
+    /// Describes a new connection of `site`.
+    pub fn new(site: &str, presence: &ConnectionDetails) -> DuplicateConnectionCheck {
+        DuplicateConnectionCheck { site: site.to_owned(), instance: presence.instance, address: presence.address }
+    }
+}
+
 /// The identity of the server that opened a WAN connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Handshake {
@@ -156,7 +164,7 @@ pub async fn write_message<T: Serialize>(
 
 /// Writes `head` as a message without a payload, and then the first bytes of the stream's raw data. Those bytes are
 /// passed in `follows`.
-pub(crate) async fn write_stream_head<T: Serialize>(
+pub async fn write_stream_head<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     head: &T,
     follows: &[u8],
@@ -165,7 +173,7 @@ pub(crate) async fn write_stream_head<T: Serialize>(
 }
 
 /// Encodes the length prefix and the head of a message. The caller must append a payload of `payload_bytes` bytes.
-pub(super) fn encode_message_head<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result<Vec<u8>> {
+pub fn encode_message_head<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result<Vec<u8>> {
     let mut message = postcard::to_extend(head, vec![0; 4]).map_err(io::Error::other)?;
     let length = u32::try_from(message.len() - 4 + payload_bytes).map_err(io::Error::other)?;
     message[..4].copy_from_slice(&length.to_be_bytes());
@@ -202,7 +210,7 @@ pub async fn read_message_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), 
 }
 
 /// Reads `length` bytes.
-pub(super) async fn read_exactly(stream: &mut (impl AsyncRead + Unpin + ?Sized), length: usize) -> io::Result<Bytes> {
+pub async fn read_exactly(stream: &mut (impl AsyncRead + Unpin + ?Sized), length: usize) -> io::Result<Bytes> {
     let mut message = Vec::new();
     // Let the buffer grow as bytes arrive, instead of allocating `length` bytes in advance.
     stream.take(length as u64).read_to_end(&mut message).await?;

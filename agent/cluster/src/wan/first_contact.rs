@@ -26,7 +26,7 @@ use crate::rpc::frame::ReplyHead;
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// How long to wait for the inviter to learn that the connection is closed.
-pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
@@ -46,7 +46,7 @@ pub enum FederationError {
 }
 
 /// Opens an endpoint with a temporary server certificate from `ca`.
-pub(super) fn open_endpoint(
+pub fn open_endpoint(
     env: &Env,
     identity: &ServerIdentity,
     ca: &AgentCa,
@@ -61,7 +61,7 @@ pub(super) fn open_endpoint(
 }
 
 /// Authenticates the datacenter that has issued an invitation. Ignores dates, because a new host has no reliable time.
-pub(super) fn verify_inviter(uplink: &Uplink, invitation: &Invitation, own: &ServerIdentity) -> Result<(), String> {
+pub fn verify_inviter(uplink: &Uplink, invitation: &Invitation, own: &ServerIdentity) -> Result<(), String> {
     match uplink.chain.iter().find(|ca| Digest::of(ca) == invitation.authority) {
         Some(ca) => verify_against_pinned_ca(ca, &uplink.chain, &invitation.datacenter, own).map(drop),
         None => Err("its certificate is not signed by the CA in the invitation".to_owned()),

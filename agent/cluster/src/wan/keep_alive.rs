@@ -24,11 +24,11 @@ const UNTUNED_KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// The delay before the first probe of how long the NAT keeps an idle connection. A new connection's initial traffic
 /// normally ends within this time.
-pub(super) const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
+pub const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
 
 /// To probe the NAT, this side asks the other side to send a reply after a delay. That delay is the keepalive interval
 /// minus this duration, so that the reply is due before this side's next keepalive.
-pub(super) const KEEP_ALIVE_DELAY_AFTER_REPLY: Duration = Duration::from_secs(1);
+pub const KEEP_ALIVE_DELAY_AFTER_REPLY: Duration = Duration::from_secs(1);
 
 /// The time allowed for sending a probe and receiving its acknowledgment, in addition to one round trip.
 const PROBE_SEND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -72,14 +72,14 @@ async fn adapt_to_nat(links: &Links, uplink: &Uplink) -> Infallible {
 }
 
 /// What happened during one keepalive interval.
-pub(super) struct IntervalOutcome {
+pub struct IntervalOutcome {
     probe: Option<NatProbeResult>,
     /// Whether the interval proved too long.
     pub is_shortened: bool,
 }
 
 /// Waits for one keepalive interval, and adjusts the next. A probe that is due travels as a trailer of `ping`.
-pub(super) async fn run_one_interval(
+pub async fn run_one_interval(
     env: &Env,
     uplink: &Uplink,
     ping: &impl Serialize,
@@ -136,7 +136,7 @@ async fn send_probe(uplink: &Uplink, ping: &impl Serialize, delay: Duration) -> 
 }
 
 /// Answers a ping. If `ping_trailer` contains a probe, first waits for the delay that it requests, and returns it.
-pub(super) async fn answer_ping(ping_trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<Option<NatProbe>> {
+pub async fn answer_ping(ping_trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<Option<NatProbe>> {
     let Ok(Some(probe)) = trailer::decode::<NatProbe>(ping_trailer) else {
         return write_message(&mut stream, &(), &[]).await.map(|()| None);
     };

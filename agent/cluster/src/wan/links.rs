@@ -32,7 +32,7 @@ use super::transports::TransportChoices;
 use super::{Deps, DialFailureView, LinkView, ServerIdentity, Wan};
 
 /// A server's name: `n1.dc1`.
-pub(super) type ServerName = Arc<str>;
+pub type ServerName = Arc<str>;
 
 /// A path to a server: the connection to the first hop, and the rest of the route.
 #[derive(Clone)]
@@ -93,38 +93,40 @@ struct Link {
 }
 
 /// The WAN gossip pool, and this server's open connections to its members.
-pub(super) struct Links {
-    pub env: Env,
+pub struct Links {
+    pub(super) env: Env,
+    /// This server.
     pub identity: ServerIdentity,
     own_name: ServerName,
+    /// The other parts of this server.
     pub deps: Deps,
     /// `wan.keep_alive`.
-    pub keep_alive: Duration,
+    pub(super) keep_alive: Duration,
     /// The primary datacenter; empty for this one.
-    pub primary: String,
+    pub(super) primary: String,
     /// The servers and targets that have recently failed a request.
-    pub request_failures: RequestFailures,
-    pub fleet: Arc<dyn SiteConnections>,
+    pub(super) request_failures: RequestFailures,
+    pub(super) fleet: Arc<dyn SiteConnections>,
     cache: Arc<SharedRemoteCache>,
     pool: Mutex<Pool>,
     /// When the pool's next tick is due.
     deadline: watch::Sender<Option<agent_core::Instant>>,
     open: Mutex<BTreeMap<ServerName, Vec<Link>>>,
     /// The last dial error, by address.
-    pub failures: ArcSwap<BTreeMap<String, String>>,
+    pub(super) failures: ArcSwap<BTreeMap<String, String>>,
     /// A counter that is incremented when a connection or a pool member changes, or when the set of excluded
     /// datacenters may have changed.
     pub changed: watch::Sender<u64>,
     /// Limits the gossip messages in flight: each message holds a permit.
     messages: Arc<Semaphore>,
     /// The connections to cluster peers, which are not members of the pool.
-    pub peers: Peers,
+    pub(super) peers: Peers,
     /// The transport to try first for each dialed address.
-    pub transports: TransportChoices,
+    pub(super) transports: TransportChoices,
 }
 
 impl Links {
-    pub fn new(wan: &Wan, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Arc<Links> {
+    pub(super) fn new(wan: &Wan, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Arc<Links> {
         Arc::new(Links {
             env: wan.env.clone(),
             own_name: wan.advertised_member_record().name,
@@ -155,7 +157,7 @@ impl Links {
     }
 
     /// Returns this server's own member record.
-    pub fn own_member_record(&self) -> Server {
+    pub(super) fn own_member_record(&self) -> Server {
         self.pool().me().clone()
     }
 
@@ -167,7 +169,7 @@ impl Links {
     }
 
     /// Returns the reason why a datacenter is excluded from the pool, or `None` if it is not excluded.
-    pub fn pool_exclusion_reason(&self, datacenter: &str) -> Option<WanPoolExclusionReason> {
+    pub(super) fn pool_exclusion_reason(&self, datacenter: &str) -> Option<WanPoolExclusionReason> {
         self.deps
             .store
             .read(|state| state.wan_pool_exclusion_reason(datacenter))
@@ -175,7 +177,7 @@ impl Links {
     }
 
     /// The reachable servers of a datacenter, nearest first.
-    pub fn paths(&self, datacenter: &str) -> Vec<(ServerName, ServerPath)> {
+    pub(super) fn paths(&self, datacenter: &str) -> Vec<(ServerName, ServerPath)> {
         let matches =
             |(server, status): &(&Server, Status)| *status == Status::Alive && *server.datacenter == *datacenter;
         let names: Vec<ServerName> =
@@ -187,7 +189,7 @@ impl Links {
     }
 
     /// The best path to a server.
-    pub fn best_path_to(&self, name: &str) -> Option<ServerPath> {
+    pub(super) fn best_path_to(&self, name: &str) -> Option<ServerPath> {
         let route = self.pool().route(name)?;
         let (first, behind) = route.through.split_first()?;
         Some(ServerPath {
@@ -199,18 +201,18 @@ impl Links {
     }
 
     /// Whether every connection of a path still works, as far as this server knows.
-    pub fn is_intact(&self, path: &ServerPath) -> bool {
+    pub(super) fn is_intact(&self, path: &ServerPath) -> bool {
         let mut hops = [&path.first].into_iter().chain(&path.behind).zip(&path.behind);
         path.uplink.is_responsive() && hops.all(|(from, to)| self.pool().directory().are_connected(from, to))
     }
 
     /// The connections between this datacenter and another.
-    pub fn datacenter_links(&self, datacenter: &str) -> DatacenterLinks {
+    pub(super) fn datacenter_links(&self, datacenter: &str) -> DatacenterLinks {
         DatacenterLinks::of(&mut self.pool(), datacenter)
     }
 
     /// Whether all servers of a datacenter were pruned from the pool.
-    pub fn is_pruned(&self, datacenter: &str) -> bool {
+    pub(super) fn is_pruned(&self, datacenter: &str) -> bool {
         self.pool().is_pruned(datacenter)
     }
 
@@ -220,7 +222,7 @@ impl Links {
     }
 
     /// Whether `datacenter` belongs to the WAN pool, even if it has been unreachable since this server started.
-    pub(crate) fn is_in_wan_pool(&self, datacenter: &str) -> bool {
+    pub fn is_in_wan_pool(&self, datacenter: &str) -> bool {
         self.cache.datacenter_link_kind(datacenter) == Some(DatacenterLinkKind::Pool) || self.has_members_in(datacenter)
     }
 
@@ -238,7 +240,7 @@ impl Links {
     }
 
     /// The open connections.
-    pub fn connection_views(&self) -> Vec<LinkView> {
+    pub(super) fn connection_views(&self) -> Vec<LinkView> {
         let view = |name: &ServerName, Link { uplink, datacenter, since, direction, .. }: &Link| {
             LinkView::new(name.clone(), datacenter.clone(), uplink, *since, *direction == LinkDirection::Outbound)
         };
@@ -255,7 +257,7 @@ impl Links {
     }
 
     /// The best working connection to a server. Both ends choose the same: the newest that the smaller name has dialed.
-    pub fn connection_to(&self, name: &str) -> Option<Uplink> {
+    pub(super) fn connection_to(&self, name: &str) -> Option<Uplink> {
         let open = self.lock_open_links();
         let prefers_outbound = *self.own_name < *name;
         let working = open.get(name)?.iter().filter(|link| link.uplink.is_responsive());
@@ -265,7 +267,7 @@ impl Links {
     }
 
     /// Tests whether the connections to a server still work.
-    pub fn probe(&self, name: &str) {
+    pub(super) fn probe(&self, name: &str) {
         self.lock_open_links().get(name).into_iter().flatten().for_each(|link| link.uplink.expect_reply());
     }
 
@@ -302,7 +304,7 @@ impl Links {
     }
 
     /// The connected servers. A remote server counts only while it responds, so that a silent one is dialed again.
-    pub fn neighbors(&self) -> BTreeSet<ServerName> {
+    pub(super) fn neighbors(&self) -> BTreeSet<ServerName> {
         let counts = |link: &Link| *link.datacenter == self.identity.datacenter || link.uplink.is_responsive();
         self.lock_open_links()
             .iter()
@@ -312,7 +314,7 @@ impl Links {
     }
 
     /// Adds a connection to an authenticated server.
-    pub fn add(self: &Arc<Self>, server: &Server, uplink: Uplink, direction: LinkDirection) {
+    pub(super) fn add(self: &Arc<Self>, server: &Server, uplink: Uplink, direction: LinkDirection) {
         tracing::info!(server = %server.name, address = %uplink.address(), "WAN connection established");
         let registry_index = self.site_registry_modify_index(&server.datacenter);
         let link = Link {
@@ -381,7 +383,7 @@ impl Links {
     }
 
     /// Passes the list of working connections to the state machine of the WAN gossip pool.
-    pub fn report_links_to_pool(self: &Arc<Self>) {
+    pub(super) fn report_links_to_pool(self: &Arc<Self>) {
         let rtt_us =
             |links: &Vec<Link>| links.iter().rfind(|link| link.uplink.is_responsive()).map(|link| link.uplink.rtt_us());
         // Read the connections under the pool's lock. Otherwise two concurrent calls could pass their lists out of
@@ -398,7 +400,7 @@ impl Links {
     }
 
     /// Wakes the subscribers of [`Links::changed`].
-    pub fn notify_change_subscribers(&self) {
+    pub(super) fn notify_change_subscribers(&self) {
         self.changed.send_modify(|count| *count += 1);
     }
 }

@@ -22,8 +22,7 @@
 //! cache/               the last responses of other datacenters, also on disk
 //! failover.rs          prepared query failover
 //! serving.rs           serves or relays incoming requests
-//! site_connections.rs  the interface to `fleet/`
-//! fleet/               connections between a hub and its sites; no other file here imports it
+//! site_connections.rs  the interface to the `agent-fleet` crate
 //! peers.rs             connections to cluster peers
 //! ```
 //!
@@ -46,9 +45,8 @@ mod datacenters;
 pub mod exchange;
 mod failover;
 pub mod first_contact;
-pub mod fleet;
 mod handshake;
-mod keep_alive;
+pub mod keep_alive;
 mod links;
 mod member_connection;
 mod names;
@@ -58,7 +56,7 @@ mod records;
 mod remote;
 mod serving;
 mod sharing;
-mod site_connections;
+pub mod site_connections;
 mod tcp_port;
 mod transports;
 mod trust;
@@ -184,9 +182,12 @@ impl ServerIdentity {
 
 /// The WAN connections of one server.
 pub struct Wan {
-    env: Env,
-    settings: WanSettings,
-    identity: ServerIdentity,
+    /// The clock, the network and the source of randomness.
+    pub env: Env,
+    /// The WAN settings.
+    pub settings: WanSettings,
+    /// This server.
+    pub identity: ServerIdentity,
     /// The WAN pool and its connections. Set when the port is open.
     links: OnceLock<Weak<Links>>,
     /// The connections between a hub and its sites. Set before the server accepts requests.
@@ -264,7 +265,7 @@ impl Wan {
     }
 
     /// Registers the site connections and the replicated state, which exist only once the Raft node is running.
-    fn attach_site_connections(&self, fleet: Arc<dyn SiteConnections>, store: Arc<Store>) {
+    pub fn attach_site_connections(&self, fleet: Arc<dyn SiteConnections>, store: Arc<Store>) {
         self.fleet.get_or_init(|| fleet);
         self.store.get_or_init(|| store);
     }

@@ -286,7 +286,7 @@ async fn read_and_dispatch_request(
 }
 
 /// Resolves when the remote side has closed its half of the stream.
-pub(super) async fn until_closed(from: &mut (impl AsyncRead + Unpin)) {
+pub async fn until_closed(from: &mut (impl AsyncRead + Unpin)) {
     while matches!(from.read(&mut [0; 16]).await, Ok(1..)) {}
 }
 

@@ -1,7 +1,7 @@
 //! The interface between the WAN transport and the site connections, which link a hub with its sites.
 //!
-//! Site connections share the WAN port, certificate and framing, so `fleet` depends on the rest of `wan`. The rest of
-//! `wan` depends only on [`SiteConnections`].
+//! Site connections share the WAN port, certificate and framing, so `agent-fleet` depends on this crate. This crate
+//! knows only [`SiteConnections`].
 
 use std::io;
 use std::sync::Arc;
@@ -14,31 +14,38 @@ use agent_tls::WanTls;
 use agent_uplink::{Dialer, TrafficClass, Uplink};
 
 use super::exchange::SiblingRequest;
-use super::links::Links;
 use super::{DialFailureView, RemoteError};
 use crate::rpc::frame::ProxyAddress;
 
+pub use super::body::{copy_to_body, read_body};
+pub use super::links::{Links, ServerName};
+pub use super::serving::until_closed;
+pub use super::trust::verify_against_pinned_ca;
+
 /// A future that serves an accepted site connection until the connection ends.
-pub(super) type SiteConnectionFuture = BoxFuture<'static, ()>;
+pub type SiteConnectionFuture = BoxFuture<'static, ()>;
 
 /// Why a hub did not accept a site connection.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
-pub(super) struct SiteHandshakeError {
+pub struct SiteHandshakeError {
     /// The name that the device gave, if that name is valid. The device may have failed to prove it.
     pub site: Option<String>,
+    /// The reason for closing the connection.
     pub reason: String,
 }
 
 /// The route of a request over site connections: the destination datacenter, and the sites or hubs to try as the next
 /// hop.
-pub(super) struct SiteRoute<'a> {
+pub struct SiteRoute<'a> {
+    /// The destination.
     pub datacenter: &'a str,
+    /// The next hops, in the order in which to try them.
     pub next_hops: Vec<String>,
 }
 
 /// This server's connections to its sites and to its hubs.
-pub(super) trait SiteConnections: Send + Sync {
+pub trait SiteConnections: Send + Sync {
     /// Runs the background work of a hub and of a site while the WAN port is open.
     fn run(self: Arc<Self>, links: Arc<Links>) -> BoxFuture<'static, ()>;
 

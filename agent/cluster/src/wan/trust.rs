@@ -105,7 +105,7 @@ pub(super) fn identify_server_by_ca_digest(
 
 /// Verifies that `ca` has issued a server certificate for `datacenter`. Returns the certificate's validity period, but
 /// does not check whether the certificate is currently valid.
-pub(super) fn verify_against_pinned_ca(
+pub fn verify_against_pinned_ca(
     ca: &[u8],
     chain: &[CertificateDer<'_>],
     datacenter: &str,

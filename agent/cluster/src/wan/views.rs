@@ -26,7 +26,7 @@ pub struct LinkView {
 }
 
 impl LinkView {
-    pub(super) fn new(
+    pub fn new(
         server: ServerName,
         datacenter: Arc<str>,
         uplink: &Uplink,

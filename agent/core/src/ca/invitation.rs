@@ -113,7 +113,7 @@ pub enum SiteEligibilityError {
     )]
     HubIsPrimary { hub: String },
     /// The datacenter's name is not a valid site name.
-    #[error("{}", crate::fleet::admission::Rejection::Malformed)]
+    #[error("{}", crate::fleet::wire::Rejection::Malformed)]
     InvalidName,
 }
 

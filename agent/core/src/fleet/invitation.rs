@@ -84,11 +84,13 @@ impl SiteInvitation {
     }
 }
 
-pub(super) fn document_id(id: u64) -> String {
+/// The ID of an invitation's document.
+pub fn document_id(id: u64) -> String {
     format!("{INVITATION_DOCUMENT_PREFIX}{id:016x}")
 }
 
-pub(super) fn put_invitation_op(id: u64, record: &VersionedRecord<SiteInvitation>) -> DocumentOp {
+/// Returns the check-and-set that stores `record`.
+pub fn put_invitation_op(id: u64, record: &VersionedRecord<SiteInvitation>) -> DocumentOp {
     let mut document = encode(&document_id(id), record);
     document.expires_ms = record.content.known.until_ms.saturating_add(INVITATION_RETENTION_MS);
     DocumentOp::Put { document: Box::new(document), cas: Some(record.index) }

@@ -53,7 +53,7 @@ pub fn next_revision_id(state: &State) -> RevisionId {
 }
 
 /// The number for the next rollout.
-pub(crate) fn next_rollout_id(state: &State) -> u64 {
+pub fn next_rollout_id(state: &State) -> u64 {
     HighestIssuedIds::from_state(state).rollout.saturating_add(1)
 }
 

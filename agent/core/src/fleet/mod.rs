@@ -7,17 +7,12 @@
 //! authority (CA). The WAN pool does not trust the CAs in that collection, so a site cannot authenticate as a member of
 //! the pool.
 
-pub mod access;
-pub mod admission;
 pub mod applied;
-pub mod batches;
 pub mod blob;
-pub mod ca_rotation;
 pub mod clients;
 pub mod delivery;
 pub mod desired;
 pub mod diagnostics;
-pub mod dial;
 pub mod evidence;
 pub mod failover;
 pub mod forward;
@@ -32,8 +27,6 @@ pub mod registry;
 pub mod release;
 pub mod report;
 pub mod rollout;
-#[cfg(test)]
-mod tests;
 pub mod ticket;
 pub mod traffic;
 pub mod trailer;

@@ -165,7 +165,8 @@ impl Site {
         changes
     }
 
-    pub(super) fn labels_lost_in_restore(&self, restored_ms: UnixMs) -> Option<&Labels> {
+    /// The labels that the site had before the hub's restore at `restored_ms`, if they are known.
+    pub fn labels_lost_in_restore(&self, restored_ms: UnixMs) -> Option<&Labels> {
         self.lost_labels.as_ref().filter(|lost| lost.restored_ms == restored_ms).map(|lost| &lost.labels)
     }
 
@@ -188,13 +189,14 @@ impl Site {
     ///
     /// An operator can let a revoked device return by giving it a new invitation. So the result is false if the device
     /// presents an `invitation` other than the one that it held when it was revoked.
-    pub(super) fn is_device_revoked(&self, ca: &PinnedCa, invitation: Option<u64>) -> bool {
+    pub fn is_device_revoked(&self, ca: &PinnedCa, invitation: Option<u64>) -> bool {
         let fingerprint = ca.fingerprint();
         let mut revocations = self.revoked.iter().filter(|revoked| revoked.fingerprint == fingerprint);
         revocations.any(|revoked| invitation.is_none() || revoked.invitation == invitation)
     }
 
-    pub(super) fn revoke(&mut self, device: &Device) {
+    /// Records that `device` may no longer connect as this site.
+    pub fn revoke(&mut self, device: &Device) {
         self.revoked.push(RevokedDevice { fingerprint: device.ca.fingerprint(), invitation: device.invitation });
         self.revoked.drain(..self.revoked.len().saturating_sub(REVOKED_KEYS_MAX));
     }
@@ -229,7 +231,7 @@ impl State {
 
     /// Returns the name of the site whose device has the CA `ca`. The lookup ignores CAs that come from a site's
     /// `ca_file` setting, because several sites may share such a CA.
-    pub(super) fn site_with_ca(&self, ca: &PinnedCa) -> Option<String> {
+    pub fn site_with_ca(&self, ca: &PinnedCa) -> Option<String> {
         let document = self.document_by_name(Collection::Site, &ca.fingerprint()).value?;
         document.id.strip_prefix(SITE_DOCUMENT_PREFIX).map(str::to_owned)
     }
@@ -244,7 +246,8 @@ fn document_id(name: &str) -> String {
     format!("{SITE_DOCUMENT_PREFIX}{name}")
 }
 
-pub(super) fn load_or_new(state: &State, name: &str) -> VersionedRecord<Site> {
+/// Returns the record of a site, or an empty one.
+pub fn load_or_new(state: &State, name: &str) -> VersionedRecord<Site> {
     state.site(name).unwrap_or_else(|| new_record(Site::default()))
 }
 
@@ -257,7 +260,7 @@ fn load_existing(state: &State, name: &str) -> Result<VersionedRecord<Site>, Sit
 /// The hub identifies a site's device by its CA. If the device has generated that CA itself, no other site may use it.
 /// The operation enforces this by putting the CA's fingerprint into `Document::names`, whose values must be unique. It
 /// does not do so for a CA from the `ca_file` setting, because several sites may share that CA.
-pub(super) fn save_site_op(name: &str, record: &VersionedRecord<Site>) -> DocumentOp {
+pub fn save_site_op(name: &str, record: &VersionedRecord<Site>) -> DocumentOp {
     let own_ca = record.content.known.device.iter().filter(|device| !device.external_ca);
     let names = own_ca.map(|device| device.ca.fingerprint()).collect();
     let document = Document { names, ..encode(&document_id(name), record) };

@@ -17,7 +17,7 @@ use crate::state::State;
 pub const ADMISSION_TICKET_BYTES_MAX: usize = 3 << 10;
 
 /// The content of a verified admission ticket, which is the hub's signed record that it has admitted a site.
-pub(super) struct AdmissionTicket {
+pub struct AdmissionTicket {
     /// The site's labels when the ticket was issued. `None` if they were too large, or if version 0.7 issued the
     /// ticket.
     pub labels: Option<Labels>,
@@ -34,7 +34,7 @@ impl State {
     }
 
     /// Verifies that this hub issued the admission `ticket` for `site` and `ca`, and returns the ticket's content.
-    pub(super) fn verify_admission_ticket(&self, site: &str, ca: &PinnedCa, ticket: &str) -> Option<AdmissionTicket> {
+    pub fn verify_admission_ticket(&self, site: &str, ca: &PinnedCa, ticket: &str) -> Option<AdmissionTicket> {
         let (signature, suffix) = ticket.split_at(ticket.find(' ').unwrap_or(ticket.len()));
         let text = text_to_sign(site, ca, suffix);
         hmac::verify(&self.admission_signing_key()?, text.as_bytes(), &STANDARD.decode(signature).ok()?).ok()?;

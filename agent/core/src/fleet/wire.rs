@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::PinnedCa;
-use super::admission::Rejection;
 use super::delivery::{BundleVersion, ChunkId};
 use super::forward::ForwardRequest;
 use crate::acl::rules::Rule;
@@ -225,4 +224,59 @@ impl From<&Permissions> for AclRuleSet {
             default: permissions.default_policy(),
         }
     }
+}
+
+/// Why the hub rejects a site. The value is serialized and sent to the site, so new variants must be appended at the
+/// end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Rejection {
+    /// The site's name or description is invalid.
+    #[error("a site's name must have 1 to 63 lowercase letters, digits, dashes or underscores: change -datacenter")]
+    Malformed,
+    /// The TLS certificate chain is not valid for the site name.
+    #[error("the hub rejected the site's certificate: it has expired or was not issued to a server of this site")]
+    Certificate,
+    /// The site has no record at the hub, no invitation and no ticket.
+    #[error("the site is not registered: create an invitation with `lictor invite -site`")]
+    NotInvited,
+    /// The invitation's ID or secret is wrong.
+    #[error("the invitation is unknown or was canceled: create another with `lictor invite -site`")]
+    UnknownInvitation,
+    /// The invitation has expired.
+    #[error("the invitation has expired: create another with `lictor invite -site`")]
+    Expired,
+    /// The invitation has no uses left.
+    #[error("the invitation has no uses left: create another with `lictor invite -site`")]
+    Exhausted,
+    /// The invitation does not allow the name.
+    #[error("the site's name does not match the invitation's -names pattern: change -datacenter")]
+    NameNotAllowed,
+    /// The site name is already used by the hub or by a WAN-federated datacenter.
+    #[error("the site's name is already used by the hub or a federated datacenter: choose another with -datacenter")]
+    NameReserved,
+    /// The device's key is registered under another site name. The device was renamed, or was cloned after its first
+    /// start.
+    #[error(
+        "this device's key is already registered at the hub under another site name: start the device with an \
+         empty data directory"
+    )]
+    KeyInUse,
+    /// The device was removed or replaced.
+    #[error(
+        "the device was removed or replaced at the hub: join again with a new invitation, then approve the device at \
+     the hub"
+    )]
+    Revoked,
+    /// Too many devices are waiting for approval under this site name.
+    #[error(
+        "too many devices with this site name are waiting for approval: give each device a unique -datacenter \
+         name"
+    )]
+    TooManyPending,
+    /// A device with the same key is connected.
+    #[error(
+        "another device with the same site name and key is already connected to the hub: one device's data \
+         directory was probably copied from the other"
+    )]
+    Duplicate,
 }

@@ -42,8 +42,8 @@ mod write;
 
 #[cfg(test)]
 mod properties;
-#[cfg(test)]
-pub(crate) mod test_harness;
+#[doc(hidden)]
+pub mod test_harness;
 
 pub use apply::apply;
 pub use command::{ApplyResult, Command, Proposal, Refusal, Reply};

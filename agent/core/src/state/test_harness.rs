@@ -1,9 +1,11 @@
-//! Test helpers that build and apply commands.
+//! Test helpers that build and apply commands. The tests of `agent-fleet-rules` use them too.
 
 use super::command::{Command, KvOp, KvWrite, Proposal, Register, Reply, TxnOp};
-use super::tables::{Check, Index, Node, Service, Session, State, Status, UnixMs};
-use super::{apply, invariants};
+use super::tables::{Check, DocumentOp, Index, Node, RestoreChunk, Service, Session, State, Status, UnixMs};
+use super::{apply, invariants, snapshot};
+use crate::ca::enrollment::AgentCa;
 use crate::history::CheckHistory;
+use crate::level::{RAFT_RECOVERY_LEVEL, raise_level_command};
 use crate::watch::Topic;
 
 /// A state under test, together with the log index and the wall time used to apply commands to it.
@@ -35,7 +37,7 @@ impl StateHarness {
         self.index += 1;
         let proposal = Proposal { id: u128::from(self.index), now_ms: self.now_ms, command };
         let applied = apply(&mut self.state, self.index, &proposal);
-        invariants::check(&self.state).unwrap();
+        invariants::check(&self.state).expect("the invariants hold");
         self.changes = applied.changes;
         self.history.record(self.now_ms, applied.turns);
         applied.reply
@@ -124,4 +126,25 @@ pub fn session(id: &str, node: &str, checks: &[&str]) -> Session {
 /// Returns a registration of a node with an optional service and checks.
 pub fn registration(node: Node, service: Option<Service>, checks: Vec<Check>) -> Register {
     Register { node, skip_node_update: false, service, checks }
+}
+
+pub fn cluster_with_documents(ops: Vec<DocumentOp>) -> StateHarness {
+    let mut trial = StateHarness::new();
+    trial.apply(raise_level_command(&trial.state, RAFT_RECOVERY_LEVEL));
+    write(&mut trial, ops);
+    trial
+}
+
+pub fn write(trial: &mut StateHarness, ops: Vec<DocumentOp>) {
+    assert_eq!(trial.apply(Command::Documents(ops)), Reply::Bool(true));
+}
+
+pub fn restore(trial: &mut StateHarness, backup: &State) {
+    let bytes = snapshot::encode(backup);
+    let chunk = RestoreChunk { id: trial.index.into(), size: bytes.len() as u64, offset: 0, bytes: bytes.into() };
+    assert_eq!(trial.apply(Command::Recover(chunk)), Reply::Done);
+}
+
+pub fn ca(name: &str) -> AgentCa {
+    AgentCa { certificate: name.to_owned(), private_key: name.to_owned() }
 }

@@ -10,7 +10,6 @@ use agent_cluster::catalog::Catalog;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::{self, propose, servers};
 use agent_cluster::notify::{self, NotificationSender, Notifiers};
-use agent_cluster::wan::fleet::{Fleet, FleetDeps};
 use agent_cluster::wan::{self, Wan};
 use agent_cluster::{gossip, replication, rpc};
 use agent_core::state::State;
@@ -18,6 +17,7 @@ use agent_core::store::{StateReadiness, Store};
 use agent_dns::{DnsResponder, LeaderBackedResolver, WanDns};
 use agent_endpoints::agent_requests::ServerRpcHandlers;
 use agent_endpoints::{AgentApi, ServerApi};
+use agent_fleet::{Fleet, FleetDeps};
 use agent_local::sync::RaftCatalog;
 use agent_raft::{Consensus, Server};
 use agent_runtime::env::{Env, ListenAddress, Listener};
@@ -299,7 +299,7 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
     running.spawn_until_stopped(Arc::clone(&api.replication).run(api.leader_scope(), copying));
     running.spawn_until_stopped(notify::run(notify::Deps {
         notifiers: Arc::clone(&api.notifiers),
-        fleet: Arc::clone(&api.fleet),
+        fleet: api.fleet.clone(),
         node_id: api.identity.node_id.clone(),
         node_name: api.identity.node_name.clone(),
         datacenter: api.identity.datacenter.clone(),

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use agent_cluster::wan::fleet::RemoteWriteSettings;
 use agent_core::secret::Secret;
+use agent_fleet::RemoteWriteSettings;
 
 use super::build::SettingsReader;
 

@@ -347,7 +347,7 @@ pub struct WanConfig {
     /// The key prefixes to replicate.
     pub replicate: Vec<KeyReplicationRule>,
     /// The settings for connections between a hub and its sites, from the `wan` and `remote_write` blocks.
-    pub fleet: agent_cluster::wan::fleet::FleetSettings,
+    pub fleet: agent_fleet::FleetSettings,
 }
 
 /// Registration of containers as services.

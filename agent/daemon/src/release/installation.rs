@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{
-    AcceptedReleases, LaunchParameters, NodeProperties, ReleaseRecord, StagingError, SupportedDataFormats,
-};
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_endpoints::Api;
 use agent_endpoints::fleet::release::discard_downloads;
+use agent_fleet_rules::release::{
+    AcceptedReleases, LaunchParameters, NodeProperties, ReleaseRecord, StagingError, SupportedDataFormats,
+};
 use agent_raft::disk::open::{BASE_FORMAT_VERSION, FORMAT_VERSION};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::spawn_blocking;

@@ -15,11 +15,10 @@ use std::time::Duration;
 
 use agent_compat::duration::format_ms;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{
-    AcceptedReleases, LaunchParameters, Package, ReleaseFile, SelectedReleases, StagingError,
-};
+use agent_core::fleet::release::{Package, ReleaseFile, SelectedReleases};
 use agent_endpoints::Api;
 use agent_endpoints::fleet::release::{DownloadError, discard_downloads, download, downloaded_byte_count};
+use agent_fleet_rules::release::{AcceptedReleases, LaunchParameters, StagingError};
 use agent_runtime::disk_space::available_bytes;
 use agent_runtime::process_group::ProcessGroup;
 use agent_runtime::release_files::compute_blob_ref;

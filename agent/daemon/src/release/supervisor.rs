@@ -11,7 +11,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use agent_compat::duration::format_ms;
-use agent_core::fleet::release::{AgentExit, LaunchMode, ReleaseRecord, Supervisor, UpdateFailureCause};
+use agent_fleet_rules::release::{AgentExit, LaunchMode, ReleaseRecord, Supervisor, UpdateFailureCause};
 use agent_runtime::notify::{ServiceManager, ServiceState};
 use agent_runtime::process_group::ProcessGroup;
 use rustix::net::{RecvFlags, recv};

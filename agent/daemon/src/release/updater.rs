@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use agent_cluster::gossip::{MemberIdentity, roster};
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{
-    AcceptedReleases, LaunchParameters, NodeProperties, ReleaseAssignment, ReleaseRecord, RestartCoordinator,
-    RestartDecision, RestartLockResult, StagingError, UpdateAction, Updater, ops_to_free_restart_lock,
-};
 use agent_core::leader::reconcile::GossipPresence;
 use agent_core::level::Level;
 use agent_endpoints::fleet::release::contact_hub;
 use agent_endpoints::{Api, ServerApi};
+use agent_fleet_rules::release::{
+    AcceptedReleases, LaunchParameters, NodeProperties, ReleaseAssignment, ReleaseRecord, RestartCoordinator,
+    RestartDecision, RestartLockResult, StagingError, UpdateAction, Updater, ops_to_free_restart_lock,
+};
 use agent_gossip::Tags;
 use agent_runtime::env::BoxFuture;
 use tokio::sync::watch;

@@ -1,5 +1,5 @@
 //! Authorizes a caller that lacks `acl:write` but has a `fleet` or `rollout` ACL rule. The authorization logic is in
-//! [`agent_core::fleet::access`].
+//! [`agent_fleet_rules::access`].
 
 use std::sync::Arc;
 
@@ -7,11 +7,11 @@ use agent_api::definition::{self, Defaults};
 use agent_core::acl::ResolvedToken;
 use agent_core::acl::rules::ResourceKind;
 use agent_core::digest::Digest;
-use agent_core::fleet::access::{RequiredPermission, RevisionItemAuthorizer, has_policy_changes};
 use agent_core::fleet::desired::{Definition, ItemKind, Revision, RevisionId, store};
 use agent_core::fleet::release::ReleasePart;
-use agent_core::fleet::rollout::operations::RolloutError;
 use agent_core::state::State;
+use agent_fleet_rules::access::{RequiredPermission, RevisionItemAuthorizer, has_policy_changes};
+use agent_fleet_rules::rollout::operations::RolloutError;
 use agent_http::message::authorize::{Access, PERMISSION_DENIED_MESSAGE, Resource};
 use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;

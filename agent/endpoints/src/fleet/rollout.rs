@@ -6,13 +6,13 @@ use agent_api::rollout::{DeliveryStatus, FailedSite, HoldSummary, RolloutDetails
 use agent_api::site::timestamp;
 use agent_compat::duration::format_ms;
 use agent_core::acl::rules::ResourceKind;
-use agent_core::fleet::history;
 use agent_core::fleet::report::{PostRolloutFailure, failed_rollbacks, failures_after_rollout};
-use agent_core::fleet::rollout::operations::{self, Action, RolloutError, StartRequest};
 use agent_core::fleet::rollout::{Phase, PolicyText, Rollout, Stage};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
+use agent_fleet_rules::history;
+use agent_fleet_rules::rollout::operations::{self, Action, RolloutError, StartRequest};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};

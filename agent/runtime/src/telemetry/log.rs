@@ -379,7 +379,7 @@ fn module_name_for_target(target: &str) -> String {
         | ["agent_local", "sync" | "persist" | "checks", ..]
         | ["agent_runtime", "mirrored", ..] => return "agent".to_owned(),
         ["agent_cluster", _, name @ ("servers" | "levels" | "propose" | "retry_join"), ..] => name,
-        ["agent_uplink", ..] => "wan",
+        ["agent_uplink" | "agent_fleet", ..] => "wan",
         ["agent_cluster", "leader", ..] => "server",
         ["agent_cluster", "acl", ..] => "access",
         ["agent_cluster", "replication", ..] => "replicate",

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use super::{collect_files, repository_root};
+use super::repository_root;
 
 /// Returns the dependencies of a crate, including its transitive dependencies through other crates under `agent/`.
 fn dependencies(name: &str) -> BTreeSet<String> {
@@ -32,8 +32,11 @@ fn assert_independent(crates: &[&str], banned: &[&str]) {
 }
 
 #[test]
-fn the_compat_render_gossip_and_core_crates_have_no_runtime_or_storage_dependency() {
-    assert_independent(&["compat", "render", "gossip", "core"], &["tokio", "hyper", "redb", "openraft", "wasmtime"]);
+fn the_pure_crates_have_no_runtime_or_storage_dependency() {
+    assert_independent(
+        &["compat", "render", "gossip", "core", "fleet-rules"],
+        &["tokio", "hyper", "redb", "openraft", "wasmtime"],
+    );
 }
 
 #[test]
@@ -47,14 +50,7 @@ fn the_cluster_and_dns_crates_build_without_wasmtime() {
 }
 
 #[test]
-fn the_wan_transport_imports_nothing_from_the_fleet_module() {
-    let (directory, mut sources) = (repository_root().join("agent/cluster/src/wan"), Vec::new());
-    collect_files(&directory, ".rs", &mut sources);
-    sources.retain(|path| !path.starts_with(directory.join("fleet")));
-    assert!(!sources.is_empty());
-    for path in sources {
-        let source = fs::read_to_string(&path).expect("a readable file");
-        let imports_fleet = ["super::fleet", "wan::fleet", "use fleet"].iter().any(|name| source.contains(name));
-        assert!(!imports_fleet, "{} must use SiteConnections instead of the fleet module", path.display());
-    }
+fn an_edit_to_a_fleet_rule_rebuilds_neither_the_lower_crates_nor_the_real_tests() {
+    assert_independent(&["api", "raft", "tls", "wasm", "proxy", "cluster", "local"], &["agent-fleet-rules"]);
+    assert!(!include_str!("../../Cargo.toml").contains("agent-fleet"));
 }

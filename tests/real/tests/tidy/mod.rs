@@ -66,9 +66,9 @@ fn cargo_can_read_every_manifest() {
 }
 
 #[test]
-fn the_compat_render_and_core_crates_do_no_io() {
+fn the_pure_crates_do_no_io() {
     let mut rules = Vec::new();
-    for name in ["compat", "render", "core"] {
+    for name in ["compat", "render", "core", "fleet-rules"] {
         collect_files(&repository_root().join("agent").join(name).join("src"), ".rs", &mut rules);
     }
     for path in rules {

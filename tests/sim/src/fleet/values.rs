@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, Revision};
-use agent_core::fleet::values::selection::{KEY_PREFIX, ValueRule};
+use agent_core::fleet::values::{KEY_PREFIX, ValueRule};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};

@@ -1,14 +1,14 @@
 //! A running agent, which performs the actions of its updater. Mirrors the daemon's `updater.rs`.
 
 use agent_core::Instant;
-use agent_core::fleet::release::{
+use agent_core::fleet::window::RestartPermission;
+use agent_core::state::tables::DocumentOp;
+use agent_core::state::{Command, Proposal, Reply, apply};
+use agent_fleet_rules::release::{
     AcceptedReleases, ConnectionTestResponse, NodeProperties, ReleaseAssignment, ReleaseUpdateStatus,
     RestartCoordinator, RestartDecision, RestartLockResult, StagingError, SupportedDataFormats, UpdateAction, Updater,
     ops_to_free_restart_lock,
 };
-use agent_core::fleet::window::RestartPermission;
-use agent_core::state::tables::DocumentOp;
-use agent_core::state::{Command, Proposal, Reply, apply};
 
 use super::hub::{HOSTILE_HUB_KEY_ID, PLATFORM, Revision, SITE, public_key, version_text};
 use super::supervisor::ProcessState;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::release::UpdateAction;
+use agent_fleet_rules::release::UpdateAction;
 
 use super::supervisor::ProcessState;
 use super::{Fault, InjectedBug, ReleaseFlaw, World};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::release::{AgentExit, LaunchParameters, ReleaseRecord, Supervisor, UpdateFailureCause};
+use agent_fleet_rules::release::{AgentExit, LaunchParameters, ReleaseRecord, Supervisor, UpdateFailureCause};
 
 use super::agent::Agent;
 use super::hub::version_text;

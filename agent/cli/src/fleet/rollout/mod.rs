@@ -8,7 +8,7 @@ use agent_api::rollout::{DeliveryStatus, PolicyText, RevisionId, StartRollout};
 use agent_api::site::SiteDetails;
 use agent_compat::goflag::FlagSpec;
 use agent_core::fleet::rollout::StageScope;
-use agent_core::fleet::rollout::operations::RolloutError;
+use agent_fleet_rules::rollout::operations::RolloutError;
 use serde_json::json;
 
 use crate::client::Call;

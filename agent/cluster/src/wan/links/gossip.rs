@@ -59,7 +59,7 @@ enum SyncError {
 
 impl Links {
     /// Passes an input to the pool and carries out its actions.
-    pub fn handle_gossip_input(self: &Arc<Self>, input: Input) {
+    pub(in crate::wan) fn handle_gossip_input(self: &Arc<Self>, input: Input) {
         self.handle_lazy_gossip_input(|| input);
     }
 
@@ -108,7 +108,7 @@ impl Links {
     }
 
     /// Runs the timers of the WAN gossip pool.
-    pub(crate) async fn run_timers(self: Arc<Self>) {
+    pub(in crate::wan) async fn run_timers(self: Arc<Self>) {
         let mut deadline = self.deadline.subscribe();
         loop {
             let at = *deadline.borrow_and_update();
@@ -124,7 +124,7 @@ impl Links {
     }
 
     /// Compares the pool state with a random neighbor's, to make up for lost messages. An idle pool does so rarely.
-    pub(crate) async fn sync_periodically(self: Arc<Self>) {
+    pub(in crate::wan) async fn sync_periodically(self: Arc<Self>) {
         let (mut changed, mut backoff) = (self.changed.subscribe(), SYNC_BACKOFF);
         loop {
             if timeout(backoff.next_delay(), changed.changed()).await.is_ok() {
@@ -142,7 +142,7 @@ impl Links {
     ///
     /// The other server may have marked this server as failed. Version 0.6 does not announce that on its own. It only
     /// says so when it replies to a message, so this function gives it a message to reply to. See [`Input::Poll`].
-    pub(crate) async fn poll_old_version_server(self: Arc<Self>, name: ServerName, uplink: Uplink) {
+    pub(in crate::wan) async fn poll_old_version_server(self: Arc<Self>, name: ServerName, uplink: Uplink) {
         while timeout(OLD_SERVER_POLL_INTERVAL, uplink.closed()).await.is_err() {
             self.handle_gossip_input(Input::Poll(Arc::clone(&name)));
         }
@@ -168,20 +168,23 @@ impl Links {
     }
 
     /// This server's whole view of the pool.
-    pub fn membership_snapshot(&self) -> PoolUpdates {
+    pub(in crate::wan) fn membership_snapshot(&self) -> PoolUpdates {
         self.pool().full_membership_view()
     }
 
     /// Merges another server's encoded membership state into the pool. Returns the digest of that server's full state,
     /// if the message includes one.
-    pub fn merge_pool_state(self: &Arc<Self>, encoded: &[u8]) -> Result<Option<[u8; 32]>, InvalidPoolState> {
+    pub(in crate::wan) fn merge_pool_state(
+        self: &Arc<Self>,
+        encoded: &[u8],
+    ) -> Result<Option<[u8; 32]>, InvalidPoolState> {
         let (view, digest) = PoolUpdates::decode(encoded).map_err(InvalidPoolState)?;
         self.handle_gossip_input(Input::Exchange(view));
         Ok(digest)
     }
 
     /// Responds to a state sync. The response is empty if the digests match.
-    pub(crate) fn respond_to_state_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
+    pub(in crate::wan) fn respond_to_state_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
         let (remote_digest, view) = (self.merge_pool_state(request)?, self.membership_snapshot());
         let response = if remote_digest == Some(view.digest()) { PoolUpdates::default() } else { view };
         Ok(response.encode(None))
@@ -190,7 +193,7 @@ impl Links {
     /// Synchronizes the pool's membership state with a neighbor. The servers compare digests of their states, and
     /// exchange the full states only if the digests differ. A neighbor that runs version 0.6 always sends its full
     /// state.
-    pub async fn sync_membership_with(self: Arc<Self>, name: ServerName) {
+    pub(in crate::wan) async fn sync_membership_with(self: Arc<Self>, name: ServerName) {
         let syncing = async {
             if self.request_sync(&name, PoolUpdates::default()).await? {
                 self.request_sync(&name, self.membership_snapshot()).await?;
@@ -219,13 +222,13 @@ impl Links {
     }
 
     /// Announces that this server leaves, and waits briefly for the messages to be sent.
-    pub async fn leave(self: &Arc<Self>) {
+    pub(in crate::wan) async fn leave(self: &Arc<Self>) {
         self.handle_gossip_input(Input::Leave);
         let _ = timeout(LEAVE_TIMEOUT, self.messages.acquire_many(MESSAGES_IN_FLIGHT_MAX)).await;
     }
 
     /// Marks a member as left. Returns whether the member is known.
-    pub fn force_leave(self: &Arc<Self>, name: &str, prune: bool) -> bool {
+    pub(in crate::wan) fn force_leave(self: &Arc<Self>, name: &str, prune: bool) -> bool {
         let is_known = self.pool().members().any(|(server, _)| *server.name == *name);
         self.handle_gossip_input(Input::ForceLeave { name: name.into(), prune });
         is_known

@@ -12,7 +12,7 @@ use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Definition, Item, ItemKind, RevisionId};
 use crate::fleet::release::AssignedReleases;
 use crate::fleet::trailer::is_default;
-use crate::fleet::values::selection::ValueSelection;
+use crate::fleet::values::ValueSelection;
 use crate::state::State;
 
 /// The kinds of items whose content is a [`Definition`].

@@ -115,7 +115,7 @@ impl JoinApplication {
     }
 
     /// Whether this request has a valid MAC for an invitation. `secret` is the digest of that invitation's secret.
-    pub(super) fn has_valid_invitation_mac(&self, secret: Digest) -> bool {
+    pub fn has_valid_invitation_mac(&self, secret: Digest) -> bool {
         let verify = |mac: &[u8]| hmac::verify(&invitation_key(secret), &self.bytes_to_sign(), mac).is_ok();
         self.invitation.as_ref().is_some_and(|proof| verify(&proof.mac.0))
     }

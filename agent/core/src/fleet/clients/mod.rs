@@ -7,14 +7,8 @@
 //!
 //! ```text
 //! application.rs  the messages, and what their signatures cover
-//! admission.rs    the hub's decision
 //! registry.rs     the hub's records, and the operator's changes to them
-//! relay_limit.rs  how many applications a site's server relays
 //! ```
 
-pub mod admission;
 pub mod application;
 pub mod registry;
-pub mod relay_limit;
-#[cfg(test)]
-mod tests;

@@ -62,7 +62,8 @@ pub struct SiteClient {
 }
 
 impl SiteClient {
-    pub(super) fn has_node_name(&self, node: &str) -> bool {
+    /// Whether the device runs the node named `node`.
+    pub fn has_node_name(&self, node: &str) -> bool {
         self.node.to_lowercase() == node.to_lowercase()
     }
 }
@@ -162,11 +163,13 @@ fn document_id(site: &str) -> String {
     format!("clients/{site}")
 }
 
-pub(super) fn load_or_new(state: &State, site: &str) -> VersionedRecord<SiteClients> {
+/// Returns the client agents of a site, or an empty record.
+pub fn load_or_new(state: &State, site: &str) -> VersionedRecord<SiteClients> {
     load_record(state, &document_id(site)).unwrap_or_else(|| new_record(SiteClients::default()))
 }
 
-pub(super) fn save_site_clients_op(site: &str, record: &VersionedRecord<SiteClients>) -> DocumentOp {
+/// Returns the check-and-set that stores `record`.
+pub fn save_site_clients_op(site: &str, record: &VersionedRecord<SiteClients>) -> DocumentOp {
     store_record_op(&document_id(site), record)
 }
 
@@ -241,7 +244,7 @@ pub fn confirm_revocations_op(
 }
 
 /// Describes the changes to the client agents of a site, for the history.
-pub(in crate::fleet) fn describe_client_changes(old: &SiteClients, new: &SiteClients) -> Vec<(EventKind, String)> {
+pub fn describe_client_changes(old: &SiteClients, new: &SiteClients) -> Vec<(EventKind, String)> {
     let describe = |device: &SiteClient| {
         let before = old.devices.iter().find(|known| known.id == device.id).map(|known| known.status);
         let kind = match (before, device.status) {

@@ -262,6 +262,7 @@ fn collect_within_size_limit<'a, T: Clone + Serialize + 'a>(
     collected
 }
 
-pub(super) fn format_selector(selector: &Labels) -> String {
+/// Formats a selector for a message.
+pub fn format_selector(selector: &Labels) -> String {
     selector.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join("+")
 }

@@ -2,13 +2,8 @@
 //!
 //! ```text
 //! manifest.rs      what a release contains
+//! selection.rs     the releases that a node runs
 //! signature.rs     the signed form of a manifest, and the keys that nodes pin
-//! record.rs        what a node stores: its confirmed releases, and the releases on trial
-//! acceptance.rs    whether a node accepts the assigned releases
-//! updater.rs       the agent's rules: when to stage, try, confirm or leave a release
-//! action.rs        the inputs and outputs of those rules
-//! supervisor.rs    the installed binary's rules: which release to start, and what an exit means
-//! restart_lock.rs  lets the servers of a site restart one at a time
 //! ```
 //!
 //! A site has at most one release for each [`ReleasePart`]. The signed manifest is delivered as a KV key in the bundle,
@@ -19,31 +14,16 @@
 //! is *confirmed* once the hub has made the revision stable. Before confirmation, the node can return to its previous
 //! release. After confirmation, the node rejects all older releases.
 
-mod acceptance;
-mod action;
 mod manifest;
-mod record;
-mod restart_lock;
+mod selection;
 mod signature;
-mod supervisor;
-#[cfg(test)]
-mod tests;
 pub mod transfer;
-mod updater;
 
 use serde::{Deserialize, Serialize};
 
-pub use acceptance::{AcceptedReleases, NodeProperties, Rejection};
-pub use action::{
-    ConnectionTestResponse, RELEASE_PROBLEM_NAME_PREFIX, ReleaseAssignment, ReleaseUpdateStatus, RestartLockResult,
-    StagingError, UpdateAction,
-};
 pub use manifest::{Encoding, FILE_BYTES_MAX, Manifest, ManifestError, Package, PlatformBuild, ReleaseFile};
-pub use record::{ReleaseRecord, ReleaseRef, ReleaseTrial, SelectedReleases, SupportedDataFormats, UpdateFailureCause};
-pub use restart_lock::{RestartCoordinator, RestartDecision, ops_to_free_restart_lock};
+pub use selection::{ReleaseRef, SelectedReleases};
 pub use signature::{InvalidReleaseKey, ReleaseKey, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
-pub use supervisor::{AgentExit, LaunchMode, LaunchParameters, Supervisor};
-pub use updater::{Updater, shortest_rolling_restart_timeout};
 
 use super::applied::item_id;
 use super::desired::ItemKind;
@@ -51,6 +31,9 @@ use crate::state::State;
 
 /// The prefix of the keys that hold signed releases.
 pub const KEY_PREFIX: &str = "lictor-release/";
+
+/// When a node reports a problem with its assigned releases, the problem's name starts with this prefix.
+pub const RELEASE_PROBLEM_NAME_PREFIX: &str = "lictor:release-";
 
 /// What a release can replace on a node: the agent binary or the configuration fragment. The two are updated
 /// independently.
@@ -103,7 +86,8 @@ impl<T> PerReleasePart<T> {
         }
     }
 
-    fn get_mut(&mut self, part: ReleasePart) -> &mut T {
+    /// The value for `part`.
+    pub fn get_mut(&mut self, part: ReleasePart) -> &mut T {
         match part {
             ReleasePart::Agent => &mut self.agent,
             ReleasePart::Config => &mut self.config,

@@ -87,7 +87,7 @@ impl SiteReportDetails {
 
     /// Returns a copy to send to the hub, without the unchanged fields. Three fields are compared with `previous`:
     /// `limits`, `node_labels` and `keep_alive_s`. They rarely change, and the first two are large.
-    pub(super) fn omit_unchanged_fields(&self, previous: &SiteReportDetails) -> SiteReportDetails {
+    pub fn omit_unchanged_fields(&self, previous: &SiteReportDetails) -> SiteReportDetails {
         SiteReportDetails {
             limits: self.limits.clone().filter(|_| self.limits != previous.limits),
             node_labels: self.node_labels.clone().filter(|_| self.node_labels != previous.node_labels),
@@ -98,7 +98,7 @@ impl SiteReportDetails {
 
     /// Fills in the fields that [`SiteReportDetails::omit_unchanged_fields`] has omitted, with their values from
     /// `previous`.
-    pub(super) fn fill_in_omitted_fields(self, previous: &SiteReportDetails) -> SiteReportDetails {
+    pub fn fill_in_omitted_fields(self, previous: &SiteReportDetails) -> SiteReportDetails {
         SiteReportDetails {
             limits: self.limits.or_else(|| previous.limits.clone()),
             node_labels: self.node_labels.or_else(|| previous.node_labels.clone()),

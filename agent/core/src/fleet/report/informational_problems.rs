@@ -27,7 +27,7 @@ impl Problem {
     ///
     /// If either entry is only informational (`Problem::is_notice`), `detail` must match too. For example, "the file
     /// was restored" and a rendering error for the same file differ in nothing but `detail`.
-    pub(super) fn is_same_as(&self, other: &Problem) -> bool {
+    pub fn is_same_as(&self, other: &Problem) -> bool {
         let has_notice = self.is_notice() || other.is_notice();
         self.identity() == other.identity() && (!has_notice || self.detail == other.detail)
     }
@@ -35,12 +35,12 @@ impl Problem {
 
 impl Report {
     /// The listed problems that are actual failures, as opposed to informational notices.
-    pub(in crate::fleet) fn failures(&self) -> impl Iterator<Item = &Problem> {
+    pub fn failures(&self) -> impl Iterator<Item = &Problem> {
         self.problems.iter().filter(|problem| !problem.is_notice())
     }
 
     /// The number of actual failures: `problem_count` minus the informational notices in `problems`.
-    pub(in crate::fleet) fn failure_count(&self) -> u32 {
+    pub fn failure_count(&self) -> u32 {
         self.problem_count.saturating_sub(self.problems.iter().filter(|problem| problem.is_notice()).count() as u32)
     }
 }

@@ -9,8 +9,9 @@ use crate::fleet::trailer;
 pub const REPORT_BYTES_MAX: usize = 4 << 10;
 
 /// A report lists at most `PROBLEMS_MAX` problems and `SERVICES_MAX` services.
-pub(super) const PROBLEMS_MAX: usize = 32;
-pub(super) const SERVICES_MAX: usize = 256;
+pub const PROBLEMS_MAX: usize = 32;
+/// The maximum number of services that a report lists.
+pub const SERVICES_MAX: usize = 256;
 
 const NAME_BYTES_MAX: usize = 128;
 const PROBLEM_DETAIL_BYTES_MAX: usize = 160;
@@ -117,7 +118,7 @@ impl Report {
 
     /// Makes a received report safe to store and to print. Services and problems keep their positions in their lists,
     /// because the next delta refers to them by position.
-    pub(super) fn sanitized(mut self) -> Result<Report, InvalidReport> {
+    pub fn sanitized(mut self) -> Result<Report, InvalidReport> {
         if encoded_size(&self) > REPORT_BYTES_MAX || trailer::encode(&self.details).len() > DETAILS_BYTES_MAX {
             return Err(InvalidReport::TooLarge);
         }

@@ -8,13 +8,10 @@
 //! revert.rs                  the report fields about a reverted or unconfirmed bundle
 //! informational_problems.rs  informational entries in the problem list, such as a restored file
 //! limits.rs                  the size of a report, and the text that it may contain
-//! pacing.rs                  decides when the leader sends a report
-//! delta.rs                   encodes a report as the difference from the previous report
 //! stored.rs                  a report at the hub, and when the hub writes it to Raft
 //! withheld_revision.rs       marks a revision as rejected if its placeholders cannot be expanded for a site
 //! attribution.rs             decides which problems started with the applied revision
 //! post_rollout_failure.rs    finds the sites that report a failure after a rollout has ended
-//! relabeling.rs              finds the sites whose bundle is outdated because their labels have changed
 //! cause.rs                   groups the problems of all sites by cause
 //! listing.rs                 selects sites for a fleet query
 //! ```
@@ -22,20 +19,15 @@
 mod attribution;
 mod build;
 mod cause;
-mod delta;
 mod details;
 mod informational_problems;
 mod limit_summary;
 mod limits;
 mod listing;
 mod nodes;
-mod pacing;
 mod post_rollout_failure;
-mod relabeling;
 mod revert;
 mod stored;
-#[cfg(test)]
-mod tests;
 mod withheld_revision;
 
 use serde::{Deserialize, Serialize};
@@ -46,16 +38,13 @@ use super::trailer;
 pub use attribution::ProblemAttribution;
 pub use build::{SiteFacts, build};
 pub use cause::{CauseKind, ProblemCause, SitesWithSameCause, group_by_cause};
-pub use delta::{ReportDelta, ReportUpdate};
 pub use details::{RevertedRevision, SiteReportDetails};
 pub use informational_problems::{FILE_LEFT_IN_PLACE_NOTICE, FILE_RESTORED_NOTICE};
 pub use limit_summary::{ReportedLimits, ReportedLimitsCache, SitesWithSameLimits};
-pub use limits::{InvalidReport, REPORT_BYTES_MAX};
+pub use limits::{InvalidReport, PROBLEMS_MAX, REPORT_BYTES_MAX, SERVICES_MAX};
 pub use listing::{ConnectionDetails, SiteOverview, SiteQuery, SiteStatus};
 pub use nodes::{NodeState, NodeStatus, NodeStatusMessage, NodeStatuses};
-pub use pacing::{PacingDecision, ReportPacer};
 pub use post_rollout_failure::{PostRolloutFailure, failed_rollbacks, failures_after_rollout};
-pub use relabeling::RelabeledSites;
 pub use stored::{FailureOnset, SavedReport, StoredReport};
 
 /// The type of component that a `Problem` is about. New variants must be appended at the end.

@@ -40,7 +40,7 @@ impl State {
 ///
 /// Ending the hold gives the sites target revisions again, so the hub's delivery tasks must wake up. The same command
 /// must therefore also contain the operations from `RolloutHead::to_ops_signaling_new_targets`.
-pub(super) fn end_hold_op() -> DocumentOp {
+pub fn end_hold_op() -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Rollout, id: HOLD_DOCUMENT_ID.to_owned(), cas: None }
 }
 

@@ -42,7 +42,7 @@ impl CountOrPercent {
     }
 
     /// Converts the amount to a number of sites out of `total`, rounded up.
-    pub(super) fn count_rounded_up(self, total: usize) -> usize {
+    pub fn count_rounded_up(self, total: usize) -> usize {
         match self {
             CountOrPercent::Count(count) => total.min(count as usize),
             CountOrPercent::BasisPoints(points) => {
@@ -52,7 +52,7 @@ impl CountOrPercent {
     }
 
     /// Converts the amount to a number of sites out of `total`, rounded down.
-    pub(super) fn count_rounded_down(self, total: usize) -> usize {
+    pub fn count_rounded_down(self, total: usize) -> usize {
         match self {
             CountOrPercent::Count(count) => count as usize,
             CountOrPercent::BasisPoints(points) => total * points as usize / HUNDRED_PERCENT_BASIS_POINTS as usize,

@@ -4,14 +4,16 @@
 //! by operators. Members are stored in batches, because the full list would not fit into one command.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::health::HealthBaseline;
 use super::policy::{Policy, StageScope};
-use super::revision_parts::RevisionPart;
+use crate::fleet::Labels;
 use crate::fleet::desired::RevisionId;
+use crate::fleet::evidence::format_selector;
+use crate::fleet::trailer::is_default;
 use crate::fleet::window::{SitesAwaitingWindow, WindowExemptions};
 use crate::state::State;
 use crate::state::document::OPS_MAX;
@@ -196,7 +198,7 @@ impl Rollout {
 
     /// Inserts an extra stage after the current stage. It updates a single site, to try out the changes that `part`
     /// identifies. Does nothing if the current stage is the last stage.
-    pub(super) fn insert_test_stage(&mut self, part: RevisionPart) {
+    pub fn insert_test_stage(&mut self, part: RevisionPart) {
         let position = self.stage + 1;
         let Some(next) = self.stages.get_mut(position) else { return };
         next.expected = next.expected.saturating_sub(1);
@@ -205,12 +207,14 @@ impl Rollout {
         self.added_stages.insert(position, part);
     }
 
-    pub(super) fn enter_phase(&mut self, phase: Phase, wall_ms: UnixMs) {
+    /// Changes the phase, and records when that happened.
+    pub fn enter_phase(&mut self, phase: Phase, wall_ms: UnixMs) {
         (self.phase, self.changed_ms, self.activity, self.wait_until_ms) = (phase, wall_ms, None, None);
         self.waiting_for = None;
     }
 
-    pub(super) fn set_wait_reason(&mut self, activity: Activity, waiting_for: Option<String>) {
+    /// Records what the current stage is waiting for.
+    pub fn set_wait_reason(&mut self, activity: Activity, waiting_for: Option<String>) {
         (self.activity, self.waiting_for, self.wait_until_ms) = (Some(activity), waiting_for, None);
     }
 }
@@ -222,17 +226,60 @@ pub struct RolloutMember {
     /// The index of the member's stage in `Rollout::stages`.
     pub stage: usize,
     /// The site's problems before it got the revision.
-    pub(super) baseline: HealthBaseline,
+    pub baseline: HealthBaseline,
     /// Why the member failed. A failure is final.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
     /// If `failure` is set, the [`Rollout::attempt`] in which the member failed. Failures of earlier attempts do not
     /// count against the rollout's failure limit.
-    pub(super) attempt: u32,
+    pub attempt: u32,
+}
+
+/// The problems that a site had when it became a member of the rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HealthBaseline {
+    /// The number of problems.
+    pub count: u32,
+    /// The hashes of the first problems.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub known: Vec<u32>,
+    /// The number of failed nodes. Each failed node is also one problem in `count`, the site's total number of
+    /// problems.
+    #[serde(skip_serializing_if = "is_default")]
+    pub failed_nodes: u32,
+    /// If the site had rejected the stable revision, a hash of the error that it reported.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rejection: Option<u32>,
+    /// Whether the site had not finished an earlier update when it joined the rollout. This is true in two cases:
+    ///
+    /// - Some of its nodes were still applying a revision.
+    /// - It ran a revision other than the stable one, and had not reported a rejection that would explain this.
+    #[serde(skip_serializing_if = "is_default")]
+    pub was_stuck: bool,
+}
+
+/// The changes in a revision that are meant for one group of sites or nodes. A selector identifies the group.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum RevisionPart {
+    /// The changes for sites that match this selector, such as `region=north`. It is the site selector of an assignment
+    /// that has changed.
+    Sites(Labels),
+    /// The changes for nodes that match this selector, such as `role=kiosk`.
+    Nodes(Labels),
+}
+
+impl fmt::Display for RevisionPart {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RevisionPart::Sites(selector) => write!(out, "1 site with {}", format_selector(selector)),
+            RevisionPart::Nodes(selector) => write!(out, "1 site with {} nodes", format_selector(selector)),
+        }
+    }
 }
 
 /// The members of a rollout that are stored together in one document, by site name.
-pub(super) type MemberBatch = BTreeMap<String, RolloutMember>;
+pub type MemberBatch = BTreeMap<String, RolloutMember>;
 
 fn put_document_op(id: &str, value: &impl Serialize, cas: Option<Index>) -> DocumentOp {
     let text = serde_json::to_string(value).expect("strings and numbers can be serialized");
@@ -243,7 +290,8 @@ fn member_batch_id_prefix(rollout: u64) -> String {
     format!("{MEMBERS_PREFIX}{rollout}/")
 }
 
-pub(super) fn put_member_batch_op(rollout: u64, position: usize, batch: &MemberBatch) -> DocumentOp {
+/// Returns the operation that stores one batch of a rollout's members.
+pub fn put_member_batch_op(rollout: u64, position: usize, batch: &MemberBatch) -> DocumentOp {
     put_document_op(&format!("{}{position:06}", member_batch_id_prefix(rollout)), batch, None)
 }
 
@@ -261,13 +309,13 @@ impl RolloutHead {
 
     /// Returns a list with the one operation that stores this record. The operation fails if the stored record has
     /// changed since it was read.
-    pub(super) fn to_ops(&self) -> Vec<DocumentOp> {
+    pub fn to_ops(&self) -> Vec<DocumentOp> {
         vec![put_document_op(ROLLOUT_HEAD_ID, self, Some(self.index))]
     }
 
     /// Like [`RolloutHead::to_ops`], but the operations also wake the watchers of the sites' target revisions. Use this
     /// when the target revision of any site changes.
-    pub(super) fn to_ops_signaling_new_targets(&self) -> Vec<DocumentOp> {
+    pub fn to_ops_signaling_new_targets(&self) -> Vec<DocumentOp> {
         // Watchers wake when the `TARGET_CHANGE_SIGNAL_ID` document changes, but not if it is overwritten with
         // identical contents. Its only content is a Raft index, and a cluster that was restored from a backup can reach
         // the same index twice. So delete the document before writing it, which is always a change.
@@ -279,7 +327,7 @@ impl RolloutHead {
 
     /// Returns the operations that delete the member lists (`MemberBatch`) of earlier rollouts, as many as fit into one
     /// command.
-    pub(super) fn ops_to_delete_old_members(&self, state: &State) -> Vec<DocumentOp> {
+    pub fn ops_to_delete_old_members(&self, state: &State) -> Vec<DocumentOp> {
         let current = member_batch_id_prefix(self.rollout.id);
         let ids = state.documents_with_id_prefix(Collection::Rollout, MEMBERS_PREFIX).map(|(_, batch)| &batch.id);
         let old = ids.filter(|id| !id.starts_with(&current)).take(OPS_MAX - 1);
@@ -312,7 +360,8 @@ impl State {
         batches.flat_map(|(_, batch)| decode(&batch.text).into_keys()).collect()
     }
 
-    pub(super) fn rollout_member_batches(&self, rollout: u64) -> Vec<MemberBatch> {
+    /// The members of a rollout, in the batches in which they are stored.
+    pub fn rollout_member_batches(&self, rollout: u64) -> Vec<MemberBatch> {
         let batches = self.documents_with_id_prefix(Collection::Rollout, member_batch_id_prefix(rollout));
         batches.map(|(_, batch)| serde_json::from_str(&batch.text).unwrap_or_default()).collect()
     }

@@ -23,7 +23,7 @@ pub struct WindowExemptions {
     ///
     /// A site may have been offline during that emergency rollout. This flag lets the site still get that revision
     /// outside its window.
-    pub(super) follows_emergency: bool,
+    pub follows_emergency: bool,
     /// The revisions of earlier rollouts that were undone, oldest first. A site that still runs one of them is updated
     /// without waiting for its window.
     undone: Vec<RevisionId>,
@@ -35,8 +35,10 @@ pub struct WindowExemptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EmergencyLabelChange {
-    pub(super) rollout: u64,
-    pub(super) revision: RevisionId,
+    /// The latest rollout at the time of the change.
+    pub rollout: u64,
+    /// The target revision of the site at that time.
+    pub revision: RevisionId,
 }
 
 impl EmergencyLabelChange {

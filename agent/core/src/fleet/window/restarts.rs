@@ -161,14 +161,16 @@ fn releases_for_site(revision: Option<&Revision>, name: &str, site: &Site) -> Op
 
 #[cfg(test)]
 mod tests {
+    use agent_fleet_rules::rollout::Sites;
+
     use super::RestartPermission::{All, Nobody, UndoOnly};
     use super::*;
     use crate::fleet::Labels;
     use crate::fleet::blob::BlobRef;
     use crate::fleet::desired::{Assignment, Item, ItemKind, RevisionHeader};
     use crate::fleet::release::ReleasePart;
+    use crate::fleet::rollout::Policy;
     use crate::fleet::rollout::operations::{Action, StartRequest, change_latest_rollout, start};
-    use crate::fleet::rollout::{Policy, Sites};
     use crate::fleet::window::EmergencyLabelChange;
     use crate::state::tables::{Document, DocumentOp};
     use crate::state::{Command, Proposal, Reply, apply};

@@ -222,6 +222,4 @@ fn copy_documents(to: &mut State, documents: Vec<Arc<Document>>) {
 }
 
 #[cfg(test)]
-mod fleet_tests;
-#[cfg(test)]
 mod tests;

@@ -30,28 +30,27 @@ use agent_core::fleet::applied::NodeDefinitions;
 use agent_core::fleet::applied::confirmation::DefinitionSafeguard;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
 use agent_core::fleet::forward::ForwardPolicy;
-use agent_core::fleet::release::ReleaseAssignment;
 use agent_core::fleet::report::ReportedLimits;
-use agent_core::fleet::values::selection::ValueSelection;
+use agent_core::fleet::values::ValueSelection;
 use agent_core::local::Input;
 use agent_core::origin::OriginPolicy;
 use agent_core::state::kv::VALUE_BYTES_MAX;
 use agent_endpoints::Api;
+use agent_fleet_rules::release::ReleaseAssignment;
 use agent_local::plugin::{PluginDeclarations, Plugins};
 use agent_template::Ledger;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinSet;
 
+use super::Settings;
+use super::templates::log_message;
+use crate::config::Config;
+use crate::plugin_updates;
 pub(super) use kv_revision_fence::KvRevisionFence;
 pub use limit_summary::limits_from_summary;
 pub(super) use plan::NodeConfig;
 use plan::NodePlan;
 use source::BundleStatus;
-
-use super::Settings;
-use super::templates::log_message;
-use crate::config::Config;
-use crate::plugin_updates;
 
 /// The hub's definitions as stored in the data directory. They are loaded before the agent's services.
 pub(super) struct StoredHubDefinitions {

@@ -9,12 +9,12 @@ use std::time::Duration;
 use agent_cluster::wan::exchange::{read_message, split_message, write_message};
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
-use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::delivery::{BundleUpdate, BundleVersion, ChunkFetchReply, ChunkId};
 use agent_core::fleet::desired::{Assignment, AssignmentTier, Bundle, Item, ItemKind, Revision};
 use agent_core::fleet::wire::{
-    Caller, HandshakeResponse, Hello, Operation, RemoteCall, ServerInfo, SiteInvitationCredential, SiteRequest,
+    Caller, HandshakeResponse, Hello, Operation, Rejection, RemoteCall, ServerInfo, SiteInvitationCredential,
+    SiteRequest,
 };
 use agent_http::message::Request;
 use agent_tls::test_files::Files;

@@ -6,7 +6,7 @@
 //! node.rs    the operations that a node's updater calls
 //! ```
 //!
-//! The transfers between servers are in `agent_cluster::wan::fleet`.
+//! The transfers between servers are in `agent_fleet`.
 
 mod node;
 mod serve;

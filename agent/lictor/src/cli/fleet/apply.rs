@@ -16,7 +16,7 @@ use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::desired::check::LabelsBySite;
 use agent_core::fleet::desired::placeholder::PlaceholderValues;
 use agent_core::fleet::desired::plan::Plan;
-use agent_core::fleet::rollout::operations::RolloutError;
+use agent_fleet_rules::rollout::operations::RolloutError;
 
 use super::directory::Directory;
 use super::encoding::collect_encoding_warnings;

@@ -9,7 +9,7 @@ use agent_core::fleet::desired::plan::{AffectedSites, Change, Plan, changed_assi
 use agent_core::fleet::desired::{Assignment, AssignmentTier, ItemKind, Revision, RevisionId};
 use agent_core::fleet::release::KEY_PREFIX as RELEASE_KEY_PREFIX;
 use agent_core::fleet::release::transfer::release_part_for_bundle_item;
-use agent_core::fleet::values::selection::KEY_PREFIX as VALUES_KEY_PREFIX;
+use agent_core::fleet::values::KEY_PREFIX as VALUES_KEY_PREFIX;
 use serde_json::{Value, json};
 
 use super::directory::Directory;

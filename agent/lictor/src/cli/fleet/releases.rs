@@ -14,7 +14,8 @@ use agent_core::fleet::desired::Assignment;
 use agent_core::fleet::desired::check::LabelsBySite;
 use agent_core::fleet::desired::plan::Plan;
 use agent_core::fleet::release::transfer::{CHUNK_BYTES, release_part_for_bundle_item};
-use agent_core::fleet::release::{Manifest, ReleaseFile, ReleasePart, SignedRelease, shortest_rolling_restart_timeout};
+use agent_core::fleet::release::{Manifest, ReleaseFile, ReleasePart, SignedRelease};
+use agent_fleet_rules::release::shortest_rolling_restart_timeout;
 
 use super::directory::Directory;
 use super::hub::HubClient;

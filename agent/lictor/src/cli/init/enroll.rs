@@ -10,11 +10,11 @@ use agent_cluster::ca::site_client::{self, JoinError, JoinRequest, SiteJoinOutco
 use agent_cluster::gossip::save_keyring;
 use agent_cluster::wan::ServerIdentity;
 use agent_cluster::wan::first_contact::{FederationError, redeem_wan_invitation};
-use agent_cluster::wan::fleet::first_contact::{FirstContactError, NewSite, SiteAdmission, redeem_site_invitation};
 use agent_core::acl::secondary_tokens::SecondaryTokens;
 use agent_core::ca::invitation::Invitation;
 use agent_daemon::auto_join::find_site_servers;
 use agent_daemon::config::Config;
+use agent_fleet::first_contact::{FirstContactError, NewSite, SiteAdmission, redeem_site_invitation};
 use agent_runtime::env::Env;
 
 use super::directories::InitTransaction;

@@ -4,11 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use agent_cluster::ca::joining::EnrollError;
-use agent_cluster::wan::fleet::first_contact::FirstContactError;
 use agent_compat::go;
 use agent_core::ca::invitation::{InvitationError, SiteEligibilityError};
 use agent_core::fleet::release::{InvalidReleaseKey, ReleaseKey};
 use agent_daemon::config::ConfigError;
+use agent_fleet::first_contact::FirstContactError;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InitError {

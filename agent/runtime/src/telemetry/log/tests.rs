@@ -153,3 +153,8 @@ fn trace_statements_are_enabled_only_at_the_trace_level() {
 fn the_trace_suffix_is_removed_from_logged_module_names() {
     assert_eq!(module_name_for_target("agent_daemon::agent::watches#trace"), "agent.watch");
 }
+
+#[test]
+fn site_connections_are_logged_under_the_wan_module() {
+    assert_eq!(module_name_for_target("agent_fleet::delivery::apply"), "agent.wan");
+}

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use agent_core::fleet::delivery::{BundleUpdate, BundleVersion};
 use agent_core::fleet::desired::{Bundle, RevisionId};
-use agent_core::fleet::report::{
-    PacingDecision, Problem, ProblemKind, Report, ReportPacer, ReportUpdate, ServiceHealth,
-};
+use agent_core::fleet::report::{Problem, ProblemKind, Report, ServiceHealth};
 use agent_core::fleet::wire::SiteRequest;
+use agent_fleet_rules::report::{PacingDecision, ReportPacer, ReportUpdate};
 use agent_runtime::env::Env;
 use agent_uplink::Uplink;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

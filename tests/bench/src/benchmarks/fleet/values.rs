@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use agent_core::fleet::desired::Bundle;
 use agent_core::fleet::trailer;
-use agent_core::fleet::values::selection::KEY_PREFIX;
-use agent_core::fleet::values::wire::{BatchEncoder, BatchHead, ValueStreamRequest};
-use agent_core::fleet::values::{Batch, Sampling, SamplingWithAge, Series};
+use agent_core::fleet::values::KEY_PREFIX;
 use agent_core::fleet::wire::SiteRequest;
+use agent_fleet_rules::values::wire::{BatchEncoder, BatchHead, ValueStreamRequest};
+use agent_fleet_rules::values::{Batch, Sampling, SamplingWithAge, Series};
 use agent_uplink::Uplink;
 use tokio::time::sleep;
 

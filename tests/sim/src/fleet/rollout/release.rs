@@ -13,15 +13,15 @@ use std::time::Duration;
 use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
-use agent_core::fleet::release::{
-    AcceptedReleases, KEY_PREFIX, LaunchParameters, Manifest, NodeProperties, ReleaseFile, ReleaseKey, ReleasePart,
-    ReleaseRecord, SignedRelease, StagingError, Supervisor, SupportedDataFormats,
-};
+use agent_core::fleet::release::{KEY_PREFIX, Manifest, ReleaseFile, ReleaseKey, ReleasePart, SignedRelease};
 use agent_core::fleet::rollout::Phase;
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_core::plugin::signature::SigningKey;
 use agent_daemon::release::{ReleaseInstaller, UpdaterDependencies};
 use agent_endpoints::Api;
+use agent_fleet_rules::release::{
+    AcceptedReleases, LaunchParameters, NodeProperties, ReleaseRecord, StagingError, Supervisor, SupportedDataFormats,
+};
 use agent_runtime::env::BoxFuture;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

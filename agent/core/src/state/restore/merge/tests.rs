@@ -6,7 +6,7 @@ use crate::ca::enrollment::{lift_revocation_op, revoke_node_op, store_initial_ca
 use crate::ca::rotation::{remove_former_ca, rotate};
 use crate::level::{RAFT_RECOVERY_LEVEL, raise_level_command};
 use crate::state::tables::{DocumentOp, RestoreChunk};
-use crate::state::test_harness::StateHarness;
+use crate::state::test_harness::{StateHarness, ca, cluster_with_documents, restore, write};
 use crate::state::{Command, Reply, snapshot};
 
 #[test]
@@ -109,29 +109,8 @@ fn restoring_a_backup_with_unenforced_acls_does_not_disable_acl_enforcement() {
     assert!(are_acls_unenforced_since_upgrade(&open.state) && !are_acls_unenforced_since_upgrade(&new.state));
 }
 
-pub(super) fn cluster_with_documents(ops: Vec<DocumentOp>) -> StateHarness {
-    let mut trial = StateHarness::new();
-    trial.apply(raise_level_command(&trial.state, RAFT_RECOVERY_LEVEL));
-    write(&mut trial, ops);
-    trial
-}
-
-pub(super) fn write(trial: &mut StateHarness, ops: Vec<DocumentOp>) {
-    assert_eq!(trial.apply(Command::Documents(ops)), Reply::Bool(true));
-}
-
-pub(super) fn restore(trial: &mut StateHarness, backup: &State) {
-    let bytes = snapshot::encode(backup);
-    let chunk = RestoreChunk { id: trial.index.into(), size: bytes.len() as u64, offset: 0, bytes: bytes.into() };
-    assert_eq!(trial.apply(Command::Recover(chunk)), Reply::Done);
-}
-
 fn put_op(collection: Collection, id: &str, text: &str) -> DocumentOp {
     DocumentOp::Put { document: Box::new(Document::new(collection, id, text.into())), cas: None }
-}
-
-pub(super) fn ca(name: &str) -> AgentCa {
-    AgentCa { certificate: name.to_owned(), private_key: name.to_owned() }
 }
 
 fn trust_site_op(name: &str) -> DocumentOp {

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::rpc::tunnel::PortForwardRequest;
-use agent_cluster::wan::fleet::forward::{PortForwardSlot, write_reply};
 use agent_core::acl::resolve::permission_change_topics;
 use agent_core::acl::{Access, ResolvedToken, Resource};
 use agent_core::fleet::forward::{ForwardRequest, Refusal};
-use agent_core::fleet::history::{self, Change, ChangeOrigin, EventKind};
+use agent_core::fleet::history::EventKind;
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
+use agent_fleet::forward::{PortForwardSlot, write_reply};
+use agent_fleet_rules::history::{self, Change, ChangeOrigin};
 use agent_http::message::ApiError;
 use agent_runtime::env::Stream;
 use agent_runtime::task::spawn;

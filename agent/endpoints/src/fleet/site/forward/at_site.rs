@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::wan::fleet::forward::{PortForwardSlot, write_reply};
 use agent_core::fleet::forward::{ForwardRequest, Refusal};
+use agent_fleet::forward::{PortForwardSlot, write_reply};
 use agent_runtime::dial::is_local;
 use agent_runtime::env::Stream;
 use tokio::time::timeout;

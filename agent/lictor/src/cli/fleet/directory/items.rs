@@ -12,7 +12,7 @@ use agent_core::fleet::desired::placeholder::{PlaceholderParseError, Placeholder
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem, check_item};
 use agent_core::fleet::is_valid_name;
 use agent_core::fleet::release::KEY_PREFIX as RELEASE_KEY_PREFIX;
-use agent_core::fleet::values::selection::KEY_PREFIX as VALUES_KEY_PREFIX;
+use agent_core::fleet::values::KEY_PREFIX as VALUES_KEY_PREFIX;
 use agent_core::plugin::release::storage_name_for_releases;
 use agent_endpoints::fleet::content::{self, INLINE_TEMPLATE_NAME};
 use agent_wasm::Host;

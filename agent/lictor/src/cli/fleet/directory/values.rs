@@ -2,7 +2,7 @@
 
 use agent_compat::duration;
 use agent_compat::hcl::outline::Node;
-use agent_core::fleet::values::selection::{RuleError, ValueRule};
+use agent_core::fleet::values::{RuleError, ValueRule};
 use serde_json::Value;
 
 use super::syntax::{Block, LineError, error};

@@ -1,0 +1,11 @@
+//! Admits the client agents of a site. The messages and records are in [`agent_core::fleet::clients`].
+//!
+//! ```text
+//! admission.rs    the hub's decision
+//! relay_limit.rs  how many applications a site's server relays
+//! ```
+
+pub mod admission;
+pub mod relay_limit;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,17 @@
+//! Decides when and how a site reports. The report itself is in [`agent_core::fleet::report`].
+//!
+//! ```text
+//! delta.rs                   encodes a report as the difference from the previous report
+//! pacing.rs                  decides when the leader sends a report
+//! relabeling.rs              finds the sites whose bundle is outdated because their labels have changed
+//! ```
+
+mod delta;
+mod pacing;
+mod relabeling;
+#[cfg(test)]
+mod tests;
+
+pub use delta::{ReportDelta, ReportUpdate};
+pub use pacing::{PacingDecision, ReportPacer};
+pub use relabeling::RelabeledSites;

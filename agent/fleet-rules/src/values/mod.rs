@@ -1,0 +1,106 @@
+//! Sends the values that checks measure from the nodes of a site to the hub.
+//!
+//! ```text
+//! series.rs        the name and labels of a value
+//! sampler.rs       on each node: when to take which values
+//! backlog.rs       on the site's leader: the samplings that the hub has not acknowledged
+//! delivered.rs     on the site's leader: the latest values that the hub has acknowledged
+//! pacer.rs         on the site's leader: when a batch may be sent
+//! wire.rs          the messages between a site and its hub
+//! recent.rs        on each hub server: the recent values of one site
+//! exposition.rs    the Prometheus text format
+//! remote_write.rs  the queue and the encoding of Prometheus remote write
+//! ```
+//!
+//! Values exist only in memory. The site's wall clock is never used: a site sends the age of each sampling (the values
+//! that one node measured at one time), and the hub subtracts that age from its own time.
+
+pub mod backlog;
+mod delivered;
+pub mod exposition;
+pub mod pacer;
+pub mod recent;
+pub mod remote_write;
+pub mod sampler;
+mod series;
+#[cfg(test)]
+mod tests;
+pub mod wire;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+pub use series::{InvalidSeries, Series};
+
+/// The limit on the total [`Series::memory_bytes`] of the series that one node sends, which allows about 600 series.
+const NODE_SERIES_MEMORY_BYTES_MAX: usize = 96 << 10;
+
+/// The values that one node measured at one time.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Sampling {
+    /// The time until the node samples the series in `values` again, in seconds.
+    pub interval_s: u32,
+    /// The measured value of each series. `None` means that the series has ended, because the node no longer has it.
+    pub values: BTreeMap<Series, Option<f64>>,
+}
+
+/// The message in which a node sends its measured values to the site's leader.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct NodeValues {
+    /// The values to send, grouped by their sampling interval.
+    pub samplings: Vec<Sampling>,
+    /// The number of values that the node should have sent but dropped, because their series exceeded a size limit or
+    /// was a duplicate.
+    pub dropped: u32,
+}
+
+impl NodeValues {
+    /// Whether there is nothing to send.
+    pub fn is_empty(&self) -> bool {
+        self.samplings.is_empty() && self.dropped == 0
+    }
+
+    /// Whether all series belong to `node` and stay within the size limit.
+    ///
+    /// The limit is twice `NODE_SERIES_MEMORY_BYTES_MAX`. If a node replaces all its series at once, a single
+    /// `NodeValues` holds both the end markers of the old series and the values of the new ones.
+    pub fn is_valid_for(&self, node: &str) -> bool {
+        let series = || self.samplings.iter().flat_map(|sampling| sampling.values.keys());
+        series().all(|series| series.label("node") == Some(node))
+            && series().map(Series::memory_bytes).sum::<usize>() <= 2 * NODE_SERIES_MEMORY_BYTES_MAX
+    }
+}
+
+/// One entry of a `Batch`: the values that one node measured at one time, with their sequence number and age.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SamplingWithAge {
+    /// The sequence number that the site's leader assigned to these values. The hub uses it to detect duplicates.
+    pub sequence: u64,
+    /// The time since the leader received these values.
+    pub age_ms: u64,
+    /// The values that one node measured at one time.
+    pub sampling: Sampling,
+}
+
+/// The measured values that a site sends to its hub in one message, oldest first.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Batch {
+    /// The values, grouped by the node and the time of their measurement.
+    pub samplings: Vec<SamplingWithAge>,
+    /// The number of values that the site has dropped since its leader started.
+    pub dropped: u64,
+}
+
+impl Batch {
+    /// The total number of values in the batch.
+    pub fn value_count(&self) -> usize {
+        self.samplings.iter().map(|aged| aged.sampling.values.len()).sum()
+    }
+
+    /// Removes the entries whose sequence number is greater than `sequence`, and returns them as another batch.
+    pub fn split_off_after(&mut self, sequence: u64) -> Batch {
+        let later = self.samplings.extract_if(.., |aged| aged.sequence > sequence);
+        Batch { samplings: later.collect(), dropped: self.dropped }
+    }
+}

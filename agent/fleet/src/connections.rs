@@ -1,0 +1,320 @@
+//! This datacenter's open site connections, indexed by the name of the remote site or hub.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+
+use agent_cluster::wan::site_connections::ServerName;
+use agent_core::fleet::report::{ConnectionDetails, SiteOverview};
+use agent_core::fleet::wire::ServerInfo;
+use agent_core::state::tables::UnixMs;
+use agent_runtime::env::Env;
+use agent_uplink::{Transport, Uplink};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::Instant;
+
+use crate::quota::FORWARDED_REQUESTS_PER_DESTINATION_MAX;
+use crate::sorted_lookup::SortedCursor;
+use crate::tunnel_quota::TunnelQuota;
+
+/// Builds the description of a new site connection. `wall_ms` is the wall clock time that the other end reported.
+pub(super) fn build_connection_details(
+    fleet: &crate::Fleet,
+    uplink: &Uplink,
+    server: ServerInfo,
+    wall_ms: UnixMs,
+) -> ConnectionDetails {
+    let since_ms = fleet.env.clock.wall_ms();
+    ConnectionDetails {
+        holder: fleet.identity.node.clone(),
+        server,
+        instance: 0,
+        address: uplink.address(),
+        is_tcp: uplink.transport() == Transport::Tcp,
+        since_ms,
+        clock_skew_ms: wall_ms.checked_signed_diff(since_ms).unwrap_or(i64::MAX),
+        duplicate: None,
+    }
+}
+
+/// A route to a site or a hub.
+#[derive(Clone)]
+pub(super) struct Route {
+    /// Identifies the [`RouteRegistration`] that added the route.
+    owner: u64,
+    /// The connection to send on. If `is_local` is set, this is the site connection itself. Otherwise it is a
+    /// connection to another server of this datacenter, which holds the site connection.
+    pub uplink: Uplink,
+    pub is_local: bool,
+    pub since: Instant,
+    pub presence: Arc<ConnectionDetails>,
+    /// Limits the number of concurrent requests that the hub forwards from other sites to this route's destination.
+    pub forwarding: Arc<Semaphore>,
+    /// The permits that limit how many tunnels from other sites are forwarded over this route.
+    pub forwarded_tunnels: Arc<Semaphore>,
+    /// The quota that counts the tunnels that this server has opened on this route.
+    pub tunnels: Arc<TunnelQuota>,
+}
+
+/// The pending changes for one subscriber, which is either another server of this datacenter or a local task. Each
+/// entry names a site or hub whose connection or report has changed.
+#[derive(Default)]
+pub(super) struct SiteChangeSubscription {
+    names: Mutex<BTreeSet<ServerName>>,
+    wake: Notify,
+}
+
+impl SiteChangeSubscription {
+    /// Records that the named site or hub has changed, and wakes the subscriber.
+    pub fn mark_changed(&self, name: &ServerName) {
+        self.names.lock().insert(Arc::clone(name));
+        self.wake.notify_one();
+    }
+
+    /// Removes and returns the names of all sites and hubs that have changed.
+    pub fn take_changed_names(&self) -> BTreeSet<ServerName> {
+        std::mem::take(&mut *self.names.lock())
+    }
+
+    /// Waits until a site or hub has changed, then removes and returns its name.
+    pub async fn next_changed_name(&self) -> ServerName {
+        loop {
+            if let Some(name) = self.names.lock().pop_first() {
+                return name;
+            }
+            self.wake.notified().await;
+        }
+    }
+}
+
+#[derive(Default)]
+struct RouteTable {
+    /// The routes to each site or hub, newest first. A site has several routes only while it moves between servers.
+    routes: BTreeMap<ServerName, Vec<Route>>,
+    /// When the last route to each site or hub was lost.
+    lost_ms: BTreeMap<ServerName, UnixMs>,
+    /// The connections of devices that wait for approval, by name and fingerprint.
+    waiting: BTreeMap<(String, String), Uplink>,
+    subscriptions: Vec<Weak<SiteChangeSubscription>>,
+    owners: u64,
+}
+
+impl RouteTable {
+    fn notify_subscribers(&mut self, name: &ServerName) {
+        self.subscriptions
+            .retain(|subscription| subscription.upgrade().inspect(|open| open.mark_changed(name)).is_some());
+    }
+}
+
+pub(super) struct Connections {
+    env: Env,
+    started: Instant,
+    table: Mutex<RouteTable>,
+    /// The subscriptions of [`Connections::subscribe_to_site_changes`].
+    observers: Mutex<Vec<Weak<SiteChangeSubscription>>>,
+    /// A counter that grows with each change of a connection or a report. The counter is based on the wall clock, so it
+    /// also grows across restarts.
+    pub changes: watch::Sender<u64>,
+}
+
+impl Connections {
+    pub fn new(env: Env) -> Connections {
+        let changes = watch::Sender::new(env.clock.wall_ms().max(1));
+        Connections { env, started: Instant::now(), table: Mutex::default(), observers: Mutex::default(), changes }
+    }
+
+    /// Returns a subscription that reports each site whose connection or report changes, on any server of this
+    /// datacenter.
+    pub(super) fn subscribe_to_site_changes(&self) -> Arc<SiteChangeSubscription> {
+        let subscription = Arc::<SiteChangeSubscription>::default();
+        self.observers.lock().push(Arc::downgrade(&subscription));
+        subscription
+    }
+
+    /// Signals a change of one site's connection or report.
+    pub(super) fn signal_site_change(&self, name: &ServerName) {
+        self.observers.lock().retain(|observer| observer.upgrade().inspect(|open| open.mark_changed(name)).is_some());
+        self.signal_change();
+    }
+
+    /// Wakes the tasks that watch [`Connections::changes`].
+    pub(crate) fn signal_change(&self) {
+        self.changes.send_modify(|count| *count = self.env.clock.wall_ms().max(*count + 1));
+    }
+
+    /// Registers a connection that this server holds, and closes this server's older connections to the same site or
+    /// hub. Dropping the returned guard closes the new connection.
+    pub(crate) fn add_local_connection(
+        &self,
+        name: &str,
+        uplink: &Uplink,
+        presence: ConnectionDetails,
+    ) -> RouteRegistration<'_> {
+        let mut registration = self.register(uplink, true);
+        registration.set_route(name.into(), Some(presence));
+        for older in self.routes(name).iter().filter(|route| route.is_local).skip(1) {
+            older.uplink.close("this connection was closed because the site opened a newer connection");
+        }
+        registration
+    }
+
+    /// Starts to track the site connections of another server of this datacenter. `uplink` is the connection to that
+    /// server.
+    pub(crate) fn track_sibling_routes(&self, uplink: &Uplink) -> RouteRegistration<'_> {
+        self.register(uplink, false)
+    }
+
+    fn register(&self, uplink: &Uplink, is_local: bool) -> RouteRegistration<'_> {
+        let mut table = self.table.lock();
+        table.owners += 1;
+        RouteRegistration {
+            connections: self,
+            owner: table.owners,
+            uplink: uplink.clone(),
+            is_local,
+            names: BTreeSet::new(),
+        }
+    }
+
+    /// Tracks the connection of a pending device, and closes the device's previous connection.
+    pub(crate) fn track_pending_device(&self, device: (String, String), uplink: &Uplink) {
+        if let Some(older) = self.table.lock().waiting.insert(device, uplink.clone()) {
+            older.close("this connection was closed because the device opened a newer connection");
+        }
+    }
+
+    /// Stops tracking the connection of a device that waited for approval, if the connection is closed.
+    pub(crate) fn untrack_pending_device(&self, device: &(String, String)) {
+        let waiting = &mut self.table.lock().waiting;
+        if waiting.get(device).is_some_and(Uplink::has_ended) {
+            waiting.remove(device);
+        }
+    }
+
+    /// The routes to the named site or hub, newest first.
+    pub fn routes(&self, name: &str) -> Vec<Route> {
+        self.table.lock().routes.get(name).cloned().unwrap_or_default()
+    }
+
+    /// The route to the named site or hub over a connection that this server holds itself, rather than through another
+    /// server.
+    pub(crate) fn local_route(&self, name: &str) -> Option<Route> {
+        self.table.lock().routes.get(name)?.iter().find(|route| route.is_local).cloned()
+    }
+
+    /// The routes of this server's own site connections. Excludes routes through other servers.
+    pub(crate) fn all_local_routes(&self) -> Vec<(ServerName, Route)> {
+        let table = self.table.lock();
+        let routes = table.routes.iter().flat_map(|(name, routes)| routes.iter().map(move |route| (name, route)));
+        routes.filter(|(_, route)| route.is_local).map(|(name, route)| (Arc::clone(name), route.clone())).collect()
+    }
+
+    /// The newest connection to the named site or hub, on any server of this datacenter.
+    pub fn newest_connection_details(&self, name: &str) -> Option<Arc<ConnectionDetails>> {
+        Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
+    }
+
+    /// Sets the `connection` field of each admitted site to the site's newest connection. `sites` must be sorted by
+    /// name.
+    pub fn fill_in_connections(&self, sites: &mut [SiteOverview]) {
+        let table = self.table.lock();
+        let mut routes = SortedCursor::new(table.routes.iter());
+        for site in sites.iter_mut().filter(|site| site.record.device.is_some()) {
+            let newest = routes.advance_to(&site.name).and_then(|routes| routes.first());
+            site.connection = newest.map(|route| Arc::clone(&route.presence));
+        }
+    }
+
+    /// Returns when the named site or hub went offline. Prefers the time that this server observed, and falls back to
+    /// `stored` and then to this server's start time.
+    pub fn offline_since(&self, name: &str, stored: Option<UnixMs>) -> UnixMs {
+        let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let seen = self.table.lock().lost_ms.get(name).copied();
+        seen.or(stored).unwrap_or_else(|| self.env.clock.wall_ms().saturating_sub(uptime_ms))
+    }
+
+    /// Records that a second device has presented a site's key while the site is connected to this server.
+    pub(crate) fn record_duplicate_device(&self, name: &str, address: SocketAddr) {
+        let mut table = self.table.lock();
+        for route in table.routes.get_mut(name).into_iter().flatten().filter(|route| route.is_local) {
+            Arc::make_mut(&mut route.presence).duplicate = Some((address, self.env.clock.wall_ms()));
+        }
+        let name = ServerName::from(name);
+        table.notify_subscribers(&name);
+        self.signal_site_change(&name);
+    }
+
+    /// Subscribes to changes of this server's connections. The subscription starts with an entry for each connection
+    /// that is already open.
+    pub fn subscribe(&self) -> Arc<SiteChangeSubscription> {
+        let subscription = Arc::<SiteChangeSubscription>::default();
+        let mut table = self.table.lock();
+        table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
+        table.subscriptions.push(Arc::downgrade(&subscription));
+        let local = table.routes.iter().filter(|(_, routes)| routes.iter().any(|route| route.is_local));
+        subscription.names.lock().extend(local.map(|(name, _)| Arc::clone(name)));
+        subscription
+    }
+}
+
+/// A guard that owns the routes that use one connection. Dropping the guard removes those routes.
+pub(super) struct RouteRegistration<'a> {
+    connections: &'a Connections,
+    owner: u64,
+    uplink: Uplink,
+    is_local: bool,
+    names: BTreeSet<ServerName>,
+}
+
+impl RouteRegistration<'_> {
+    /// Adds, updates or removes the route to the named site or hub.
+    pub fn set_route(&mut self, name: ServerName, presence: Option<ConnectionDetails>) {
+        let (owner, is_local) = (self.owner, self.is_local);
+        let mut table = self.connections.table.lock();
+        let mut routes = table.routes.remove(&name).unwrap_or_default();
+        routes.retain(|route| route.owner != owner);
+        self.names.remove(&name);
+        if let Some(presence) = presence.map(Arc::new) {
+            let forwarding_slots = || Arc::new(Semaphore::new(FORWARDED_REQUESTS_PER_DESTINATION_MAX));
+            routes.reserve_exact(1);
+            routes.insert(
+                0,
+                Route {
+                    owner,
+                    uplink: self.uplink.clone(),
+                    is_local,
+                    since: Instant::now(),
+                    presence,
+                    forwarding: forwarding_slots(),
+                    forwarded_tunnels: forwarding_slots(),
+                    tunnels: Arc::default(),
+                },
+            );
+            self.names.insert(Arc::clone(&name));
+        }
+        if is_local {
+            table.notify_subscribers(&name);
+        }
+        if routes.is_empty() {
+            table.lost_ms.insert(Arc::clone(&name), self.connections.env.clock.wall_ms());
+        } else {
+            table.routes.insert(Arc::clone(&name), routes);
+        }
+        self.connections.signal_site_change(&name);
+    }
+}
+
+impl Drop for RouteRegistration<'_> {
+    fn drop(&mut self) {
+        while let Some(name) = self.names.pop_first() {
+            self.set_route(name, None);
+        }
+        if self.is_local && !self.uplink.has_ended() {
+            self.uplink.close(
+                "the server closed the site connection because the server is shutting down or its role has \
+                 changed",
+            );
+        }
+    }
+}

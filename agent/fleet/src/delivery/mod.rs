@@ -1,0 +1,103 @@
+//! Delivers the desired state from a hub to its sites. The rules are in [`agent_core::fleet::delivery`] and
+//! [`agent_core::fleet::applied`]. An offer is the bundle that a hub currently wants a site to apply.
+//!
+//! ```text
+//! bundles.rs  at the hub: decodes each revision once, and computes the bundles and their differences
+//! offer.rs    at the hub: decides whether a site gets its target revision now, or prefetches it for a later window
+//! send.rs     at the hub: sends updates and chunks to one site
+//! receive.rs  at the site: subscribes, and keeps the hub's latest offer
+//! apply.rs    at the site: the leader transfers, validates and applies the offer, and reverts local changes
+//! confirm.rs  at the site: the leader confirms a new bundle, or reverts it
+//! ```
+//!
+//! Before a hub server sends an update, it confirms with the Raft leader that its own state is current. A site can
+//! therefore treat every update as the latest, without comparing indexes. Because it compares no indexes, the site also
+//! needs no special case for a hub that was restored from a backup.
+
+mod apply;
+mod bundles;
+mod confirm;
+mod offer;
+mod receive;
+mod send;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use agent_core::fleet::applied::confirmation::UplinkTestResult;
+use agent_core::fleet::applied::limits::SiteLimits;
+use agent_core::fleet::report::RejectedRevision;
+use agent_runtime::task::spawn_blocking;
+use tokio::sync::{Mutex, watch};
+
+use crate::Fleet;
+
+/// The maximum amount of data, in bytes, that `run_cpu_work` processes directly on the async runtime.
+const INLINE_INPUT_BYTES_MAX: u64 = 128 << 10;
+
+/// This server's state for sending bundles as a hub, and for receiving them as a site.
+#[derive(Default)]
+pub(super) struct BundleDelivery {
+    bundles: bundles::BundleCache,
+    /// The sequence number of the last read barrier that was started.
+    barriers_started: AtomicU64,
+    /// The sequence number of the last read barrier that succeeded.
+    ///
+    /// The mutex also lets tasks share a barrier. A task holds the mutex while it runs a barrier, so other tasks queue
+    /// up. When a queued task gets the mutex, it skips its own barrier if one has started and succeeded during its
+    /// wait.
+    barriers_done: Mutex<u64>,
+    /// The limits on what this site accepts from its hub; `None` until the agent has set the limits. No bundle is
+    /// accepted until then.
+    limits: watch::Sender<Option<Arc<SiteLimits>>>,
+    offer: watch::Sender<Option<Arc<receive::BundleOffer>>>,
+    rejected: watch::Sender<Option<RejectedRevision>>,
+    /// The result of this server's latest test of the uplink.
+    last_uplink_test: parking_lot::Mutex<Option<UplinkTestResult>>,
+    new_connections_blocked: watch::Sender<bool>,
+    /// Signaled after each attempt to revert a bundle. A failed attempt counts too, because its Raft write may still
+    /// have taken effect.
+    reverts: watch::Sender<()>,
+}
+
+impl Fleet {
+    /// Sets the limits on what this site accepts from its hub. A previously rejected bundle is then validated again.
+    pub fn set_site_limits(&self, limits: SiteLimits) {
+        self.delivery.limits.send_replace(Some(Arc::new(limits)));
+    }
+
+    /// Watches the limits on what this site accepts from its hub.
+    pub(super) fn site_limits(&self) -> watch::Receiver<Option<Arc<SiteLimits>>> {
+        self.delivery.limits.subscribe()
+    }
+
+    /// Whether the site's limits allow the hub to replace the plugin `name`. See [`SiteLimits::may_replace_plugin`].
+    pub fn hub_may_replace_plugin(&self, name: &str) -> bool {
+        self.delivery.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))
+    }
+
+    /// Returns a channel that reports which revision this site has rejected. The rejection is cleared when the hub no
+    /// longer offers that revision. Meaningful only on the site's leader.
+    pub(crate) fn watch_rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
+        self.delivery.rejected.subscribe()
+    }
+
+    /// The one hub from which this site takes its desired state.
+    pub fn managing_hub(&self) -> Option<String> {
+        let limits = self.delivery.limits.borrow().clone()?;
+        self.deps.store.read(|state| state.managing_hub(limits.hub.as_deref()))
+    }
+}
+
+/// Runs work that decodes or hashes about `bytes` of data, without blocking the runtime for long.
+async fn run_cpu_work<T: Send + 'static>(bytes: u64, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if bytes <= INLINE_INPUT_BYTES_MAX {
+        return work();
+    }
+    match spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The task was canceled, which means that the runtime is shutting down.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}

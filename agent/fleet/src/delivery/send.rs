@@ -1,0 +1,191 @@
+//! The hub's side of delivery: sends one site its updates and the chunks of its blobs.
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use agent_cluster::wan::exchange::encode_message_head;
+use agent_cluster::wan::site_connections::until_closed;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::delivery::{
+    BYTES_PER_FETCH_MAX, BundleApplyOptions, BundleUpdate, BundleVersion, CHUNKS_PER_FETCH_MAX, ChunkId,
+};
+use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::rollout::TargetRevisions;
+use agent_core::fleet::{registry, trailer, window};
+use agent_core::state::State;
+use agent_raft::ReadMode;
+use agent_runtime::env::Stream;
+use tokio::io::AsyncWriteExt;
+use tokio::time::sleep;
+
+use super::offer::{DeliveryStreamState, NextBundleOffer};
+use crate::Fleet;
+use crate::quota::with_transfer_timeout;
+
+/// The delay before a retry while there is no leader or no buffer space.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Fleet {
+    /// Sends an update now and after each change, until the site ends the stream. `from` identifies the bundle that the
+    /// site already has.
+    pub(crate) async fn send_updates(
+        &self,
+        site: &str,
+        from: BundleVersion,
+        mut stream: Box<dyn Stream>,
+    ) -> io::Result<()> {
+        let mut changed = self.deps.store.watch(&[
+            TargetRevisions::topic(),
+            registry::site_record_topic(site),
+            window::maintenance_windows_topic(),
+        ]);
+        let mut transitions = self.windows.transitions.subscribe();
+        let mut offered = DeliveryStreamState { version: from, source: None, prefetch: Vec::new(), changed_from: None };
+        loop {
+            // An offer expires if the maintenance window closes before the site applies it. Withdraw the offer by
+            // ending the stream, which sites of every version understand. The site then subscribes again, and reports
+            // which bundle it has.
+            if self.has_offer_expired(site, &offered) {
+                return Ok(());
+            }
+            // Boxed, so that a waiting connection needs little memory.
+            Box::pin(self.send_update(site, &mut offered, &mut stream)).await?;
+            tokio::select! {
+                biased;
+                () = until_closed(&mut stream) => return Ok(()),
+                () = &mut changed => {}
+                Ok(()) = transitions.changed() => {}
+            }
+        }
+    }
+
+    async fn send_update(
+        &self,
+        site: &str,
+        offered: &mut DeliveryStreamState,
+        stream: &mut Box<dyn Stream>,
+    ) -> io::Result<()> {
+        if self.next_bundle_offer(&self.deps.store.snapshot(), site, offered).await.is_some() {
+            while self.try_send_update(site, offered, stream).await?.is_none() {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the site its next update. Returns `Some(())` if the update was sent, or if there was nothing to send.
+    /// Returns `None` if the hub has no buffer space for the update at present, so the caller should retry.
+    async fn try_send_update(
+        &self,
+        site: &str,
+        offered: &mut DeliveryStreamState,
+        stream: &mut Box<dyn Stream>,
+    ) -> io::Result<Option<()>> {
+        self.wait_for_read_barrier().await;
+        let state = self.deps.store.snapshot();
+        let Some(NextBundleOffer { source, prefetch }) = self.next_bundle_offer(&state, site, offered).await else {
+            return Ok(Some(()));
+        };
+        let bundle = source.as_ref().map(|source| source.bundle_for_site(site));
+        let version = bundle.as_ref().map_or(offered.version, |bundle| bundle.position);
+        if offered.source.is_none() || version != offered.version || prefetch != offered.prefetch {
+            let update = match bundle {
+                Some(bundle) => {
+                    let base = self.offered_bundle(&state, site, offered, &bundle).await;
+                    self.delivery.bundles.encoded_bundle_update(&state, base.as_deref(), &bundle)?
+                }
+                None => encode_message_head(&BundleUpdate::unchanged(version), 0)?.into(),
+            };
+            let is_change = offered.changed_from.is_some() || version.items != offered.version.items;
+            let terms = BundleApplyOptions {
+                prefetch: prefetch.clone(),
+                ..self.bundle_apply_options(&state, version.revision, is_change)
+            };
+            drop(state);
+            let Some(_reserved) = self.buffers.reserve(update.len()) else { return Ok(None) };
+            let message = append_apply_options(&update, &terms)?;
+            with_transfer_timeout(message.len(), stream.write_all(&message)).await?;
+        }
+        if version.items != offered.version.items {
+            offered.changed_from = Some(offered.version.revision);
+        }
+        (offered.version, offered.source, offered.prefetch) = (version, source.or(offered.source.take()), prefetch);
+        Ok(Some(()))
+    }
+
+    /// Returns the rollout details to send with an update to `revision`.
+    ///
+    /// Pass true for `is_change` if this update, or an earlier one on the same stream, changes the site's items. The
+    /// details then also list the revisions that the hub has undone. The site needs that list only if it has to revert
+    /// the new items. A site that merely reconnects has no new items, so it does not get the list.
+    fn bundle_apply_options(&self, state: &State, revision: RevisionId, is_change: bool) -> BundleApplyOptions {
+        let Some(targets) = self.current_target_revisions(state) else { return BundleApplyOptions::default() };
+        let undone = targets.rollout().undone_revisions().filter(|_| is_change).collect();
+        BundleApplyOptions { undone, ..targets.bundle_options_for(revision) }
+    }
+
+    /// Waits until this server has applied every write that was acknowledged before the call. Concurrent callers share
+    /// a read barrier.
+    async fn wait_for_read_barrier(&self) {
+        let started = &self.delivery.barriers_started;
+        let before = started.load(Ordering::SeqCst);
+        let mut done = self.delivery.barriers_done.lock().await;
+        while *done <= before {
+            let number = started.fetch_add(1, Ordering::SeqCst) + 1;
+            match Box::pin(self.deps.consensus.barrier(ReadMode::Quorum)).await {
+                Ok(()) => *done = number,
+                Err(_) => sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Returns the requested chunks, concatenated. Returns `None` unless all of the chunks belong to the site's current
+    /// bundle, or to the bundle that the site may prefetch.
+    pub(crate) async fn read_chunks_for_site(&self, site: &str, chunks: &[ChunkId]) -> Option<Vec<u8>> {
+        let state = self.deps.store.snapshot();
+        let bundle = self
+            .load_target_bundle_source(&state, site)
+            .await
+            .filter(|_| chunks.len() <= CHUNKS_PER_FETCH_MAX)?
+            .bundle_for_site(site);
+        let upcoming = self.bundle_of_active_rollout(&state, site).await;
+        let mut data = Vec::new();
+        for chunk in chunks {
+            data.extend(bundle.chunk(&state, chunk).or_else(|| upcoming.as_ref()?.chunk(&state, chunk))?);
+            if data.len() > BYTES_PER_FETCH_MAX {
+                return None;
+            }
+        }
+        Some(data)
+    }
+
+    /// Whether `blob` is a release file in the site's bundle.
+    ///
+    /// Checks the bundles of two revisions: the site's target revision and the fleet's stable revision. The stable
+    /// revision counts too, because the site may still be running it. That is the case while delivery is on hold, while
+    /// the site has not been given its target revision yet, or after it has rejected that revision.
+    pub(crate) async fn is_release_file_of_site(&self, site: &str, blob: &BlobRef) -> bool {
+        let (state, bundles) = (self.deps.store.snapshot(), &self.delivery.bundles);
+        let Some(record) = self.site(site) else { return false };
+        let stable = state.rollout_head().map(|head| head.stable);
+        for revision in self.target_revision(&state, site).into_iter().chain(stable) {
+            let source = bundles.load_bundle_source(&state, revision, site, record.clone()).await;
+            if source.is_some_and(|source| {
+                state.downloadable_release_blobs(&source.bundle_for_site(site).bundle.items).contains(blob)
+            }) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// Appends the apply options `terms` to an encoded update as a JSON trailer, and adjusts the update's length prefix.
+fn append_apply_options(update: &[u8], terms: &BundleApplyOptions) -> io::Result<Vec<u8>> {
+    let trailer = if trailer::is_default(terms) { Vec::new() } else { trailer::encode(terms) };
+    let mut message = [update, &trailer].concat();
+    let length = u32::try_from(message.len() - 4).map_err(io::Error::other)?;
+    message[..4].copy_from_slice(&length.to_be_bytes());
+    Ok(message)
+}

@@ -1,0 +1,49 @@
+//! The site leader's task that maintains the stored list of the site's nodes. The rules are in
+//! [`agent_core::fleet::evidence`].
+
+use std::time::Duration;
+
+use agent_cluster::leader::Leader;
+use agent_core::fleet::evidence::ops_to_update_known_nodes;
+use agent_core::level::ROLLOUTS_LEVEL;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use tokio::time::sleep;
+
+use crate::Fleet;
+
+/// How often the leader checks for nodes that have been gone long enough to be removed from the site's known nodes.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The time during which changes are collected into one write.
+const WRITE_BATCH_DELAY: Duration = Duration::from_millis(200);
+
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Keeps the site's stored list of known nodes current.
+pub(super) async fn maintain_known_nodes(fleet: &Fleet, leader: Leader) {
+    let store = &fleet.deps.store;
+    loop {
+        // This task may write only once the feature level `ROLLOUTS_LEVEL` is reached. The level is stored as a
+        // setting, so watch the settings too.
+        let records = store.watch(&[Collection::Site, Collection::Setting].map(Topic::documents));
+        let nodes = store.watch(&[Topic::Nodes]);
+        let may_write = fleet.deps.levels.has_reached(ROLLOUTS_LEVEL);
+        let now_ms = fleet.env.clock.wall_ms();
+        let ops = if may_write { store.read(|state| ops_to_update_known_nodes(state, now_ms)) } else { Vec::new() };
+        if !ops.is_empty() {
+            if let Err(error) = leader.write_documents(ops).await {
+                tracing::warn!(%error, "could not store the list of this site's nodes; retrying");
+                sleep(WRITE_RETRY_DELAY).await;
+            }
+            continue;
+        }
+        let is_site_leader = may_write && store.read(|state| state.hubs().next().is_some());
+        tokio::select! {
+            biased;
+            () = records => {}
+            () = nodes, if is_site_leader => sleep(WRITE_BATCH_DELAY).await,
+            () = sleep(EXPIRY_CHECK_INTERVAL), if is_site_leader => {}
+        }
+    }
+}

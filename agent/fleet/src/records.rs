@@ -1,0 +1,111 @@
+//! Caches decoded site records and policies, which every request and listing needs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use agent_core::fleet::policy::{self, CompiledPolicies};
+use agent_core::fleet::registry::{self, Site};
+use agent_core::fleet::wire::AclRuleSet;
+use agent_core::state::State;
+use agent_core::state::tables::{Document, Index};
+use parking_lot::Mutex;
+
+use crate::Fleet;
+use crate::sorted_lookup::SortedCursor;
+
+/// A cache of decoded site records and policies. Each entry stores the index of the document that it was decoded from.
+#[derive(Default)]
+pub(super) struct SiteRecordCache {
+    sites: Mutex<BTreeMap<String, (Index, Arc<Site>)>>,
+    policies: Mutex<(Index, Arc<CompiledPolicies>)>,
+}
+
+impl SiteRecordCache {
+    fn site(&self, name: &str, document: &Document) -> Option<Arc<Site>> {
+        let mut sites = self.sites.lock();
+        if let Some((_, site)) = sites.get(name).filter(|(index, _)| *index == document.modify_index) {
+            return Some(Arc::clone(site));
+        }
+        let site = Arc::new(Site::decode(document)?);
+        sites.insert(name.to_owned(), (document.modify_index, Arc::clone(&site)));
+        Some(site)
+    }
+
+    /// All records, sorted by name.
+    pub fn all_sites(&self, state: &State) -> Vec<(String, Arc<Site>)> {
+        let cached: Vec<(&str, &Arc<Document>, Option<Arc<Site>>)> = {
+            let sites = self.sites.lock();
+            let mut sites = SortedCursor::new(sites.iter());
+            let with_cached = state.site_documents().map(|(name, document)| {
+                let current = sites.advance_to(name).filter(|(index, _)| *index == document.modify_index);
+                (name, document, current.map(|(_, site)| Arc::clone(site)))
+            });
+            with_cached.collect()
+        };
+        let records = cached.into_iter();
+        records
+            .filter_map(|(name, document, site)| Some((name.to_owned(), site.or_else(|| self.site(name, document))?)))
+            .collect()
+    }
+
+    fn site_policies(&self, state: &State) -> Arc<CompiledPolicies> {
+        let (mut cached, index) = (self.policies.lock(), policy::last_change_index(state));
+        if cached.0 != index {
+            *cached = (index, Arc::new(CompiledPolicies::compile(state)));
+        }
+        Arc::clone(&cached.1)
+    }
+}
+
+impl Fleet {
+    /// The registry record for a site name. The site may be pending or removed.
+    pub(super) fn registry_record(&self, name: &str) -> Option<Arc<Site>> {
+        self.records.site(name, &*self.deps.store.read(|state| state.site_document(name))?)
+    }
+
+    /// The record of an admitted site.
+    pub fn site(&self, name: &str) -> Option<Arc<Site>> {
+        self.registry_record(name).filter(|site| site.device.is_some())
+    }
+
+    /// All records, sorted by name.
+    pub(super) fn all_site_records(&self) -> Vec<(String, Arc<Site>)> {
+        self.records.all_sites(&self.deps.store.snapshot())
+    }
+
+    /// Returns the permissions of the site `from` in the datacenter `to`, or `None` if `to` must stay hidden from that
+    /// site.
+    pub(super) fn site_permissions_in_datacenter(&self, from: &str, to: &str) -> Option<AclRuleSet> {
+        let (policies, site) = (self.records.site_policies(&self.deps.store.snapshot()), self.site(from)?);
+        match to == self.identity.datacenter {
+            true => Some(policies.site_to_hub_permissions((from, &site.labels))),
+            false => policies.site_to_site_permissions((from, &site.labels), (to, &self.site(to)?.labels)),
+        }
+    }
+
+    /// The last index at which a site's permissions at the hub may have changed.
+    pub(super) fn site_permissions_index(&self, site: &str) -> Index {
+        let state = self.deps.store.snapshot();
+        policy::last_change_index(&state).max(state.site_document(site).map_or(0, |document| document.modify_index))
+    }
+
+    /// Resolves when [`Fleet::site_permissions_in_datacenter`] differs from `before`.
+    pub(super) async fn wait_for_site_permissions_change(&self, from: &str, to: &str, before: &AclRuleSet) {
+        let mut changed = self.deps.store.watch(&[
+            policy::policies_topic(),
+            registry::site_record_topic(from),
+            registry::site_record_topic(to),
+        ]);
+        while self.site_permissions_in_datacenter(from, to).as_ref() == Some(before) {
+            (&mut changed).await;
+        }
+    }
+
+    /// Resolves when the named site has no record, or its record no longer satisfies `condition`.
+    pub(super) async fn wait_while_record_matches(&self, name: &str, condition: impl Fn(&Site) -> bool) {
+        let mut changed = self.deps.store.watch(&[registry::site_record_topic(name)]);
+        while self.registry_record(name).is_some_and(|site| condition(&site)) {
+            (&mut changed).await;
+        }
+    }
+}

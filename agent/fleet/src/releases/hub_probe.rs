@@ -1,0 +1,85 @@
+//! Lets a site's server test its path to the hub, and ask the hub whether a revision is stable. This module never uses
+//! the disk.
+
+use std::io;
+use std::time::Duration;
+
+use agent_cluster::wan::exchange::{read_message_up_to, write_message};
+use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::release::transfer::{ReleaseRequest, RevisionQueryResponse};
+use agent_core::fleet::trailer;
+use agent_core::fleet::wire::SiteRequest;
+use agent_fleet_rules::release::ConnectionTestResponse;
+use agent_raft::ReadMode;
+use tokio::time::timeout;
+
+use crate::Fleet;
+
+/// The timeout for asking the hub whether a revision is stable. The server may be asking on behalf of a client agent,
+/// so this timeout is shorter than the client agent's.
+const REVISION_QUERY_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// How long `contact_hub` waits for a connection to the hub that is still being opened, for example after an election.
+const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const CONNECTIVITY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a hub server may take to confirm that its state is current.
+const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
+
+const REPLY_BYTES_MAX: usize = 1024;
+
+impl Fleet {
+    /// At a site: asks the hub whether `revision` is stable. Returns `None` if the hub does not respond.
+    ///
+    /// The query uses the site's existing connection, which may belong to another server of the site. If
+    /// `opens_connection` is set, this server also tests whether it could connect to the hub by itself. That test is
+    /// skipped if the existing connection is this server's own.
+    pub async fn contact_hub(&self, revision: RevisionId, opens_connection: bool) -> Option<ConnectionTestResponse> {
+        let hub = self.hub_for_releases()?;
+        let connecting = async {
+            let is_needed = opens_connection && self.connections.local_route(&hub).is_none();
+            is_needed && timeout(CONNECTIVITY_CHECK_TIMEOUT, Box::pin(self.can_open_connection(&hub))).await == Ok(true)
+        };
+        let (contact, has_connected) = tokio::join!(
+            timeout(REVISION_QUERY_TIMEOUT, self.query_whether_revision_is_stable(&hub, revision)),
+            connecting
+        );
+        let contact = contact.ok()?.inspect_err(|error| tracing::debug!(%error, "the hub did not respond")).ok()?;
+        Some(ConnectionTestResponse { has_own_connection: contact.has_own_connection || has_connected, ..contact })
+    }
+
+    async fn query_whether_revision_is_stable(
+        &self,
+        hub: &str,
+        revision: RevisionId,
+    ) -> io::Result<ConnectionTestResponse> {
+        self.wait_for_routes(hub, ROUTE_WAIT_TIMEOUT).await;
+        let route = self.route_to_hub(hub).ok_or(io::ErrorKind::NotConnected)?;
+        let (mut stream, _) = route.open_stream(hub).await?;
+        let request = trailer::encode(&ReleaseRequest::ReleaseRevision(revision));
+        write_message(&mut stream, &SiteRequest::Ping, &request).await?;
+        // Most responses are a postcard message followed by a JSON trailer. The query was sent as a ping, and the
+        // response to a ping has no postcard part. So decode all of `reply` as JSON.
+        let reply = read_message_up_to(&mut stream, REPLY_BYTES_MAX).await?;
+        let stability: Option<RevisionQueryResponse> = trailer::decode(&reply).map_err(io::Error::other)?;
+        let RevisionQueryResponse { is_stable, restarts } = stability.unwrap_or_default();
+        Ok(ConnectionTestResponse { is_stable, has_own_connection: route.is_local, restarts })
+    }
+
+    /// At a hub: answers a site's query whether `revision` is stable. A node asks this before it confirms a release,
+    /// because a rollout never undoes a stable revision automatically.
+    ///
+    /// The answer is "not stable" if this server cannot confirm that its state is current.
+    pub(crate) async fn check_whether_revision_is_stable(
+        &self,
+        site: &str,
+        revision: RevisionId,
+    ) -> RevisionQueryResponse {
+        let is_final = || self.deps.store.read(|state| state.is_revision_stable(revision));
+        let is_stable = is_final()
+            && matches!(timeout(READ_BARRIER_TIMEOUT, self.deps.consensus.barrier(ReadMode::Quorum)).await, Ok(Ok(())))
+            && is_final();
+        RevisionQueryResponse { is_stable, restarts: self.restart_permission(site, revision) }
+    }
+}

@@ -1,0 +1,298 @@
+//! The site's side of reports: its leader collects the statuses of the nodes, and sends a report to each hub.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use agent_cluster::gossip::{GossipHandle, Roster};
+use agent_cluster::wan::exchange::{read_message_up_to, split_message, write_message};
+use agent_core::acl::enforcement::bootstrap_disabled_at_index;
+use agent_core::acl::{DefaultPolicy, Permissions};
+use agent_core::fleet::release::{AssignedReleases, RELEASE_PROBLEM_NAME_PREFIX};
+use agent_core::fleet::report::{
+    NodeState, NodeStatusMessage, NodeStatuses, Problem, ProblemKind, Report, SiteFacts, build,
+};
+use agent_core::fleet::wire::SiteRequest;
+use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL};
+use agent_core::state::State;
+use agent_core::state::catalog::SERF_HEALTH;
+use agent_core::state::tables::{Collection, Status as CheckStatus, fold_case};
+use agent_core::watch::Topic;
+use agent_fleet_rules::report::{PacingDecision, ReportPacer, ReportUpdate};
+use agent_gossip::{Member, Status};
+use agent_uplink::Uplink;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until, timeout};
+
+use crate::Fleet;
+
+/// How long the leader delays its response to a node's status request (a long poll). The node sends its status again
+/// when it receives the response.
+const NODE_STATUS_LONG_POLL_TIME: Duration = Duration::from_secs(600);
+
+/// The time during which changes are collected into one report. The delay also bounds the CPU time spent on reports
+/// when the catalog changes often.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+
+/// How often the report is rebuilt while the status of a node is overdue.
+const OVERDUE_STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+const REPORT_STREAM_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The node statuses that this server has received as the site's leader.
+#[derive(Default)]
+pub(super) struct ReceivedNodeStatuses {
+    /// The Raft term, and the node statuses that were received during that term.
+    table: Mutex<(u64, NodeStatuses)>,
+    changed: watch::Sender<()>,
+}
+
+impl ReceivedNodeStatuses {
+    /// Runs `work` on the node statuses of the Raft term `term`. Returns `None` if a later term has begun.
+    fn with_statuses_of_term<T>(&self, term: u64, work: impl FnOnce(&mut NodeStatuses) -> T) -> Option<T> {
+        let mut table = self.table.lock();
+        if table.0 < term {
+            *table = (term, NodeStatuses::default());
+        }
+        (table.0 == term).then(|| work(&mut table.1))
+    }
+}
+
+/// A guard that marks a node's status request as ended in the leader's table of node statuses. It does so on drop, so
+/// that a node's disconnection is recorded too.
+struct StatusRequestGuard<'a> {
+    fleet: &'a Fleet,
+    node: &'a str,
+    term: u64,
+}
+
+impl Drop for StatusRequestGuard<'_> {
+    fn drop(&mut self) {
+        let statuses = &self.fleet.statuses;
+        statuses
+            .with_statuses_of_term(self.term, |table| table.record_status_request_end(self.node, self.fleet.env.now()));
+        statuses.changed.send_replace(());
+    }
+}
+
+/// Whether an agent's version sends and receives node statuses.
+pub fn supports_node_statuses(member: &Member) -> bool {
+    member_feature_level(member) >= Some(ROLLOUTS_LEVEL)
+}
+
+fn member_feature_level(member: &Member) -> Option<Level> {
+    member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse().ok())
+}
+
+/// If the hub has assigned any release to this site, marks each node that runs version 0.7 as having a problem. That
+/// version ignores assigned releases, so such a node would otherwise report success.
+fn flag_nodes_that_ignore_releases(nodes: &mut BTreeMap<String, NodeState>, state: &State, roster: &Roster) {
+    let has_releases = LazyCell::new(|| state.assigned_releases() != AssignedReleases::default());
+    for member in
+        roster.members.iter().filter(|member| member_feature_level(member) < Some(SAFE_ROLLOUTS_LEVEL) && *has_releases)
+    {
+        if let Some(NodeState::Reported(status)) = nodes.get_mut(&*member.profile.name) {
+            status.problems.push(Problem {
+                kind: ProblemKind::Definition,
+                node: member.profile.name.to_string(),
+                service: String::new(),
+                name: format!("{RELEASE_PROBLEM_NAME_PREFIX}unsupported"),
+                detail: "lictor 0.7 cannot install releases: upgrade this node's package".to_owned(),
+            });
+        }
+    }
+}
+
+/// Returns the agents that the catalog lists as alive but that are missing from gossip. This can happen after this
+/// server restarts.
+fn agents_unknown_to_gossip(state: &State, roster: &Roster) -> Vec<String> {
+    let members: BTreeSet<String> = roster.members.iter().map(|member| fold_case(&member.profile.name)).collect();
+    let is_alive =
+        |node: &str| state.checks.find(node, SERF_HEALTH).is_some_and(|check| check.status == CheckStatus::Passing);
+    let unheard = state.nodes.iter().filter(|(folded, _)| !members.contains(*folded) && is_alive(folded));
+    unheard.map(|(_, node)| node.name.clone()).collect()
+}
+
+/// A site's report as built at one moment. `is_incomplete` tells the sender whether to hold the report back for now.
+/// `has_timers` tells the sender whether to build the report again shortly.
+struct ReportSnapshot {
+    report: Report,
+    /// Whether the report is incomplete, because a node's status has not arrived yet.
+    is_incomplete: bool,
+    /// Whether the report depends on a timer, and so may change without any new event.
+    has_timers: bool,
+}
+
+impl Fleet {
+    /// Stores a node's status, and waits until the node should send its status again. Returns false at once unless this
+    /// server is the leader.
+    pub async fn handle_node_status(&self, node: &str, message: NodeStatusMessage) -> bool {
+        let leadership = self.deps.consensus.leadership();
+        if !leadership.is_self {
+            return false;
+        }
+        self.statuses.with_statuses_of_term(leadership.term, |table| {
+            table.record_status_request_start(node, message, self.env.now())
+        });
+        let _request = StatusRequestGuard { fleet: self, node, term: leadership.term };
+        self.statuses.changed.send_replace(());
+        // Ignore the result, because this long poll normally ends with a timeout.
+        let _ = timeout(NODE_STATUS_LONG_POLL_TIME, self.deps.consensus.wait_for_leadership_change(&leadership)).await;
+        true
+    }
+
+    /// Returns the state of each of the site's nodes, except those that have left the gossip pool. The `bool` is true
+    /// if a node's status may still time out, so that its state would change without any new event.
+    ///
+    /// Node statuses are stored for one Raft term at a time. Returns `None` if a new term has begun during this call,
+    /// and its statuses have replaced the old ones.
+    pub(super) fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
+        let (now, unheard) = (self.env.now(), self.deps.store.read(|state| agents_unknown_to_gossip(state, roster)));
+        self.statuses.with_statuses_of_term(self.deps.consensus.leadership().term, |table| {
+            let state = |member: &Member| {
+                let state = match member.status {
+                    Status::Leaving | Status::Left => return None,
+                    Status::Failed => NodeState::Failed,
+                    Status::Alive if supports_node_statuses(member) => table.node_state(&member.profile.name, now),
+                    Status::Alive => NodeState::TooOld,
+                };
+                Some((member.profile.name.to_string(), state))
+            };
+            let mut nodes: BTreeMap<String, NodeState> = roster.members.iter().filter_map(state).collect();
+            nodes.extend(unheard.into_iter().map(|node| (node.clone(), table.node_state(&node, now))));
+            table.retain(|node| matches!(nodes.get(node), Some(NodeState::Silent(_) | NodeState::Reported(_))));
+            (nodes, table.has_pending_status_timeouts(now, SiteFacts::MISSING_NODE_STATUS_TIMEOUT))
+        })
+    }
+
+    fn build_report(&self, hub: &str, roster: &Roster) -> Option<ReportSnapshot> {
+        let (mut nodes, has_timers) = self.node_states(roster)?;
+        let state = self.deps.store.snapshot();
+        flag_nodes_that_ignore_releases(&mut nodes, &state, roster);
+        let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
+        // Check whether this hub provides the desired state, because one hub's revision numbers are meaningless to
+        // another hub.
+        let is_provider = self.managing_hub().as_deref() == Some(hub);
+        let definitions = LazyCell::new(|| state.node_definitions().definitions);
+        let acl = &self.deps.access.settings;
+        let is_open = acl.enabled
+            && acl.first_secret.0.is_empty()
+            && acl.primary.is_empty()
+            && bootstrap_disabled_at_index(&state).is_none();
+        let facts = SiteFacts {
+            open_to_bootstrap: is_open.then(|| self.deps.access.node()),
+            applied: state
+                .applied_bundle_record()
+                .filter(|applied| applied.hub == hub)
+                .map_or(0, |applied| applied.revision),
+            rejected: self.watch_rejected_revision().borrow().clone().filter(|_| is_provider),
+            nodes: &nodes,
+            has_definitions: &|node| definitions.iter().any(|named| named.matches_node_name(node)),
+            hub_policy: policy.as_ref(),
+        };
+        let mut report = build(&state, &facts);
+        report.details.bundle = state
+            .applied_bundle_record()
+            .filter(|applied| applied.hub == hub)
+            .map(|applied| applied.short_items_digest())
+            .unwrap_or_default();
+        report.details.limits =
+            self.site_limits().borrow().as_ref().filter(|_| is_provider).map(|limits| limits.summary.clone());
+        report.details.keep_alive_s =
+            self.keep_alive_intervals.borrow().get(hub).and_then(|interval| interval.as_secs().try_into().ok());
+        let revert = state.bundle_confirmation().revert.filter(|revert| revert.hub == hub);
+        let blocked_leader =
+            (is_provider && *self.watch_new_connections_blocked().borrow()).then_some(&*self.identity.node);
+        let report = report.with_revert_status(revert.as_ref(), blocked_leader);
+        Some(ReportSnapshot { report, is_incomplete: facts.is_awaiting_node_statuses(), has_timers })
+    }
+}
+
+/// Sends reports to a hub for as long as the connection lasts.
+pub(super) async fn run(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink: &Uplink) -> Infallible {
+    loop {
+        let Err(error) = Box::pin(stream_reports(fleet, gossip, hub, uplink)).await;
+        tracing::debug!(hub, %error, "could not send this site's report to the hub; retrying");
+        sleep(REPORT_STREAM_RETRY_DELAY).await;
+    }
+}
+
+async fn stream_reports(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink: &Uplink) -> io::Result<Infallible> {
+    // Wait for a read barrier, because a new leader may not have applied all earlier writes yet.
+    fleet.server().barrier().await.map_err(io::Error::other)?;
+    let (mut from_hub, mut to_hub) = tokio::io::split(uplink.open_stream().await.map_err(io::Error::other)?);
+    write_message(&mut to_hub, &SiteRequest::Reports, &[]).await?;
+    let (requests_tx, requests_rx) = watch::channel(0);
+    tokio::select! {
+        biased;
+        error = receive_requests(&mut from_hub, requests_tx) => error,
+        error = send_reports(fleet, gossip, hub, &mut to_hub, requests_rx) => error,
+    }
+}
+
+async fn receive_requests(from_hub: &mut (impl AsyncRead + Unpin), tx: watch::Sender<u64>) -> io::Result<Infallible> {
+    loop {
+        tx.send_replace(split_message(&read_message_up_to(from_hub, 16).await?).map_err(io::Error::other)?.0);
+    }
+}
+
+async fn send_reports(
+    fleet: &Fleet,
+    gossip: &GossipHandle,
+    hub: &str,
+    to_hub: &mut (impl AsyncWrite + Unpin),
+    mut requests: watch::Receiver<u64>,
+) -> io::Result<Infallible> {
+    let topics = [
+        Topic::Checks,
+        Topic::Services,
+        Topic::Nodes,
+        Topic::documents(Collection::Applied),
+        Topic::documents(Collection::AclToken),
+    ];
+    let (mut changed, mut statuses) = (fleet.deps.store.watch(&topics), fleet.statuses.changed.subscribe());
+    let (mut limits, mut intervals) = (fleet.site_limits(), fleet.keep_alive_intervals.subscribe());
+    let (mut rejected, mut blocked) = (fleet.watch_rejected_revision(), fleet.watch_new_connections_blocked());
+    let (mut pacer, mut answered, complete_by) =
+        (ReportPacer::default(), 0, fleet.env.now() + SiteFacts::FIRST_NODE_STATUS_TIMEOUT);
+    loop {
+        statuses.mark_unchanged();
+        let (request, roster, now) = (*requests.borrow_and_update(), gossip.roster(), fleet.env.now());
+        let snapshot = fleet.build_report(hub, &roster).ok_or_else(|| io::Error::other("the leader has changed"))?;
+        let step = if request != std::mem::replace(&mut answered, request) {
+            PacingDecision::Send(pacer.record_sent(now, snapshot.report))
+        } else if pacer.has_sent_no_report() && snapshot.is_incomplete && now < complete_by {
+            // Wait for the missing node statuses. A report sent now would lack the problems of some nodes, and the hub
+            // would treat those nodes as recovered.
+            PacingDecision::Idle
+        } else {
+            pacer.decide(now, snapshot.report)
+        };
+        let due = match step {
+            PacingDecision::Send(delta) => {
+                let update = ReportUpdate { request, delta };
+                write_message(to_hub, &update, &update.json_trailer()).await.map(|()| None)?
+            }
+            PacingDecision::Wait(due) => Some(due),
+            PacingDecision::Idle => None,
+        };
+        let due = due.into_iter().chain(snapshot.has_timers.then(|| now + OVERDUE_STATUS_POLL_INTERVAL)).min();
+        tokio::select! {
+            biased;
+            _ = requests.changed() => {}
+            () = &mut changed => {}
+            _ = statuses.changed() => {}
+            _ = rejected.changed() => {}
+            _ = limits.changed() => {}
+            _ = intervals.changed() => {}
+            _ = blocked.changed() => {}
+            _ = gossip.wait_for_roster_change(roster.version) => {}
+            () = sleep_until(fleet.env.to_tokio_instant(due.unwrap_or(now))), if due.is_some() => {}
+        }
+        sleep(BATCH_DELAY).await;
+    }
+}

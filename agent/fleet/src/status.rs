@@ -1,0 +1,262 @@
+//! Describes sites and hubs for `site list`, `members -wan` and metrics.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+
+use agent_api::site::{DeviceView, ReportDetails, ServiceHealth, SiteDetails, timestamp};
+use agent_cluster::wan::LinkView;
+use agent_core::fleet::registry::{Device, Site};
+use agent_core::fleet::report::{SiteOverview, StoredReport};
+use agent_core::fleet::rollout::TargetRevisions;
+use agent_core::fleet::wire::ServerInfo;
+use agent_core::state::State;
+use agent_core::state::tables::{Collection, Index, UnixMs};
+use agent_core::wan::Server;
+use agent_core::wan::pool::Status;
+use agent_fleet_rules::report::RelabeledSites;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::Fleet;
+
+/// How long a site's details show that a second device tried to connect as the same site. This exceeds the 15 minutes
+/// within which a rejected device retries.
+const DUPLICATE_DEVICE_WARNING_TTL_MS: u64 = 20 * 60 * 1000;
+
+/// How far the clock of another hub server may be ahead.
+const CLOCK_SKEW_MS_MAX: u64 = 60 * 60 * 1000;
+
+/// Caches two results that would be too slow to compute for each site in each query. One is the description of each
+/// site's device. The other is whether a label change has altered a site's bundle.
+#[derive(Default)]
+pub(super) struct SiteStatusCache {
+    /// The device views by site name, each with the site record that the view was computed from.
+    devices: Mutex<BTreeMap<String, (Weak<Site>, DeviceView)>>,
+    relabeled: Mutex<RelabeledSites>,
+}
+
+impl SiteStatusCache {
+    fn describe_device(&self, site: &SiteOverview) -> Option<DeviceView> {
+        let (mut devices, record) = (self.devices.lock(), Arc::downgrade(&site.record));
+        if let Some((_, view)) = devices.get(&site.name).filter(|(known, _)| known.ptr_eq(&record)) {
+            return Some(view.clone());
+        }
+        let view = device_view(site.record.device.as_ref()?);
+        devices.insert(site.name.clone(), (record, view.clone()));
+        Some(view)
+    }
+}
+
+fn site_overview_from_record(name: String, record: Arc<Site>) -> SiteOverview {
+    SiteOverview { name, record, connection: None, desired: None, report: None, has_outdated_items: false }
+}
+
+fn report_view(stored: &StoredReport, now_ms: UnixMs, is_listed: impl Fn(&str) -> bool) -> ReportDetails {
+    let report = &*stored.report;
+    let is_shown = |service: &&ServiceHealth| service.critical > 0 || service.warning > 0 || is_listed(&service.name);
+    ReportDetails {
+        received: timestamp(stored.received_ms),
+        age_seconds: stored.age_seconds(now_ms),
+        applied_revision: report.applied,
+        converged: report.converged,
+        rejected: report.rejected.clone(),
+        can_revert: report.details.can_revert,
+        reverted: report.details.latest_revert().cloned(),
+        checks_critical: report.checks_critical,
+        service_count: report.service_count,
+        services: report.services.iter().filter(is_shown).cloned().collect(),
+        problem_count: report.problem_count,
+        problems: report.problems.clone(),
+    }
+}
+
+fn device_view(device: &Device) -> DeviceView {
+    DeviceView {
+        fingerprint: device.ca.fingerprint(),
+        node: device.server.node.clone(),
+        version: device.server.version.clone(),
+        address: device.address,
+        invitation: device.invitation.map(|id| format!("{id:016x}")),
+        since: timestamp(device.since_ms),
+    }
+}
+
+fn wan_pool_member(datacenter: &str, server: &ServerInfo, address: SocketAddr) -> Server {
+    let tags = [
+        ("role", "consul"),
+        ("dc", datacenter),
+        ("build", agent_core::API_VERSION),
+        ("vsn", "2"),
+        ("lictor", &server.version),
+    ];
+    Server {
+        name: format!("{}.{datacenter}", server.node).into(),
+        life: 0,
+        datacenter: datacenter.into(),
+        id: "".into(),
+        address,
+        leaves: false,
+        tags: Arc::new(BTreeMap::from(tags.map(|(key, value)| (key.to_owned(), value.to_owned())))),
+    }
+}
+
+impl Fleet {
+    /// Returns a receiver that is notified when a report or a connection changes on any server of this datacenter.
+    pub fn site_changes(&self) -> watch::Receiver<u64> {
+        self.connections.changes.subscribe()
+    }
+
+    /// Returns this server's current index for blocking fleet queries. `of_client` is the index in the client's
+    /// request.
+    ///
+    /// Each hub server counts changes separately, so a client that was last served by another server may send a higher
+    /// index than this server's. An index must not go backward, so this server then raises its own index above the
+    /// client's. It does not do so for an implausibly high index.
+    pub fn blocking_query_index(&self, of_client: Index) -> Index {
+        let replicated = self.deps.store.read(|state| {
+            state.last_document_change_index(Collection::Site) + TargetRevisions::last_change_index(state)
+        });
+        let (theirs, changes) = (of_client.saturating_sub(replicated), &self.connections.changes);
+        let is_plausible = theirs <= self.env.clock.wall_ms() + CLOCK_SKEW_MS_MAX;
+        changes.send_if_modified(|count| {
+            *count = if is_plausible && theirs > *count { theirs + 1 } else { *count };
+            false
+        });
+        replicated + *changes.borrow()
+    }
+
+    pub(super) fn current_target_revisions(&self, state: &State) -> Option<Arc<TargetRevisions>> {
+        self.targets.get(state)
+    }
+
+    /// Returns an overview of every site in the registry, sorted by name. Omits the data that depends on a site's
+    /// desired revision.
+    pub(super) fn basic_site_overviews(&self, state: &State) -> Vec<SiteOverview> {
+        let records = self.records.all_sites(state).into_iter();
+        let mut sites: Vec<SiteOverview> =
+            records.map(|(name, record)| site_overview_from_record(name, record)).collect();
+        self.connections.fill_in_connections(&mut sites);
+        self.reports.fill_in_reports(state, &mut sites);
+        sites
+    }
+
+    fn fill_in_desired_revisions(&self, state: &State, sites: &mut [SiteOverview]) {
+        let (targets, mut relabeled) = (self.current_target_revisions(state), self.views.relabeled.lock());
+        for site in &mut *sites {
+            let targets = targets.as_ref().filter(|_| site.record.device.is_some());
+            site.desired = targets.map(|targets| targets.revision(&site.name));
+            site.has_outdated_items = relabeled.has_outdated_bundle(state, site);
+        }
+        drop(relabeled);
+        self.add_expansion_errors_to_reports(state, sites);
+    }
+
+    /// Returns an overview of every site in the registry, sorted by name.
+    pub fn site_overviews(&self) -> Vec<SiteOverview> {
+        let state = self.deps.store.snapshot();
+        let mut sites = self.basic_site_overviews(&state);
+        self.fill_in_desired_revisions(&state, &mut sites);
+        sites
+    }
+
+    /// Returns the state of one site in the registry.
+    pub fn site_overview(&self, name: &str) -> Option<SiteOverview> {
+        let (state, record) = (self.deps.store.snapshot(), self.registry_record(name)?);
+        let mut site = SiteOverview {
+            connection: self.connections.newest_connection_details(name).filter(|_| record.device.is_some()),
+            report: self.reports.current_report(&state, name, &record),
+            ..site_overview_from_record(name.to_owned(), record)
+        };
+        self.fill_in_desired_revisions(&state, std::slice::from_mut(&mut site));
+        Some(site)
+    }
+
+    /// Describes one site in the registry, with all its services.
+    pub fn site_details(&self, name: &str) -> Option<SiteDetails> {
+        Some(self.build_site_details(&self.site_overview(name)?, |_| true))
+    }
+
+    /// Describes a site. A healthy service is listed only if `is_listed` selects its name.
+    pub fn build_site_details(&self, site: &SiteOverview, is_listed: impl Fn(&str) -> bool) -> SiteDetails {
+        let (record, now_ms) = (&site.record, self.env.clock.wall_ms());
+        let mut view = SiteDetails {
+            name: site.name.clone(),
+            status: site.status(),
+            labels: record.labels.clone(),
+            device: self.views.describe_device(site),
+            pending: record.pending.iter().map(|pending| device_view(&pending.device)).collect(),
+            health: site.health(),
+            desired_revision: site.desired,
+            behind: site.is_behind_desired_revision(),
+            window: self.maintenance_window_view(site),
+            report: site.report.as_ref().map(|stored| report_view(stored, now_ms, is_listed)),
+            bytes_this_month: site.traffic_bytes_this_month(now_ms),
+            ..SiteDetails::default()
+        };
+        let (Some(device), Some(stored)) = (&mut view.device, &record.device) else { return view };
+        let Some(presence) = &site.connection else {
+            let since_ms = self.connections.offline_since(&view.name, record.offline_since_ms).max(stored.since_ms);
+            return SiteDetails { since: Some(timestamp(since_ms)), ..view };
+        };
+        let ServerInfo { node, version, .. } = presence.server.clone();
+        let address = self.connections.local_route(&view.name).map_or(presence.address, |route| route.uplink.address());
+        (device.node, device.version, device.address) = (node, version, address);
+        let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_DEVICE_WARNING_TTL_MS);
+        SiteDetails {
+            since: Some(timestamp(presence.since_ms)),
+            hub_server: Some(presence.holder.clone()),
+            transport: Some(if presence.is_tcp { "tcp" } else { "quic" }.to_owned()),
+            keep_alive_seconds: site.last_report().and_then(|report| report.details.keep_alive_s),
+            clock_skew_ms: Some(presence.clock_skew_ms),
+            duplicate: duplicate.map(|(address, _)| address),
+            ..view
+        }
+    }
+
+    /// The bytes that this server's connection to a site has carried in both directions, without UDP and IP headers.
+    pub fn bytes_exchanged_with_site(&self, name: &str) -> Option<u64> {
+        let counts = self.connections.local_route(name)?.uplink.traffic_counters();
+        Some(counts.bytes_sent + counts.bytes_received)
+    }
+
+    /// The names of the admitted sites.
+    pub fn sites(&self) -> Vec<String> {
+        self.all_site_records().into_iter().filter(|(_, site)| site.device.is_some()).map(|(name, _)| name).collect()
+    }
+
+    /// The number of devices that wait for approval.
+    pub fn pending_device_count(&self) -> usize {
+        self.all_site_records().iter().map(|(_, site)| site.pending.len()).sum()
+    }
+
+    /// Whether any server of this datacenter is connected to the named site or hub.
+    pub fn is_connected(&self, name: &str) -> bool {
+        self.connections.newest_connection_details(name).is_some()
+    }
+
+    /// Lists the sites and the connected hubs in the format of WAN pool members. One server represents each site or
+    /// hub.
+    pub fn members(&self) -> Vec<(Server, Status)> {
+        let listed = |name: String| match self.connections.newest_connection_details(&name) {
+            Some(presence) => Some((wan_pool_member(&name, &presence.server, presence.address), Status::Alive)),
+            None => self
+                .site(&name)?
+                .device
+                .as_ref()
+                .map(|device| (wan_pool_member(&name, &device.server, device.address), Status::Failed)),
+        };
+        self.hubs().into_iter().chain(self.sites()).filter_map(listed).collect()
+    }
+
+    /// Returns this server's connections to hubs. If `sites` is true, its connections to sites are included.
+    pub fn describe_connections(&self, sites: bool) -> Vec<LinkView> {
+        let hubs = self.hubs();
+        let views = self.connections.all_local_routes().into_iter().filter_map(|(name, route)| {
+            let is_ours = hubs.iter().any(|hub| **hub == *name);
+            let server = || format!("{}.{name}", route.presence.server.node).into();
+            (is_ours || sites).then(|| LinkView::new(server(), Arc::clone(&name), &route.uplink, route.since, is_ours))
+        });
+        views.collect()
+    }
+}

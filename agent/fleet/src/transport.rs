@@ -1,0 +1,146 @@
+//! Connects [`Fleet`] to the WAN transport, by implementing [`SiteConnections`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::notify::SiteSource;
+use agent_cluster::rpc::frame::ProxyAddress;
+use agent_cluster::wan::exchange::SiblingRequest;
+use agent_cluster::wan::site_connections::{
+    Links, SiteConnectionFuture, SiteConnections, SiteHandshakeError, SiteRoute,
+};
+use agent_cluster::wan::{DialFailureView, RemoteError};
+use agent_core::ca::invitation::Invitation;
+use agent_core::fleet::is_valid_name;
+use agent_core::fleet::report::SiteOverview;
+use agent_http::message::{Request, Response};
+use agent_runtime::env::{BoxFuture, Stream};
+use agent_tls::WanTls;
+use agent_uplink::{Dialer, TrafficClass, Uplink};
+use tokio::sync::watch;
+
+use crate::outbound::Destination;
+use crate::{Fleet, accept, dial, known_nodes, rollout};
+
+impl SiteConnections for Fleet {
+    fn run(self: Arc<Self>, links: Arc<Links>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(
+                self.store_configured_invitations(),
+                dial::maintain_hub_connections(&self, &links),
+                self.confirm_bundles(&links.deps.gossip),
+                self.run_hub_maintenance(),
+                self.track_server_addresses(&links),
+                self.leader_scope().run(|leader| known_nodes::maintain_known_nodes(&self, leader)),
+                rollout::run(&self)
+            );
+        })
+    }
+
+    fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>) {
+        self.endpoint.send_replace(Some((dialer, tls)));
+    }
+
+    fn until_hub(&self) -> BoxFuture<'_, Option<u16>> {
+        Box::pin(async {
+            self.wait_until_datacenter_is_hub().await;
+            self.settings.extra_tcp_port
+        })
+    }
+
+    fn accept<'a>(
+        self: Arc<Self>,
+        links: &'a Arc<Links>,
+        uplink: &'a Uplink,
+        tls: &'a WanTls,
+    ) -> BoxFuture<'a, Result<SiteConnectionFuture, SiteHandshakeError>> {
+        Box::pin(async move {
+            let site = accept::handshake(&self, links, uplink, tls).await?;
+            Ok(site.serve(self, Arc::clone(links), uplink.clone()))
+        })
+    }
+
+    fn join<'a>(&'a self, invitation: &'a Invitation) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(self.join_hub(invitation))
+    }
+
+    fn track_sibling_site_connections(self: Arc<Self>, sibling: Uplink) -> BoxFuture<'static, ()> {
+        Box::pin(self.track_sibling(sibling))
+    }
+
+    fn serve_sibling(
+        &self,
+        request: SiblingRequest,
+        stream: Box<dyn Stream>,
+        class: TrafficClass,
+    ) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.serve_sibling_request(request, stream, class))
+    }
+
+    fn hubs(&self) -> Vec<String> {
+        Fleet::hubs(self)
+    }
+
+    fn is_hub_target(&self, address: &str, invitation: Option<&Invitation>) -> bool {
+        let hubs = self.hubs();
+        match invitation {
+            Some(invitation) => hubs.contains(&invitation.datacenter),
+            None => !hubs.is_empty() && self.attempts.borrow().hub_addresses.contains(address),
+        }
+    }
+
+    fn is_hub_connection(&self, uplink: &Uplink) -> bool {
+        self.is_connection_to_joined_hub(uplink)
+    }
+
+    fn cluster_id_of(&self, name: &str) -> Option<Arc<str>> {
+        Some(self.connections.newest_connection_details(name)?.server.cluster.as_str().into())
+    }
+
+    fn failures(&self) -> Vec<DialFailureView> {
+        self.attempts.borrow().failures.values().cloned().collect()
+    }
+
+    /// Returns the sites or hubs to which a request for `datacenter` can be sent.
+    ///
+    /// If `datacenter` is one of this datacenter's sites or hubs, returns only `datacenter`. If it is the local
+    /// datacenter or a member of the WAN pool, returns nothing. For any other valid name, a site returns its hubs.
+    fn next_hops(&self, datacenter: &str, is_in_pool: &dyn Fn() -> bool) -> Vec<String> {
+        let hubs = self.hubs();
+        if self.site(datacenter).is_some() || hubs.iter().any(|hub| hub == datacenter) {
+            return vec![datacenter.to_owned()];
+        }
+        let is_local = datacenter == self.identity.datacenter;
+        if hubs.is_empty() || is_local || !is_valid_name(datacenter) || is_in_pool() { Vec::new() } else { hubs }
+    }
+
+    fn http<'a>(
+        &'a self,
+        SiteRoute { datacenter, next_hops }: SiteRoute<'a>,
+        request: &'a Request,
+        limit: Option<Duration>,
+    ) -> BoxFuture<'a, Result<Response, RemoteError>> {
+        Box::pin(
+            async move { Destination { fleet: self, datacenter, next_hops }.send_http_request(request, limit).await },
+        )
+    }
+
+    fn tunnel<'a>(
+        &'a self,
+        SiteRoute { datacenter, next_hops }: SiteRoute<'a>,
+        to: &'a ProxyAddress<'a>,
+    ) -> BoxFuture<'a, Result<Box<dyn Stream>, RemoteError>> {
+        Box::pin(async move { Destination { fleet: self, datacenter, next_hops }.open_tunnel_to_proxy(to).await })
+    }
+}
+
+impl SiteSource for Fleet {
+    fn site_changes(&self) -> watch::Receiver<u64> {
+        self.site_changes()
+    }
+
+    fn site_overviews(&self) -> Vec<SiteOverview> {
+        self.site_overviews()
+    }
+}
