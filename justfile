@@ -109,7 +109,7 @@ edge: plugins build
 
 # Run the unit tests of one package, such as agent-dns.
 unit PACKAGE *ARGS:
-    cargo nextest run -p features -p {{PACKAGE}} --lib "${@:2}"
+    cargo nextest run -p features -p {{PACKAGE}} "${@:2}"
 
 # Build the plugins into <target>/plugins and the guests, and run the native unit tests of the plugins and the SDK.
 plugins:

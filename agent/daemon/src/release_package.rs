@@ -48,7 +48,7 @@ pub(crate) fn unpack(
     decode(&mut BufReader::with_capacity(BUFFER_BYTES, package), encoding, base, bytes_max, out)
 }
 
-/// Like [`unpack`], for files in memory.
+/// Like `unpack`, for files in memory.
 pub fn unpack_bytes(
     mut package: &[u8],
     encoding: Encoding,

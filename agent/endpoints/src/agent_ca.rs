@@ -53,7 +53,7 @@ async fn rotate(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 async fn remove_former_ca(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
-    let is_connected = |site: &str| api.fleet.is_connected(site);
+    let is_connected = |site: &str| api.fleet.connections.is_connected(site);
     prepare_ca_operations(api).await?.remove_former_ca(request.path_after_route(), &is_connected).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
@@ -87,7 +87,7 @@ fn ca_list(api: &ServerApi) -> CaList {
     let current = CaView { fingerprint, status: "current".to_owned(), nodes, ..CaView::default() };
     let view = |former: FormerCa| {
         let CaDependents { nodes, sites, invitations } =
-            state.dependents_of_former_ca(&former, now_ms, &|site| api.fleet.is_connected(site));
+            state.dependents_of_former_ca(&former, now_ms, &|site| api.fleet.connections.is_connected(site));
         let is_trusted = former.is_trusted(now_ms);
         CaView {
             fingerprint: former.ca().fingerprint(),

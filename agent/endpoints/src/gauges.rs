@@ -127,7 +127,7 @@ pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<G
         labels: vec![(label.into(), name.to_owned())],
         value: value as f64,
     };
-    let sites = fleet.site_overviews();
+    let sites = fleet.reports.site_overviews();
     let of_site = |site: &SiteOverview| {
         let values = [
             ("site.up", Some(site.connection.is_some().into())),
@@ -135,16 +135,18 @@ pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<G
             ("site.checks_critical", site.last_report().map(|report| report.checks_critical.into())),
             ("site.problems", site.last_report().map(|report| report.problem_count.into())),
             ("site.report_age", site.report.as_ref().map(|stored| stored.age_seconds(now_ms))),
-            ("site.bytes", fleet.bytes_exchanged_with_site(&site.name)),
+            ("site.bytes", fleet.connections.bytes_exchanged_with_site(&site.name)),
         ];
         values.map(|(metric, value)| Some(labeled(metric, "site", &site.name, value?)))
     };
     let mut gauges: Vec<Gauge> =
         sites.iter().filter(|site| site.record.device.is_some()).flat_map(of_site).flatten().collect();
-    gauges.extend(fleet.hubs().iter().map(|name| labeled("hub.up", "hub", name, fleet.is_connected(name).into())));
+    gauges.extend(
+        fleet.hubs().iter().map(|name| labeled("hub.up", "hub", name, fleet.connections.is_connected(name).into())),
+    );
     let pending: usize = sites.iter().map(|site| site.record.pending.len()).sum();
     gauges.extend(is_hub.then(|| unlabeled_gauge("site.pending", pending as f64)));
-    if let Some(counts) = fleet.remote_write_counts() {
+    if let Some(counts) = fleet.values.remote_write_counts() {
         let counts = [
             ("remote_write.queued", counts.queued),
             ("remote_write.sent", counts.sent),

@@ -11,10 +11,11 @@ use agent_core::fleet::registry::{
 };
 use agent_core::fleet::wire::{AclRuleSet, Caller, Hello, Rejection, ServerInfo, SiteInvitationCredential, Welcome};
 use agent_core::fleet::*;
-use agent_core::state::tables::DocumentOp;
+use agent_core::state::tables::{Collection, Document, DocumentOp};
 use agent_core::state::{Command, Proposal, Reply, State, apply};
 
 use crate::admission::{Applicant, Decision, PENDING_DEVICES_MAX, decide};
+use crate::ca_rotation;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 

@@ -113,13 +113,13 @@ async fn admit_site(
     }
     // If this server is isolated, fail at once. Waiting for a leader would only keep the site from trying another
     // server.
-    if fleet.is_isolated_from_leader() {
+    if fleet.context.is_isolated_from_leader() {
         return Err(ServerError::Read(ReadError::NoLeader).into());
     }
     // Catch up with the leader first, because a lagging server may not know that the site was removed.
-    fleet.server().barrier().await?;
+    fleet.context.server().barrier().await?;
     let ca = fleet.authenticate(uplink, hello).ok_or(Rejection::Certificate)?;
-    let reserved = [&fleet.identity.datacenter, &fleet.deps.access.settings.primary];
+    let reserved = [&fleet.context.identity.datacenter, &fleet.context.access.settings.primary];
     let is_name_reserved = reserved.contains(&name) || links.is_in_wan_pool(name);
     let is_admitted = fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await?;
     let ca = Box::pin(fleet.pin_rotated_site_ca(uplink, hello, ca)).await?;
@@ -142,7 +142,7 @@ async fn admit_site(
             return Err(Rejection::Duplicate.into());
         }
     }
-    let labels = fleet.site(name).map(|site| site.labels.clone()).unwrap_or_default();
+    let labels = fleet.registry.site(name).map(|site| site.labels.clone()).unwrap_or_default();
     Ok(AcceptedSite {
         name: name.clone(),
         ca,
@@ -155,14 +155,14 @@ async fn admit_site(
 
 fn build_welcome(fleet: &Fleet, site: &AcceptedSite) -> Welcome {
     Welcome {
-        server: fleet.server_info(),
-        wall_ms: fleet.env.clock.wall_ms(),
-        configured_addresses: fleet.settings.addresses.clone(),
+        server: fleet.context.server_info(),
+        wall_ms: fleet.context.env.clock.wall_ms(),
+        configured_addresses: fleet.context.settings.addresses.clone(),
         server_addresses: site.servers.iter().map(SocketAddr::to_string).collect(),
         ca: site.hub_ca,
-        next_ca: fleet.settings.next_ca.clone(),
+        next_ca: fleet.context.settings.next_ca.clone(),
         ticket: fleet
-            .deps
+            .context
             .store
             .read(|state| state.issue_admission_ticket(&site.name, &site.ca, &site.labels))
             .unwrap_or_default(),
@@ -179,29 +179,32 @@ impl Fleet {
     /// A device that has rotated its CA presents a new CA, which its former CA has cross-signed. If the hub has only
     /// the former CA on record, this method returns the former CA, so that the device is still recognized.
     fn authenticate(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
-        let registered = self.site(&hello.site).and_then(|site| site.device.clone());
+        let registered = self.registry.site(&hello.site).and_then(|site| site.device.clone());
         let presented = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca);
         let candidates = registered.map(|device| (device.ca, device.external_ca)).into_iter();
         let mut candidates = candidates.chain(presented.map(|ca| (PinnedCa::new(ca), hello.external_ca)));
         let (ca, is_external, validity) = candidates.find_map(|(ca, is_external)| {
-            let validity = verify_against_pinned_ca(&ca.der(), &uplink.chain, &hello.site, &self.identity).ok()?;
+            let validity =
+                verify_against_pinned_ca(&ca.der(), &uplink.chain, &hello.site, &self.context.identity).ok()?;
             Some((ca, is_external, validity))
         })?;
         let former = (!is_external).then(|| self.find_former_ca_of_device(uplink, hello, &ca)).flatten();
         // Check the validity period only for an external CA (one from `ca_file`). A site's built-in CA takes
         // certificate dates from the site's clock, which may be wrong.
-        (!is_external || validity.contains(&self.env.clock.wall_ms())).then(|| former.unwrap_or(ca))
+        (!is_external || validity.contains(&self.context.env.clock.wall_ms())).then(|| former.unwrap_or(ca))
     }
 
     /// Writes the applicant to the registry if necessary. Returns false if the applicant must wait for approval.
     async fn register(&self, applicant: Applicant<'_>) -> Result<bool, AdmitError> {
         let mut turn = None;
         loop {
-            match self.deps.store.read(|state| decide(state, applicant, self.env.clock.wall_ms()))? {
+            match self.context.store.read(|state| decide(state, applicant, self.context.env.clock.wall_ms()))? {
                 Decision::Accept => return Ok(true),
                 Decision::Wait => return Ok(false),
                 Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),
-                Decision::Write(ops) => _ = self.server().write_documents(self.with_history_events(ops)).await?,
+                Decision::Write(ops) => {
+                    _ = self.context.server().write_documents(self.context.with_history_events(ops)).await?
+                }
             }
         }
     }
@@ -232,16 +235,18 @@ impl AcceptedSite {
         };
         let reason = tokio::select! {
             biased;
-            () = fleet.wait_while_record_matches(&name, |site| site.admits_device(&ca)) => Rejection::Revoked.to_string(),
+            () = fleet.registry.wait_while_record_matches(&name, |site| site.admits_device(&ca)) => {
+                Rejection::Revoked.to_string()
+            }
             reason = inbound::serve(fleet, &links, &uplink, RemoteEnd::Site(name.clone())) => reason,
             reason = fleet.renew_admission_tickets(&name, &ca, labels, &uplink) => reason,
             reason = fleet.announce_new_servers(servers, &uplink) => reason,
             reason = fleet.announce_ca_changes(&links, hub_ca, &uplink) => reason,
             never = fleet.deliver_client_revocations(&name, &uplink) => match never {},
             never = check_duplicate => never,
-            never = fleet.count_traffic_periodically(&name, &uplink) => match never {},
+            never = fleet.reports.count_traffic_periodically(&name, &uplink) => match never {},
         };
-        fleet.count_traffic(&name, &uplink);
+        fleet.reports.count_traffic(&name, &uplink);
         uplink.close(&reason);
         tracing::info!(site = name, reason, "site disconnected");
     }
@@ -258,7 +263,9 @@ async fn keep_open_while_awaiting_approval(fleet: &Fleet, name: &str, ca: &Pinne
     fleet.connections.track_pending_device(device.clone(), uplink);
     tokio::select! {
         biased;
-        () = fleet.wait_while_record_matches(name, |site| site.has_pending_device(ca)) => uplink.close("the hub closed the connection because the device is no longer pending approval"),
+        () = fleet.registry.wait_while_record_matches(name, |site| site.has_pending_device(ca)) => {
+            uplink.close("the hub closed the connection because the device is no longer pending approval")
+        }
         _ = uplink.closed() => {}
     }
     fleet.connections.untrack_pending_device(&device);

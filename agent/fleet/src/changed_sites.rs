@@ -5,13 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_cluster::wan::site_connections::ServerName;
-use agent_core::fleet::report::SiteOverview;
 use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 
-use crate::Fleet;
-use crate::connections::SiteChangeSubscription;
+use crate::connections::{Connections, SiteChangeSubscription};
 
 /// The sites that a periodic task must process in one run.
 pub(super) enum SitesToVisit {
@@ -65,18 +63,10 @@ impl ChangedSites {
     }
 }
 
-impl Fleet {
+impl Connections {
     /// Returns a new tracker of changed sites. Each periodic task needs its own tracker.
     pub(super) fn changed_sites(&self) -> ChangedSites {
-        ChangedSites { names: self.connections.subscribe_to_site_changes(), seen: None }
-    }
-
-    /// Returns an overview of each site in `visit`, sorted by name. Skips sites that are not in the registry.
-    pub(super) fn overviews_of_selected_sites(&self, visit: &SitesToVisit) -> Vec<SiteOverview> {
-        match visit {
-            SitesToVisit::All => self.site_overviews(),
-            SitesToVisit::Only(names) => names.iter().filter_map(|name| self.site_overview(name)).collect(),
-        }
+        ChangedSites { names: self.subscribe_to_site_changes(), seen: None }
     }
 }
 

@@ -1,5 +1,5 @@
 //! Relays applications to the hub, and delivers the hub's revocations to the site. An application is a client agent's
-//! request to join a site. The rules are in [`agent_core::fleet::clients`].
+//! request to join a site. The rules are in [`agent_fleet_rules::clients`].
 
 use std::convert::Infallible;
 use std::io;
@@ -76,7 +76,7 @@ async fn exchange<T: DeserializeOwned>(mut stream: Box<dyn Stream>, request: &[u
 
 impl Fleet {
     fn wan_tls(&self) -> Option<Arc<WanTls>> {
-        self.endpoint.borrow().as_ref().map(|(_, tls)| Arc::clone(tls))
+        self.dialer.endpoint.borrow().as_ref().map(|(_, tls)| Arc::clone(tls))
     }
 
     /// On a site: relays a client agent's request to join the site. Returns the hub's decision, or the reason why no
@@ -109,7 +109,7 @@ impl Fleet {
 
     fn check_can_relay_join_application(&self, application: &JoinApplication) -> Result<(), RelayError> {
         let JoinApplication { hub, site, node, server, .. } = application;
-        if *site != self.identity.datacenter || !self.hubs().contains(hub) {
+        if *site != self.context.identity.datacenter || !self.context.hubs().contains(hub) {
             return Err(RelayError::OtherSite { hub: hub.clone(), site: site.clone() });
         }
         let tls = self.wan_tls().filter(|_| !self.connections.routes(hub).is_empty()).ok_or(RelayError::Offline)?;
@@ -118,7 +118,7 @@ impl Fleet {
             return Err(RelayError::Invalid);
         }
         self.check_hub_may_manage_node(node)?;
-        if self.relay_limit.lock().try_acquire(application, self.env.now()) {
+        if self.relay_limit.lock().try_acquire(application, self.context.env.now()) {
             Ok(())
         } else {
             Err(RelayError::RateLimited)
@@ -127,11 +127,11 @@ impl Fleet {
 
     /// Checks that a hub may admit and revoke a client agent with this node name.
     fn check_hub_may_manage_node(&self, node: &str) -> Result<(), RelayError> {
-        let has_ca_key = self.deps.store.read(|state| state.is_recorded_as_server(node)) == Some(true);
-        if has_ca_key || self.deps.consensus.servers().iter().any(|server| server.node.eq_ignore_ascii_case(node)) {
+        let has_ca_key = self.context.store.read(|state| state.is_recorded_as_server(node)) == Some(true);
+        if has_ca_key || self.context.consensus.servers().iter().any(|server| server.node.eq_ignore_ascii_case(node)) {
             return Err(EligibilityError::NameOfServer(node.to_owned()).into());
         }
-        let limit = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
+        let limit = self.context.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
         match limit.is_none_or(|limit| limit.allows(Access::Write, Resource::Node(node))) {
             true => Ok(()),
             false => Err(RelayError::HubPolicy(node.to_owned())),
@@ -154,14 +154,16 @@ impl Fleet {
 
     async fn admit_client(&self, site: &str, application: &JoinApplication) -> Result<ApplicationOutcome, AdmitError> {
         // Catch up with the leader first, because a lagging server may not know about a removal.
-        self.server().barrier().await?;
+        self.context.server().barrier().await?;
         let (mut turn, mut is_new) = (None, false);
         let is_admitted = loop {
-            match self.deps.store.read(|state| decide(state, site, application, self.env.clock.wall_ms()))? {
+            match self.context.store.read(|state| decide(state, site, application, self.context.env.clock.wall_ms()))? {
                 Decision::Accept => break true,
                 Decision::Wait => break false,
                 Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),
-                Decision::Write(ops) => is_new = self.server().write_documents(self.with_history_events(ops)).await?,
+                Decision::Write(ops) => {
+                    is_new = self.context.server().write_documents(self.context.with_history_events(ops)).await?
+                }
             }
         };
         if is_new && !is_admitted {
@@ -190,9 +192,9 @@ impl Fleet {
     /// On a hub: sends a connected site the revocations that the site has not confirmed yet.
     pub(super) async fn deliver_client_revocations(&self, site: &str, uplink: &Uplink) -> Infallible {
         let (mut changed, mut backoff) =
-            (self.deps.store.watch(&[registry::site_clients_topic(site)]), REVOCATION_DELIVERY_BACKOFF);
+            (self.context.store.watch(&[registry::site_clients_topic(site)]), REVOCATION_DELIVERY_BACKOFF);
         loop {
-            if self.deps.store.read(|state| state.site_clients(site).revocations.is_empty()) {
+            if self.context.store.read(|state| state.site_clients(site).revocations.is_empty()) {
                 backoff.reset();
                 (&mut changed).await;
             } else if let Err(error) = Box::pin(self.send_client_revocations(site, uplink)).await {
@@ -205,16 +207,16 @@ impl Fleet {
     async fn send_client_revocations(&self, site: &str, uplink: &Uplink) -> io::Result<()> {
         // Catch up with the leader first. A lagging server could resend an old revocation, which would revoke the
         // certificate of the node's replacement device.
-        self.server().barrier().await.map_err(io::Error::other)?;
-        let revoked_clients = self.deps.store.read(|state| state.site_clients(site).revocations);
+        self.context.server().barrier().await.map_err(io::Error::other)?;
+        let revoked_clients = self.context.store.read(|state| state.site_clients(site).revocations);
         let request = trailer::encode(&ClientRevocations { revoked_clients: revoked_clients.clone() });
         let sending = async { exchange(uplink.open_stream().await.map_err(io::Error::other)?, &request).await };
         let Some(ClientRevocationAck { is_stored: true }) = with_transfer_timeout(request.len(), sending).await? else {
             return Err(io::Error::other("the site did not store the revocations"));
         };
         let confirmation =
-            self.deps.store.read(|state| registry::confirm_revocations_op(state, site, &revoked_clients));
-        self.server().update_documents(vec![confirmation]).await.map_err(io::Error::other)
+            self.context.store.read(|state| registry::confirm_revocations_op(state, site, &revoked_clients));
+        self.context.server().update_documents(vec![confirmation]).await.map_err(io::Error::other)
     }
 
     /// On a site: revokes the certificates of the client agents that the hub has removed.
@@ -231,7 +233,10 @@ impl Fleet {
     }
 
     async fn revoke_client(&self, node: &str, revocation: ClientRevocationReason) -> Result<(), ServerError> {
-        self.server().update_documents(self.deps.store.read(|state| expel_node_ops(state, node, false))).await?;
+        self.context
+            .server()
+            .update_documents(self.context.store.read(|state| expel_node_ops(state, node, false)))
+            .await?;
         if revocation == ClientRevocationReason::Replaced {
             // The node has a new device. Delete the node's tokens, so that the new device does not share them with the
             // old one.
@@ -239,10 +244,10 @@ impl Fleet {
             // The leader normally deletes the tokens of revoked nodes. But here the revocation is lifted again right
             // away, to let the new device join, so the leader might never notice it.
             let ops = self
-                .deps
+                .context
                 .store
                 .read(|state| [node_token::delete_node_tokens_ops(state, node), readmit_node_ops(state, node)]);
-            self.server().update_documents(ops.concat()).await?;
+            self.context.server().update_documents(ops.concat()).await?;
         }
         tracing::info!(node, ?revocation, "revoked a client agent that the hub has removed");
         Ok(())

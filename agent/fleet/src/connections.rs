@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use agent_cluster::wan::site_connections::ServerName;
 use agent_core::fleet::report::{ConnectionDetails, SiteOverview};
@@ -12,11 +13,13 @@ use agent_runtime::env::Env;
 use agent_uplink::{Transport, Uplink};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::quota::FORWARDED_REQUESTS_PER_DESTINATION_MAX;
 use crate::sorted_lookup::SortedCursor;
 use crate::tunnel_quota::TunnelQuota;
+
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Builds the description of a new site connection. `wall_ms` is the wall clock time that the other end reported.
 pub(super) fn build_connection_details(
@@ -25,9 +28,9 @@ pub(super) fn build_connection_details(
     server: ServerInfo,
     wall_ms: UnixMs,
 ) -> ConnectionDetails {
-    let since_ms = fleet.env.clock.wall_ms();
+    let since_ms = fleet.context.env.clock.wall_ms();
     ConnectionDetails {
-        holder: fleet.identity.node.clone(),
+        holder: fleet.context.identity.node.clone(),
         server,
         instance: 0,
         address: uplink.address(),
@@ -107,7 +110,8 @@ impl RouteTable {
     }
 }
 
-pub(super) struct Connections {
+/// The connections to sites and hubs, on all servers of this datacenter.
+pub struct Connections {
     env: Env,
     started: Instant,
     table: Mutex<RouteTable>,
@@ -115,11 +119,72 @@ pub(super) struct Connections {
     observers: Mutex<Vec<Weak<SiteChangeSubscription>>>,
     /// A counter that grows with each change of a connection or a report. The counter is based on the wall clock, so it
     /// also grows across restarts.
-    pub changes: watch::Sender<u64>,
+    pub(crate) changes: watch::Sender<u64>,
+}
+
+/// A guard that owns the routes that use one connection. Dropping the guard removes those routes.
+pub(super) struct RouteRegistration<'a> {
+    connections: &'a Connections,
+    owner: u64,
+    uplink: Uplink,
+    is_local: bool,
+    names: BTreeSet<ServerName>,
+}
+
+impl RouteRegistration<'_> {
+    /// Adds, updates or removes the route to the named site or hub.
+    pub fn set_route(&mut self, name: ServerName, presence: Option<ConnectionDetails>) {
+        let (owner, is_local) = (self.owner, self.is_local);
+        let mut table = self.connections.table.lock();
+        let mut routes = table.routes.remove(&name).unwrap_or_default();
+        routes.retain(|route| route.owner != owner);
+        self.names.remove(&name);
+        if let Some(presence) = presence.map(Arc::new) {
+            let forwarding_slots = || Arc::new(Semaphore::new(FORWARDED_REQUESTS_PER_DESTINATION_MAX));
+            routes.reserve_exact(1);
+            routes.insert(
+                0,
+                Route {
+                    owner,
+                    uplink: self.uplink.clone(),
+                    is_local,
+                    since: Instant::now(),
+                    presence,
+                    forwarding: forwarding_slots(),
+                    forwarded_tunnels: forwarding_slots(),
+                    tunnels: Arc::default(),
+                },
+            );
+            self.names.insert(Arc::clone(&name));
+        }
+        if is_local {
+            table.notify_subscribers(&name);
+        }
+        if routes.is_empty() {
+            table.lost_ms.insert(Arc::clone(&name), self.connections.env.clock.wall_ms());
+        } else {
+            table.routes.insert(Arc::clone(&name), routes);
+        }
+        self.connections.signal_site_change(&name);
+    }
+}
+
+impl Drop for RouteRegistration<'_> {
+    fn drop(&mut self) {
+        while let Some(name) = self.names.pop_first() {
+            self.set_route(name, None);
+        }
+        if self.is_local && !self.uplink.has_ended() {
+            self.uplink.close(
+                "the server closed the site connection because the server is shutting down or its role has \
+                 changed",
+            );
+        }
+    }
 }
 
 impl Connections {
-    pub fn new(env: Env) -> Connections {
+    pub(crate) fn new(env: Env) -> Connections {
         let changes = watch::Sender::new(env.clock.wall_ms().max(1));
         Connections { env, started: Instant::now(), table: Mutex::default(), observers: Mutex::default(), changes }
     }
@@ -193,7 +258,7 @@ impl Connections {
     }
 
     /// The routes to the named site or hub, newest first.
-    pub fn routes(&self, name: &str) -> Vec<Route> {
+    pub(crate) fn routes(&self, name: &str) -> Vec<Route> {
         self.table.lock().routes.get(name).cloned().unwrap_or_default()
     }
 
@@ -211,13 +276,13 @@ impl Connections {
     }
 
     /// The newest connection to the named site or hub, on any server of this datacenter.
-    pub fn newest_connection_details(&self, name: &str) -> Option<Arc<ConnectionDetails>> {
+    pub(crate) fn newest_connection_details(&self, name: &str) -> Option<Arc<ConnectionDetails>> {
         Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
     }
 
     /// Sets the `connection` field of each admitted site to the site's newest connection. `sites` must be sorted by
     /// name.
-    pub fn fill_in_connections(&self, sites: &mut [SiteOverview]) {
+    pub(crate) fn fill_in_connections(&self, sites: &mut [SiteOverview]) {
         let table = self.table.lock();
         let mut routes = SortedCursor::new(table.routes.iter());
         for site in sites.iter_mut().filter(|site| site.record.device.is_some()) {
@@ -228,7 +293,7 @@ impl Connections {
 
     /// Returns when the named site or hub went offline. Prefers the time that this server observed, and falls back to
     /// `stored` and then to this server's start time.
-    pub fn offline_since(&self, name: &str, stored: Option<UnixMs>) -> UnixMs {
+    pub(crate) fn offline_since(&self, name: &str, stored: Option<UnixMs>) -> UnixMs {
         let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let seen = self.table.lock().lost_ms.get(name).copied();
         seen.or(stored).unwrap_or_else(|| self.env.clock.wall_ms().saturating_sub(uptime_ms))
@@ -247,7 +312,7 @@ impl Connections {
 
     /// Subscribes to changes of this server's connections. The subscription starts with an entry for each connection
     /// that is already open.
-    pub fn subscribe(&self) -> Arc<SiteChangeSubscription> {
+    pub(crate) fn subscribe(&self) -> Arc<SiteChangeSubscription> {
         let subscription = Arc::<SiteChangeSubscription>::default();
         let mut table = self.table.lock();
         table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
@@ -256,65 +321,29 @@ impl Connections {
         subscription.names.lock().extend(local.map(|(name, _)| Arc::clone(name)));
         subscription
     }
-}
 
-/// A guard that owns the routes that use one connection. Dropping the guard removes those routes.
-pub(super) struct RouteRegistration<'a> {
-    connections: &'a Connections,
-    owner: u64,
-    uplink: Uplink,
-    is_local: bool,
-    names: BTreeSet<ServerName>,
-}
-
-impl RouteRegistration<'_> {
-    /// Adds, updates or removes the route to the named site or hub.
-    pub fn set_route(&mut self, name: ServerName, presence: Option<ConnectionDetails>) {
-        let (owner, is_local) = (self.owner, self.is_local);
-        let mut table = self.connections.table.lock();
-        let mut routes = table.routes.remove(&name).unwrap_or_default();
-        routes.retain(|route| route.owner != owner);
-        self.names.remove(&name);
-        if let Some(presence) = presence.map(Arc::new) {
-            let forwarding_slots = || Arc::new(Semaphore::new(FORWARDED_REQUESTS_PER_DESTINATION_MAX));
-            routes.reserve_exact(1);
-            routes.insert(
-                0,
-                Route {
-                    owner,
-                    uplink: self.uplink.clone(),
-                    is_local,
-                    since: Instant::now(),
-                    presence,
-                    forwarding: forwarding_slots(),
-                    forwarded_tunnels: forwarding_slots(),
-                    tunnels: Arc::default(),
-                },
-            );
-            self.names.insert(Arc::clone(&name));
+    /// Returns the routes to a site or a hub as soon as a route exists, or an empty list after `wait`.
+    pub(crate) async fn wait_for_routes(&self, name: &str, wait: Duration) -> Vec<Route> {
+        let deadline = Instant::now() + wait;
+        while self.newest_connection_details(name).is_none() && Instant::now() < deadline {
+            sleep(RECONNECT_POLL_INTERVAL).await;
         }
-        if is_local {
-            table.notify_subscribers(&name);
-        }
-        if routes.is_empty() {
-            table.lost_ms.insert(Arc::clone(&name), self.connections.env.clock.wall_ms());
-        } else {
-            table.routes.insert(Arc::clone(&name), routes);
-        }
-        self.connections.signal_site_change(&name);
+        self.routes(name)
     }
-}
 
-impl Drop for RouteRegistration<'_> {
-    fn drop(&mut self) {
-        while let Some(name) = self.names.pop_first() {
-            self.set_route(name, None);
-        }
-        if self.is_local && !self.uplink.has_ended() {
-            self.uplink.close(
-                "the server closed the site connection because the server is shutting down or its role has \
-                 changed",
-            );
-        }
+    /// Returns a receiver that is notified when a report or a connection changes on any server of this datacenter.
+    pub fn site_changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// The bytes that this server's connection to a site has carried in both directions, without UDP and IP headers.
+    pub fn bytes_exchanged_with_site(&self, name: &str) -> Option<u64> {
+        let counts = self.local_route(name)?.uplink.traffic_counters();
+        Some(counts.bytes_sent + counts.bytes_received)
+    }
+
+    /// Whether any server of this datacenter is connected to the named site or hub.
+    pub fn is_connected(&self, name: &str) -> bool {
+        self.newest_connection_details(name).is_some()
     }
 }

@@ -5,13 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::ServerError;
 use agent_cluster::leader::Leader;
 use agent_cluster::wan::DialFailureView;
 use agent_cluster::wan::exchange::{read_message_up_to, split_message, write_message};
 use agent_cluster::wan::site_connections::{Links, verify_against_pinned_ca};
-use agent_core::backoff::Backoff;
-use agent_core::ca::invitation::{Invitation, check_site_eligibility};
+use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::failover::failover_address;
@@ -26,22 +24,19 @@ use agent_runtime::task::SpawnBoxed;
 use agent_tls::WanTls;
 use agent_uplink::{DialOptions, Dialer, StallError, Transport, TransportChoice, Uplink};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tracing::{Instrument, info_span};
 
 use crate::Fleet;
 use crate::accept::SITE_ADMISSION_TIMEOUT;
 use crate::connections::build_connection_details;
+use crate::dialer::keep_alive::{HubConnectionRef, MOVE_TO_TCP_REASON};
 use crate::inbound::{self, RemoteEnd};
-use crate::keep_alive::{HubConnectionRef, MOVE_TO_TCP_REASON};
 
 const HANDSHAKE_RESPONSE_BYTES_MAX: usize = 32 << 10;
 
 /// The timeout for trying QUIC on another port of the hub, after a site has connected over TCP.
 const ALTERNATE_QUIC_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long `join -wan` waits for the connection.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The results of this server's attempts to connect to its hubs.
 #[derive(Default)]
@@ -104,19 +99,19 @@ fn failed_attempt_error(cause: impl ToString) -> AttemptError {
 /// Runs one task for each hub while this server is the leader.
 pub(super) async fn maintain_hub_connections(fleet: &Arc<Fleet>, links: &Arc<Links>) {
     loop {
-        fleet.leader_scope().run_for_one_term(|leader| connect_to_hubs(fleet, links, leader)).await;
-        fleet.attempts.send_modify(|attempts| attempts.failures.clear());
+        fleet.context.leader_scope().run_for_one_term(|leader| connect_to_hubs(fleet, links, leader)).await;
+        fleet.dialer.attempts.send_modify(|attempts| attempts.failures.clear());
     }
 }
 
 async fn connect_to_hubs(fleet: &Arc<Fleet>, links: &Arc<Links>, leader: Leader) {
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
-    let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
+    let mut changed = fleet.context.store.watch(&[Topic::documents(Collection::Site)]);
     loop {
         let wanted: BTreeSet<String> =
-            fleet.deps.store.read(|state| state.hubs().map(|(name, _)| name.into()).collect());
+            fleet.context.store.read(|state| state.hubs().map(|(name, _)| name.into()).collect());
         running.extract_if(.., |name, _| !wanted.contains(name)).for_each(|(_, task)| task.abort());
-        fleet.attempts.send_modify(|attempts| attempts.failures.retain(|name, _| wanted.contains(name)));
+        fleet.dialer.attempts.send_modify(|attempts| attempts.failures.retain(|name, _| wanted.contains(name)));
         while tasks.try_join_next().is_some() {}
         for name in wanted {
             let connection = HubConnection {
@@ -152,11 +147,11 @@ struct HubConnection {
 impl HubConnection {
     async fn run(mut self) {
         let fleet = Arc::clone(&self.fleet);
-        let mut schedule = HubDialSchedule::new(fleet.env.random.u64());
+        let mut schedule = HubDialSchedule::new(fleet.context.env.random.u64());
         loop {
-            let hub = fleet.deps.store.read(|state| state.hub(&self.name)).map(|record| record.content.known);
+            let hub = fleet.context.store.read(|state| state.hub(&self.name)).map(|record| record.content.known);
             let hub = hub.unwrap_or_default();
-            let addresses = fleet.hub_addresses(&self.name, &hub);
+            let addresses = fleet.dialer.hub_addresses(&self.name, &hub);
             let address = match &self.replacement {
                 Some((_, dialed)) => {
                     schedule.set_current_address(&addresses, &dialed.address);
@@ -168,9 +163,9 @@ impl HubConnection {
                 Ok(lasted) => HubDialOutcome::Closed(lasted),
                 Err(error) => self.record_failed_attempt(&address, &error),
             };
-            let delay = schedule.record_outcome(fleet.env.now(), outcome, fleet.env.random.u64());
+            let delay = schedule.record_outcome(fleet.context.env.now(), outcome, fleet.context.env.random.u64());
             if self.replacement.is_none() && timeout(delay, self.wait_for_operator_action(&hub)).await.is_ok() {
-                schedule = HubDialSchedule::new(fleet.env.random.u64());
+                schedule = HubDialSchedule::new(fleet.context.env.random.u64());
             }
         }
     }
@@ -180,7 +175,7 @@ impl HubConnection {
     fn record_failed_attempt(&mut self, address: &str, error: &AttemptError) -> HubDialOutcome {
         self.record_connection_failure(address, error.to_string());
         if let AttemptError::Unavailable { server, .. } | AttemptError::Unanswered { server, .. } = error {
-            self.avoided.record_failure(self.fleet.env.now(), *server);
+            self.avoided.record_failure(self.fleet.context.env.now(), *server);
         }
         match error {
             AttemptError::Rejected(_) => HubDialOutcome::Rejected,
@@ -194,12 +189,12 @@ impl HubConnection {
     /// Waits until an operator runs `join -wan`, or until a new invitation has been stored.
     async fn wait_for_operator_action(&self, before: &Hub) {
         let fleet = &self.fleet;
-        let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
-        let stored = || fleet.deps.store.read(|state| state.hub(&self.name)?.content.known.invitation());
+        let mut changed = fleet.context.store.watch(&[Topic::documents(Collection::Site)]);
+        let stored = || fleet.context.store.read(|state| state.hub(&self.name)?.content.known.invitation());
         while stored().is_none_or(|invitation| Some(invitation) == before.invitation()) {
             tokio::select! {
                 biased;
-                () = fleet.redial.notified() => return,
+                () = fleet.dialer.redial.notified() => return,
                 () = &mut changed => {}
             }
         }
@@ -233,9 +228,9 @@ impl HubConnection {
         }
         self.transports.record_outcome(uplink.connection_outcome(connected.elapsed(), self.keep_alive_interval()));
         if uplink.closed().await == MOVE_TO_TCP_REASON {
-            self.tcp_move.activate(self.fleet.env.now());
+            self.tcp_move.activate(self.fleet.context.env.now());
         } else {
-            self.tcp_move.record_disconnect(self.fleet.env.now());
+            self.tcp_move.record_disconnect(self.fleet.context.env.now());
         }
         self.transports.set_cheaper_transport(if self.tcp_move.is_active() { Transport::Tcp } else { Transport::Quic });
         Ok(connected.elapsed())
@@ -243,11 +238,11 @@ impl HubConnection {
 
     /// The keepalive interval to dial with.
     fn keep_alive_interval(&self) -> Duration {
-        self.tcp_move.next_keep_alive_interval(self.fleet.settings.keep_alive)
+        self.tcp_move.next_keep_alive_interval(self.fleet.context.settings.keep_alive)
     }
 
     fn own_fingerprint(&self) -> String {
-        let endpoint = self.fleet.endpoint.borrow();
+        let endpoint = self.fleet.dialer.endpoint.borrow();
         endpoint.as_ref().map(|(_, tls)| PinnedCa::new(&tls.authority).fingerprint()).unwrap_or_default()
     }
 
@@ -264,18 +259,18 @@ impl HubConnection {
 
     async fn dial(&self, dialer: &Dialer, hub: &Hub, address: &str, prefer: Transport) -> Result<Uplink, AttemptError> {
         let fleet = &self.fleet;
-        let (keep_alive, proxy) = (self.keep_alive_interval(), fleet.settings.proxy.clone());
+        let (keep_alive, proxy) = (self.keep_alive_interval(), fleet.context.settings.proxy.clone());
         let options = DialOptions { keep_alive, prefer, proxy };
-        let avoided = self.avoided.list(fleet.env.now());
+        let avoided = self.avoided.list(fleet.context.env.now());
         let mut uplink =
             dialer.dial_hub_avoiding_addresses(address, &options, avoided).await.map_err(failed_attempt_error)?;
         // If the dial fell back to TCP, try QUIC on another port of the same host. The dialed port may be the hub's
         // `wan.extra_tcp_port`, which does not accept QUIC.
         if (prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
-            && let Some(other) = find_address_with_other_port(address, &fleet.hub_addresses(&self.name, hub))
+            && let Some(other) = find_address_with_other_port(address, &fleet.dialer.hub_addresses(&self.name, hub))
             && let Ok(Ok(better)) =
                 timeout(ALTERNATE_QUIC_DIAL_TIMEOUT, dialer.dial_hub_avoiding_addresses(other, &options, avoided)).await
-            && fleet.authenticate_hub(&self.name, hub, &better).is_ok()
+            && fleet.dialer.authenticate_hub(&self.name, hub, &better).is_ok()
         {
             std::mem::replace(&mut uplink, better)
                 .close("the site closed this connection after reconnecting to the hub on another port");
@@ -296,13 +291,14 @@ impl HubConnection {
     ) -> Result<(Uplink, DialedHub), AttemptError> {
         let fleet = &self.fleet;
         let (dialer, tls) = fleet
+            .dialer
             .endpoint
             .borrow()
             .clone()
             .ok_or_else(|| failed_attempt_error("this server is not listening on its WAN port"))?;
         let uplink = self.dial(&dialer, hub, address, prefer).await?;
-        let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(failed_attempt_error)?;
-        fleet.attempts.send_modify(|attempts| _ = attempts.hub_addresses.insert(address.to_owned()));
+        let ca = fleet.dialer.authenticate_hub(&self.name, hub, &uplink).map_err(failed_attempt_error)?;
+        fleet.dialer.attempts.send_modify(|attempts| _ = attempts.hub_addresses.insert(address.to_owned()));
         Ok((uplink, DialedHub { address: address.to_owned(), ca, tls }))
     }
 
@@ -315,14 +311,14 @@ impl HubConnection {
     ) -> Result<HandshakeResult, AttemptError> {
         let (fleet, DialedHub { ca, tls, .. }) = (&self.fleet, dialed);
         let hello = Hello {
-            site: fleet.identity.datacenter.clone(),
-            server: fleet.server_info(),
-            instance: fleet.instance,
+            site: fleet.context.identity.datacenter.clone(),
+            server: fleet.context.server_info(),
+            instance: fleet.context.instance,
             ca: Digest::of(&tls.authority),
             external_ca: self.links.deps.tls.uses_certificate_files(),
             invitation: hub.invitation().map(|Invitation { id, secret, .. }| SiteInvitationCredential { id, secret }),
             ticket: hub.ticket.clone(),
-            wall_ms: fleet.env.clock.wall_ms(),
+            wall_ms: fleet.context.env.clock.wall_ms(),
         };
         let (server, sent) = (uplink.address().ip(), Instant::now());
         let verdict =
@@ -352,7 +348,7 @@ impl HubConnection {
         //
         // `welcome.ca` is the digest of the hub's current CA. Pin that CA if it can verify the hub's certificate.
         // Otherwise keep `verified_by`.
-        let is_usable = |ca: &[u8]| verify_against_pinned_ca(ca, &uplink.chain, name, &fleet.identity).is_ok();
+        let is_usable = |ca: &[u8]| verify_against_pinned_ca(ca, &uplink.chain, name, &fleet.context.identity).is_ok();
         let current = uplink.chain.iter().find(|ca| Digest::of(ca) == welcome.ca && is_usable(ca));
         let ca = current.map_or(verified_by, |ca| PinnedCa::new(ca));
         // A QUIC connection is direct, so `uplink.address()` is the hub's address. A TCP connection may go through a
@@ -361,10 +357,10 @@ impl HubConnection {
         let address = dialed.parse().ok().filter(|_| !is_direct).unwrap_or_else(|| uplink.address());
         let learn = |hub: &mut Hub| {
             if hub.stage != FleetMembership::Left {
-                hub.update_from_handshake(&welcome, ca, address, fleet.env.clock.wall_ms());
+                hub.update_from_handshake(&welcome, ca, address, fleet.context.env.clock.wall_ms());
             }
         };
-        if let Some(op) = fleet.deps.store.read(|state| hub::update_hub_op(state, name, learn)) {
+        if let Some(op) = fleet.context.store.read(|state| hub::update_hub_op(state, name, learn)) {
             let written = self.leader.update(Command::Documents(vec![op])).await;
             written.map_err(|error| {
                 failed_attempt_error(format!("could not store the hub's CA and addresses: {error}"))
@@ -372,14 +368,14 @@ impl HubConnection {
         }
         let presence = build_connection_details(fleet, uplink, welcome.server, welcome.wall_ms);
         let _registration = fleet.connections.add_local_connection(name, uplink, presence);
-        fleet.attempts.send_modify(|attempts| {
+        fleet.dialer.attempts.send_modify(|attempts| {
             attempts.failures.remove(name);
             attempts
                 .reached
                 .insert(name.clone(), HubConnectionInfo { address, servers: welcome.server_addresses.len() });
         });
         tracing::info!(hub = name, address = %uplink.address(), transport = uplink.transport().name(), "site connection established");
-        fleet.set_keep_alive_interval(name, uplink.effective_keep_alive_interval(self.keep_alive_interval()));
+        fleet.dialer.set_keep_alive_interval(name, uplink.effective_keep_alive_interval(self.keep_alive_interval()));
         let path = HubConnectionRef { hub: name, address: dialed, uplink };
         let (mut replacement, announces_servers) = (None, welcome.configured_addresses.is_empty());
         let reason = tokio::select! {
@@ -391,9 +387,9 @@ impl HubConnection {
                 uplink.closed().await
             }
             reason = fleet.disconnect_after_site_ca_rotation(&self.links, own_ca, uplink) => reason,
-            reason = fleet.adapt_keep_alive(path, self.tcp_move) => reason,
-            never = fleet.subscribe_to_desired_state(name, uplink) => match never {},
-            never = fleet.send_values(name, uplink) => match never {},
+            reason = fleet.dialer.adapt_keep_alive(path, self.tcp_move) => reason,
+            never = fleet.receiver.subscribe_to_desired_state(name, uplink) => match never {},
+            never = fleet.outbox.send_values(name, uplink) => match never {},
         };
         self.record_connection_failure(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
         Ok(replacement)
@@ -429,11 +425,11 @@ impl HubConnection {
             return None;
         }
         if announces_servers {
-            let mut attempts = self.fleet.attempts.subscribe();
+            let mut attempts = self.fleet.dialer.attempts.subscribe();
             // This cannot fail, because `fleet` owns the sender.
             let _ = attempts.wait_for(|all| all.reached.get(&self.name).is_some_and(|hub| hub.servers > 1)).await;
         }
-        let random = self.fleet.env.random.u64();
+        let random = self.fleet.context.env.random.u64();
         let search = move |number| self.dial_other_server(dialed, random, number);
         Some(uplink.fail_over_when_silent(self.keep_alive_interval(), search).await)
     }
@@ -441,8 +437,8 @@ impl HubConnection {
     /// Makes one attempt to connect to another hub server, because the server at `dialed` has stopped responding. The
     /// `search` parameter counts the earlier attempts. [`failover_address`] selects the new address.
     async fn dial_other_server(&self, dialed: &str, random: u64, search: usize) -> Option<(Uplink, DialedHub)> {
-        let hub = self.fleet.deps.store.read(|state| state.hub(&self.name))?.content.known;
-        let addresses = self.fleet.hub_addresses(&self.name, &hub);
+        let hub = self.fleet.context.store.read(|state| state.hub(&self.name))?.content.known;
+        let addresses = self.fleet.dialer.hub_addresses(&self.name, &hub);
         let address = failover_address(&addresses, dialed, random, search)?.as_str();
         let result = self.dial_and_authenticate(&hub, address, Transport::Quic).await;
         result.inspect_err(|error| tracing::debug!(address, %error, "could not reach another hub server")).ok()
@@ -450,7 +446,7 @@ impl HubConnection {
 
     /// Records why there is no connection, and logs the error if it differs from the previous error.
     fn record_connection_failure(&self, address: &str, last_error: String) {
-        self.fleet.attempts.send_modify(|attempts| {
+        self.fleet.dialer.attempts.send_modify(|attempts| {
             if attempts.failures.get(&self.name).is_none_or(|before| before.last_error != last_error) {
                 tracing::warn!(hub = self.name, address, "not connected to the hub: {last_error}");
             }
@@ -464,82 +460,4 @@ pub(super) async fn send_hello(uplink: &Uplink, hello: &Hello) -> Result<Handsha
     write_message(&mut stream, hello, &[]).await.map_err(failed_attempt_error)?;
     let message = read_message_up_to(&mut stream, HANDSHAKE_RESPONSE_BYTES_MAX).await.map_err(failed_attempt_error)?;
     Ok(split_message(&message).map_err(failed_attempt_error)?.0)
-}
-
-impl Fleet {
-    /// Authenticates the remote end as a server of the hub `name`. Returns the CA that verified the server: either a
-    /// pinned CA or the CA in the invitation.
-    pub(super) fn authenticate_hub(&self, name: &str, hub: &Hub, uplink: &Uplink) -> Result<PinnedCa, String> {
-        let invited_by = hub.invitation().map(|invitation| invitation.authority);
-        let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
-        let mut cause = "the hub's certificate is not signed by the CA in the invitation".to_owned();
-        for ca in invited_by.into_iter().chain(hub.cas.iter().cloned()) {
-            match verify_against_pinned_ca(&ca.der(), &uplink.chain, name, &self.identity) {
-                Ok(validity) if hub.accepts_certificate_validity(&validity, self.env.clock.wall_ms()) => return Ok(ca),
-                Ok(_) => return Err("the hub's certificate has expired: check the hub's clock and certificate".into()),
-                Err(error) => cause = error,
-            }
-        }
-        Err(format!("could not verify the server's certificate for hub {name}: {cause}"))
-    }
-
-    /// Returns a hub's addresses: the stored ones, and those from `retry_join_wan`.
-    ///
-    /// An entry in `retry_join_wan` is either an address or an invitation. An invitation's addresses are included only
-    /// if this hub issued it.
-    pub(super) fn hub_addresses(&self, name: &str, hub: &Hub) -> Vec<String> {
-        let configured = self.configured.iter().flat_map(|text| match Invitation::parse(text) {
-            Ok(invitation) if invitation.datacenter == name => invitation.wan_addresses(),
-            Ok(_) => Vec::new(),
-            Err(_) => vec![text.clone()],
-        });
-        hub.addresses().cloned().chain(configured).collect::<BTreeSet<_>>().into_iter().collect()
-    }
-
-    /// Whether the remote end of a WAN pool connection is a hub that this datacenter has joined.
-    pub(super) fn is_connection_to_joined_hub(&self, uplink: &Uplink) -> bool {
-        let state = self.deps.store.snapshot();
-        state.hubs().any(|(name, hub)| {
-            hub.stage == FleetMembership::Joined && self.authenticate_hub(name, &hub, uplink).is_ok()
-        })
-    }
-
-    pub(super) fn configured_invitations(&self) -> impl Iterator<Item = Invitation> {
-        self.configured.iter().filter_map(|text| Invitation::parse_site_invitation(text))
-    }
-
-    pub(super) async fn store_configured_invitations(&self) {
-        for invitation in self.configured_invitations() {
-            let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
-            while let Err(error) = self.store_invitation(&invitation, false).await {
-                tracing::warn!(hub = invitation.datacenter, %error, "could not store the site invitation; retrying");
-                sleep(backoff.next_delay()).await;
-            }
-        }
-    }
-
-    async fn store_invitation(&self, invitation: &Invitation, again: bool) -> Result<(), ServerError> {
-        while let Some(op) = self.deps.store.read(|state| hub::join_hub_op(state, invitation, again)) {
-            self.server().write_documents(vec![op]).await?;
-        }
-        Ok(())
-    }
-
-    /// Stores an invitation and waits for the connection.
-    pub(super) async fn join_hub(&self, invitation: &Invitation) -> Result<(), String> {
-        let name = &invitation.datacenter;
-        check_site_eligibility(name, &self.identity.datacenter, &self.deps.access.settings.primary)
-            .map_err(|error| error.to_string())?;
-        if self.site(name).is_some() {
-            return Err(format!("cannot join {name} as a site: {name} is already a site of this datacenter"));
-        }
-        self.store_invitation(invitation, true).await.map_err(|error| error.to_string())?;
-        self.redial.notify_waiters();
-        if !self.wait_for_routes(name, JOIN_TIMEOUT).await.is_empty() {
-            return Ok(());
-        }
-        let failure = self.attempts.borrow().failures.get(name).map(|failure| failure.last_error.clone());
-        let cause = failure.unwrap_or_else(|| "the log of this datacenter's leader shows why".to_owned());
-        Err(format!("not connected to hub {name} yet ({cause}); retrying in the background"))
-    }
 }

@@ -15,7 +15,9 @@ use agent_runtime::env::Stream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::Fleet;
+use crate::connections::Connections;
+use crate::context::Context;
+use crate::records::Registry;
 use crate::tunnel::{self, Framing};
 use crate::tunnel_quota::{ReceiveWindow, TunnelQuota};
 
@@ -31,8 +33,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 const REPLY_BYTES_MAX: usize = 1 << 10;
 
 /// One server's forwarded connections, as a hub and as a site.
-#[derive(Default)]
-pub(super) struct PortForwardState {
+pub struct PortForwards {
+    context: Arc<Context>,
+    registry: Arc<Registry>,
+    connections: Arc<Connections>,
     policy: watch::Sender<ForwardPolicy>,
     from_hub: Arc<TunnelQuota>,
     to_sites: Arc<TunnelQuota>,
@@ -72,15 +76,26 @@ pub async fn read_reply(stream: &mut Box<dyn Stream>) -> Result<(), Refusal> {
     if rest.is_empty() { reply } else { Err(Refusal::Unavailable) }
 }
 
-impl Fleet {
+impl PortForwards {
+    pub(crate) fn new(context: &Arc<Context>, registry: &Arc<Registry>, connections: &Arc<Connections>) -> Arc<Self> {
+        Arc::new(PortForwards {
+            context: Arc::clone(context),
+            registry: Arc::clone(registry),
+            connections: Arc::clone(connections),
+            policy: watch::Sender::default(),
+            from_hub: Arc::default(),
+            to_sites: Arc::default(),
+        })
+    }
+
     /// Sets the policy that decides which targets this server may connect to on behalf of its hub.
     pub fn set_forward_policy(&self, policy: ForwardPolicy) {
-        self.forwards.policy.send_replace(policy);
+        self.policy.send_replace(policy);
     }
 
     /// Watches the policy that decides which targets this server may connect to on behalf of its hub.
     pub fn watch_forward_policy(&self) -> watch::Receiver<ForwardPolicy> {
-        self.forwards.policy.subscribe()
+        self.policy.subscribe()
     }
 
     /// On a site: admits a connection that the hub forwards to one of the site's ports.
@@ -88,7 +103,7 @@ impl Fleet {
     /// # Errors
     /// Returns [`Refusal::TooMany`] if the quota for forwarded connections is used up.
     pub fn admit_port_forward(&self) -> Result<PortForwardSlot, Refusal> {
-        let window = self.forwards.from_hub.admit(CONNECTIONS_PER_SITE_MAX, &self.tunnel_windows);
+        let window = self.from_hub.admit(CONNECTIONS_PER_SITE_MAX, &self.context.tunnel_windows);
         window.map(PortForwardSlot).map_err(|_| Refusal::TooMany)
     }
 
@@ -102,9 +117,10 @@ impl Fleet {
         site: &str,
         request: &ForwardRequest,
     ) -> Result<(Box<dyn Stream>, PortForwardSlot), Refusal> {
-        self.site(site).ok_or(Refusal::UnknownSite)?;
-        let route = self.wait_for_routes(site, RECONNECT_GRACE).await.into_iter().next().ok_or(Refusal::Offline)?;
-        let window = self.forwards.to_sites.admit(CONNECTIONS_PER_HUB_SERVER_MAX, &self.tunnel_windows);
+        self.registry.site(site).ok_or(Refusal::UnknownSite)?;
+        let route =
+            self.connections.wait_for_routes(site, RECONNECT_GRACE).await.into_iter().next().ok_or(Refusal::Offline)?;
+        let window = self.to_sites.admit(CONNECTIONS_PER_HUB_SERVER_MAX, &self.context.tunnel_windows);
         let slot = window.map(PortForwardSlot).map_err(|_| Refusal::TooMany)?;
         let exchange = async {
             let (mut stream, class) = route.open_stream(site).await.map_err(|_| Refusal::Offline)?;

@@ -9,8 +9,6 @@ use std::time::Duration;
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
 use agent_cluster::wan::site_connections::Links;
 use agent_core::backoff::{Backoff, with_jitter};
-use agent_core::fleet::hub::{self, FleetMembership, Hub};
-use agent_core::fleet::ticket::ADMISSION_TICKET_BYTES_MAX;
 use agent_core::fleet::wire::{HubUpdateAck, SiteRequest, UpdateFromHub};
 use agent_core::fleet::{Labels, PinnedCa, trailer};
 use agent_core::wan::pool::Status;
@@ -21,7 +19,6 @@ use crate::Fleet;
 use crate::quota::with_transfer_timeout;
 
 const UPDATE_ACK_BYTES_MAX: usize = 256;
-const CA_BYTES_MAX: usize = 4 << 10;
 
 /// The delay before resending an update that the site could not store.
 pub(super) const UPDATE_RESEND_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
@@ -43,7 +40,7 @@ impl Fleet {
     /// unrelated pool changes do not wake them.
     pub(super) async fn track_server_addresses(&self, links: &Links) {
         // If `wan.addresses` is set, sites dial those addresses, and the servers' own addresses are not needed.
-        if !self.settings.addresses.is_empty() {
+        if !self.context.settings.addresses.is_empty() {
             return;
         }
         let mut changed = links.changed.subscribe();
@@ -68,7 +65,7 @@ impl Fleet {
         loop {
             // This cannot fail, because `self` owns the sender.
             let _ = live.wait_for(|live| live.iter().any(|address| !announced.contains(address))).await;
-            Box::pin(sleep(with_jitter(ANNOUNCEMENT_JITTER_MAX, self.env.random.u64()))).await;
+            Box::pin(sleep(with_jitter(ANNOUNCEMENT_JITTER_MAX, self.context.env.random.u64()))).await;
             let servers = live.borrow().clone();
             let update = UpdateFromHub { server_addresses: servers.clone(), ..UpdateFromHub::default() };
             match Box::pin(send_update(uplink, update)).await {
@@ -102,10 +99,13 @@ impl Fleet {
     ) -> String {
         let mut backoff = UPDATE_RESEND_BACKOFF;
         loop {
-            self.wait_while_record_matches(name, |site| site.labels == labels).await;
-            let Some(site) = self.site(name) else { return std::future::pending().await };
-            let ticket =
-                self.deps.store.read(|state| state.issue_admission_ticket(name, ca, &site.labels)).unwrap_or_default();
+            self.registry.wait_while_record_matches(name, |site| site.labels == labels).await;
+            let Some(site) = self.registry.site(name) else { return std::future::pending().await };
+            let ticket = self
+                .context
+                .store
+                .read(|state| state.issue_admission_ticket(name, ca, &site.labels))
+                .unwrap_or_default();
             match Box::pin(send_update(uplink, UpdateFromHub { ticket: Some(ticket), ..UpdateFromHub::default() }))
                 .await
             {
@@ -120,68 +120,6 @@ impl Fleet {
                 }
             }
         }
-    }
-
-    /// Stores the `UpdateFromHub` that the hub `name` has appended to a ping as a JSON trailer. Returns the trailer to
-    /// append to the response.
-    pub(super) async fn store_update_from_hub(&self, name: &str, ping_trailer: &[u8]) -> io::Result<Vec<u8>> {
-        let Some(UpdateFromHub { ticket, server_addresses, ca }) =
-            trailer::decode(ping_trailer).map_err(io::Error::other)?
-        else {
-            return Ok(Vec::new());
-        };
-        if let Some(ticket) = ticket {
-            if ticket.len() > ADMISSION_TICKET_BYTES_MAX {
-                return Err(io::Error::other("the hub's ticket is too large"));
-            }
-            if self.update_hub_record(name, |hub| hub.ticket = ticket).await? {
-                tracing::info!(hub = name, "stored the hub's record of this site's labels");
-            }
-        }
-        if let Some(ca) = ca {
-            if ca.der().len() > CA_BYTES_MAX || !agent_tls::can_act_as_ca(&ca.der()) {
-                return Err(io::Error::other("the hub's new CA certificate is invalid"));
-            }
-            if self.update_hub_record(name, |hub| hub.replace_ca(ca)).await? {
-                tracing::info!(hub = name, "stored the hub's new CA");
-            }
-        }
-        if !server_addresses.is_empty() {
-            self.store_server_addresses(name, &server_addresses).await?;
-        }
-        Ok(trailer::encode(&HubUpdateAck {}))
-    }
-
-    async fn store_server_addresses(&self, name: &str, servers: &[SocketAddr]) -> io::Result<()> {
-        let Some(dialed) = self.attempts.borrow().reached.get(name).map(|reached| reached.address) else {
-            return Err(io::Error::other("this server is not connected to the hub"));
-        };
-        let addresses: Vec<_> = servers.iter().map(SocketAddr::to_string).collect();
-        if self.update_hub_record(name, |hub| hub.learn_server_addresses(&addresses, dialed)).await? {
-            tracing::info!(hub = name, servers = servers.len(), "stored the addresses of the hub's servers");
-        }
-        self.attempts.send_modify(|attempts| {
-            if let Some(reached) = attempts.reached.get_mut(name) {
-                reached.servers = servers.len();
-            }
-        });
-        Ok(())
-    }
-
-    /// Applies `change` to the record of the hub `name`, unless this site has left that hub. Returns whether anything
-    /// was written.
-    async fn update_hub_record(&self, name: &str, change: impl FnOnce(&mut Hub)) -> io::Result<bool> {
-        let change_unless_left = |hub: &mut Hub| {
-            if hub.stage != FleetMembership::Left {
-                change(hub);
-            }
-        };
-        let Some(op) = self.deps.store.read(|state| hub::update_hub_op(state, name, change_unless_left)) else {
-            return Ok(false);
-        };
-        let leader = self.leader_scope().current().ok_or_else(|| io::Error::other(agent_raft::WriteError::NoLeader))?;
-        leader.update(agent_core::state::Command::Documents(vec![op])).await.map_err(io::Error::other)?;
-        Ok(true)
     }
 }
 

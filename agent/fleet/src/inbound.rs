@@ -165,7 +165,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         if is_site {
             let unpaid_requests = usize::from(!connection.tunnels.try_take_rate_limit_refund());
             let bytes = connection.transferred.swap(0, Ordering::Relaxed);
-            quota::throttle(&mut bucket, unpaid_requests, bytes, &fleet.env).await;
+            quota::throttle(&mut bucket, unpaid_requests, bytes, &fleet.context.env).await;
         }
     }
 }
@@ -191,7 +191,7 @@ impl Connection {
     fn reserve_buffer_bytes(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
         let bytes = if matches!(self.remote, RemoteEnd::Site(_)) { bytes } else { 0 };
         self.transferred.fetch_add(bytes, Ordering::Relaxed);
-        Some([self.buffers.reserve(bytes)?, self.fleet.buffers.reserve(bytes)?])
+        Some([self.buffers.reserve(bytes)?, self.fleet.context.buffers.reserve(bytes)?])
     }
 
     /// Serves one stream. Each awaited future is boxed to keep this future small, because even an idle site has
@@ -205,7 +205,7 @@ impl Connection {
                 let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.subscription_limit.try_acquire()) else {
                     return Ok(());
                 };
-                Ok(Box::pin(self.fleet.send_updates(name, from, stream)).await?)
+                Ok(Box::pin(self.fleet.sender.send_updates(name, from, stream)).await?)
             }
         }
     }
@@ -288,14 +288,14 @@ impl Connection {
         }
         match &self.remote {
             RemoteEnd::Hub(name) => {
-                write_message(&mut stream, &(), &self.fleet.store_update_from_hub(name, trailer).await?).await
+                write_message(&mut stream, &(), &self.fleet.dialer.store_update_from_hub(name, trailer).await?).await
             }
             RemoteEnd::Site(name) => match decode(trailer) {
                 Ok(Some(request @ ValueStreamRequest { .. })) => {
                     let Ok(mut bucket) = self.values.try_lock() else { return Ok(()) };
-                    Box::pin(self.fleet.receive_values(name, request, &mut bucket, stream)).await
+                    Box::pin(self.fleet.values.receive_values(name, request, &mut bucket, stream)).await
                 }
-                _ => crate::keep_alive::answer_ping(&self.uplink, trailer, stream).await,
+                _ => crate::dialer::keep_alive::answer_ping(&self.uplink, trailer, stream).await,
             },
         }
     }
@@ -308,7 +308,7 @@ impl Connection {
     ) -> io::Result<()> {
         match request {
             ReleaseRequest::ReleaseRevision(revision) => {
-                let reply = encode(&self.fleet.check_whether_revision_is_stable(site, revision).await);
+                let reply = encode(&self.fleet.releases.check_whether_revision_is_stable(site, revision).await);
                 write_message(&mut stream, &(), &reply).await
             }
             ReleaseRequest::ReleaseChunk(chunk) => {
@@ -317,14 +317,14 @@ impl Connection {
                 let sending = size.min(transfer::CHUNK_BYTES as u64);
                 self.transferred.fetch_add((hashing + sending) as usize, Ordering::Relaxed);
                 let _only = self.downloading.acquire().await;
-                self.fleet.send_release_chunk_to_site(site, chunk, stream).await
+                self.fleet.releases.send_release_chunk_to_site(site, chunk, stream).await
             }
         }
     }
 
     async fn serve_reports(&self, stream: Box<dyn Stream>) -> Result<(), ServeError> {
         let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
-        Err(match self.fleet.receive_reports(name, &self.reports, stream).await {
+        Err(match self.fleet.reports.receive_reports(name, &self.reports, stream).await {
             StreamEndReason::Malformed(cause) => ServeError::Malformed(cause),
             StreamEndReason::Lost(error) => error.into(),
         })
@@ -332,7 +332,7 @@ impl Connection {
 
     async fn serve_chunks(&self, chunks: &[ChunkId], mut stream: Box<dyn Stream>) -> io::Result<()> {
         let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
-        let data = self.fleet.read_chunks_for_site(name, chunks).await;
+        let data = self.fleet.sender.read_chunks_for_site(name, chunks).await;
         let (reply, data, _reserved) = match data.map(|data| (self.reserve_buffer_bytes(data.len()), data)) {
             Some((Some(reserved), data)) => (ChunkFetchReply::Chunks, data, Some(reserved)),
             Some((None, _)) => (ChunkFetchReply::Busy, Vec::new(), None),
@@ -382,7 +382,7 @@ impl Connection {
             .routes(to)
             .into_iter()
             .next()
-            .filter(|_| fleet.site_permissions_in_datacenter(from, to).is_some());
+            .filter(|_| fleet.registry.site_permissions_in_datacenter(from, to).is_some());
         route.map(|route| Ok((source.try_acquire()?, destination(route).try_acquire_owned()?))).transpose()
     }
 
@@ -390,20 +390,20 @@ impl Connection {
     /// be reached through this connection.
     async fn restrict_permissions(&self, mut call: RemoteCall) -> Option<RemoteCall> {
         let fleet = &self.fleet;
-        let limit = match (&self.remote, &fleet.settings.hub_policy) {
+        let limit = match (&self.remote, &fleet.context.settings.hub_policy) {
             (RemoteEnd::Site(name), _) => {
                 call.caller.site = Some(name.clone());
                 // A well-behaved site sends exactly one ACL rule set. Drop any further sets, because evaluating them
                 // would cost the hub time. This is safe: each set can only narrow the permissions of the site's own
                 // request, and the hub adds its own limit afterward.
                 call.caller.limits.truncate(1);
-                Some(fleet.site_permissions_in_datacenter(name, &call.to)?)
+                Some(fleet.registry.site_permissions_in_datacenter(name, &call.to)?)
             }
-            (RemoteEnd::Hub(_), _) if call.to != fleet.identity.datacenter => return None,
+            (RemoteEnd::Hub(_), _) if call.to != fleet.context.identity.datacenter => return None,
             (RemoteEnd::Hub(_), Some(rules)) => Some(AclRuleSet::deny_by_default(rules.clone())),
             // A hub without ACLs has not authenticated its client, so this site's ACLs treat the client as anonymous.
             (RemoteEnd::Hub(_), None) if call.caller.limits.is_empty() => {
-                match fleet.deps.access.resolve(&fleet.deps.store, "").await {
+                match fleet.context.access.resolve(&fleet.context.store, "").await {
                     Ok(anonymous) => anonymous.map(|token| AclRuleSet::from(&token.rights)),
                     Err(_) => Some(AclRuleSet::deny_by_default(Vec::new())),
                 }
@@ -417,7 +417,7 @@ impl Connection {
     async fn wait_for_permission_change(&self, to: &str, before: Option<&AclRuleSet>) {
         match (&self.remote, before) {
             (RemoteEnd::Site(name), Some(before)) => {
-                self.fleet.wait_for_site_permissions_change(name, to, before).await
+                self.fleet.registry.wait_for_site_permissions_change(name, to, before).await
             }
             _ => std::future::pending().await,
         }
@@ -426,12 +426,13 @@ impl Connection {
     /// Runs a call, or forwards it to another site. The call must already have passed through `restrict_permissions`.
     async fn execute(&self, call: RemoteCall, body: &Bytes) -> Reply {
         let (fleet, handlers) = (&self.fleet, &self.handlers);
-        if call.to != fleet.identity.datacenter {
+        if call.to != fleet.context.identity.datacenter {
             let forwarded = Box::pin(fleet.send(&call.to, &call, body, None)).await;
             return forwarded.unwrap_or_else(|error| error_reply(StatusCode::BAD_GATEWAY, error.to_string()));
         }
-        let index = if let RemoteEnd::Site(name) = &self.remote { fleet.site_permissions_index(name) } else { 0 };
-        let delegation = fleet.deps.access.create_delegated_token(call.caller, index);
+        let index =
+            if let RemoteEnd::Site(name) = &self.remote { fleet.registry.site_permissions_index(name) } else { 0 };
+        let delegation = fleet.context.access.create_delegated_token(call.caller, index);
         let token = delegation.secret();
         match call.operation {
             Operation::Http { method, uri } => {

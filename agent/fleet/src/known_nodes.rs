@@ -22,14 +22,14 @@ const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Keeps the site's stored list of known nodes current.
 pub(super) async fn maintain_known_nodes(fleet: &Fleet, leader: Leader) {
-    let store = &fleet.deps.store;
+    let store = &fleet.context.store;
     loop {
         // This task may write only once the feature level `ROLLOUTS_LEVEL` is reached. The level is stored as a
         // setting, so watch the settings too.
         let records = store.watch(&[Collection::Site, Collection::Setting].map(Topic::documents));
         let nodes = store.watch(&[Topic::Nodes]);
-        let may_write = fleet.deps.levels.has_reached(ROLLOUTS_LEVEL);
-        let now_ms = fleet.env.clock.wall_ms();
+        let may_write = fleet.context.levels.has_reached(ROLLOUTS_LEVEL);
+        let now_ms = fleet.context.env.clock.wall_ms();
         let ops = if may_write { store.read(|state| ops_to_update_known_nodes(state, now_ms)) } else { Vec::new() };
         if !ops.is_empty() {
             if let Err(error) = leader.write_documents(ops).await {

@@ -1,17 +1,17 @@
 //! Site connections: a hub's connections to its sites, and a site's to its hubs. The rules are in
-//! [`agent_core::fleet`].
+//! [`agent_fleet_rules`], and the stored records in [`agent_core::fleet`].
 //!
 //! ```text
+//! context.rs         what all parts share
 //! accept.rs          the hub's side of the handshake
 //! dial.rs            the site's side: its leader keeps one connection to each hub
+//! dialer.rs          the site's knowledge of its hubs, its keepalives and its tests of the uplink
 //! first_contact.rs   `lictor init` redeems an invitation before the site's server has started
-//! reachability.rs    the site tests whether it could open a new connection to its hub
 //! changed_sites.rs   tracks changed sites for the hub's periodic tasks
 //! clients.rs         the hub admits and revokes the client agents of a site
 //! connections.rs     the site connections of all servers in this datacenter
 //! delivery/          sends the desired state to sites, and applies it there
 //! forward.rs         carries the connections of `site forward`
-//! keep_alive.rs      the site adapts its keepalives to its NAT
 //! known_nodes.rs     the site remembers the nodes that have shut down
 //! siblings.rs        shares connections between the servers of this datacenter
 //! outbound.rs        sends requests, with permissions in place of tokens
@@ -21,16 +21,14 @@
 //! records.rs         caches decoded site records and policies
 //! releases/          carries the files of releases from the hub to a site's servers
 //! reporting.rs       the site builds and sends its report
-//! reports.rs         the hub receives, shares and saves reports
+//! reports.rs         the hub receives, shares and saves reports, and records their failures and traffic
 //! rollout.rs         the hub's leader drives staged rollouts
 //! rotation.rs        carries CA rotations across the connection
-//! history.rs         records the events that the hub causes or observes
 //! sorted_lookup.rs   merge-joins tables that are sorted by site name
 //! status.rs          the sites as operators see them
 //! hub_updates.rs     sends a connected site its renewed admission ticket and the hub's new servers
 //! targets_cache.rs   caches the revision that each site should run
-//! traffic.rs         the hub counts each site's traffic
-//! transport.rs       the interface that the rest of `wan` calls
+//! transport.rs       the interfaces that `agent-cluster` calls
 //! tunnel.rs          the flow control of a mesh tunnel
 //! tunnel_quota.rs    limits on the number and the memory of tunnels
 //! periodic_tasks.rs  the hub's periodic work
@@ -44,19 +42,18 @@ mod accept;
 mod changed_sites;
 mod clients;
 mod connections;
+mod context;
 mod delivery;
 mod dial;
+mod dialer;
 pub mod first_contact;
 pub mod forward;
-mod history;
 mod hub_updates;
 mod inbound;
-mod keep_alive;
 mod known_nodes;
 mod outbound;
 mod periodic_tasks;
 mod quota;
-mod reachability;
 mod records;
 mod releases;
 mod reply;
@@ -68,40 +65,43 @@ mod siblings;
 mod sorted_lookup;
 mod status;
 mod targets_cache;
-mod traffic;
 mod transport;
 mod tunnel;
 mod tunnel_quota;
 mod values;
 mod windows;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::Server;
 use agent_cluster::acl::AccessControl;
-use agent_cluster::leader::LeaderScope;
 use agent_cluster::leader::levels::FeatureLevels;
-use agent_cluster::wan::{ServerIdentity, Wan};
+use agent_cluster::wan::Wan;
 use agent_core::acl::rules::Rule;
 use agent_core::fleet::PinnedCa;
-use agent_core::fleet::hub::FleetMembership;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::store::Store;
 use agent_fleet_rules::clients::relay_limit::RelayRateLimiter;
 use agent_raft::Consensus;
-use agent_runtime::env::Env;
 use agent_runtime::release_files::FileStore;
 use agent_runtime::telemetry::Metrics;
-use agent_tls::WanTls;
-use agent_uplink::{Dialer, KEEP_ALIVE_DEFAULT, ProxySettings};
-use tokio::sync::{Notify, watch};
+use agent_uplink::{KEEP_ALIVE_DEFAULT, ProxySettings};
+use tokio::sync::watch;
 
-pub use reporting::supports_node_statuses;
-pub use reports::RefreshError;
-pub use values::RemoteWriteSettings;
+use context::Context;
+use delivery::BundleSender;
+use dialer::HubDialer;
+use forward::PortForwards;
+use windows::MaintenanceWindows;
+
+pub use connections::Connections;
+pub use delivery::{BundleCache, BundleReceiver};
+pub use records::Registry;
+pub use releases::ReleaseFiles;
+pub use reporting::{ReceivedNodeStatuses, supports_node_statuses};
+pub use reports::{RefreshError, Reports};
+pub use values::{ReceivedValues, RemoteWriteSettings, ValueOutbox};
 
 /// The `wan` and `remote_write` blocks of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,109 +159,95 @@ pub struct FleetDeps {
     pub release_files: FileStore,
 }
 
-/// One server's fleet state. The server's datacenter can be a hub, a site or both.
+/// The parts of one server's fleet, and the handshakes and requests that use several of them. The server's datacenter
+/// can be a hub, a site or both. Each part owns its state, and uses only the parts that precede it here.
 pub struct Fleet {
-    env: Env,
-    identity: ServerIdentity,
-    settings: FleetSettings,
-    /// The entries of `retry_join_wan`.
-    configured: Vec<String>,
-    deps: FleetDeps,
-    /// The instance ID that this server sends in its handshakes. See [`agent_core::fleet::wire::Hello::instance`].
-    instance: u64,
-    connections: connections::Connections,
-    records: records::SiteRecordCache,
-    targets: targets_cache::TargetRevisionsCache,
-    reports: reports::Reports,
-    reported_failures: history::ReportedFailures,
-    statuses: reporting::ReceivedNodeStatuses,
-    outbox: values::ValueOutbox,
-    values: values::ReceivedValues,
+    context: Arc<Context>,
+    /// On a hub: its sites.
+    pub registry: Arc<Registry>,
+    /// The connections to sites and hubs, on all servers of this datacenter.
+    pub connections: Arc<Connections>,
+    dialer: Arc<HubDialer>,
+    /// On a site: the statuses of its nodes.
+    pub statuses: Arc<ReceivedNodeStatuses>,
+    windows: Arc<MaintenanceWindows>,
+    /// On a hub: the bundles of its revisions.
+    pub bundles: Arc<BundleCache>,
+    /// On a hub: what its sites have reported.
+    pub reports: Arc<Reports>,
+    sender: Arc<BundleSender>,
+    /// On a site: the desired state from its hub.
+    pub receiver: Arc<BundleReceiver>,
+    /// The files of releases.
+    pub releases: Arc<ReleaseFiles>,
+    /// On a hub: the values that its sites have sent.
+    pub values: Arc<ReceivedValues>,
+    /// On a site: the values to send to its hub.
+    pub outbox: Arc<ValueOutbox>,
+    /// The connections of `site forward`.
+    pub forwards: Arc<PortForwards>,
     views: status::SiteStatusCache,
-    windows: windows::MaintenanceWindows,
-    buffers: quota::BufferQuota,
-    tunnel_windows: Arc<tunnel_quota::TotalWindowGrowth>,
-    delivery: delivery::BundleDelivery,
-    releases: releases::ReleaseFileState,
-    forwards: forward::PortForwardState,
     /// The lock that serializes admissions. Concurrent admissions would otherwise race to update the same invitation
     /// record.
     admissions: tokio::sync::Mutex<()>,
     relay_limit: parking_lot::Mutex<RelayRateLimiter>,
-    /// The dialer of the WAN endpoint and the current TLS certificate; `None` until the WAN port is open.
-    endpoint: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
-    attempts: watch::Sender<dial::HubConnectionAttempts>,
     /// On a hub: the addresses of the live servers; empty if `wan.addresses` is set.
     server_addresses: watch::Sender<Vec<SocketAddr>>,
-    /// The keepalive interval of the latest connection to each hub.
-    keep_alive_intervals: watch::Sender<BTreeMap<String, Duration>>,
-    /// Notified by `join -wan`, to end the current reconnect backoff early.
-    redial: Notify,
 }
 
 impl Fleet {
     /// Creates this server's fleet state, and registers it with `wan`. The Raft node must already be running.
     pub fn new_attached_to_wan(wan: &Wan, settings: FleetSettings, deps: FleetDeps) -> Arc<Fleet> {
+        let context = Arc::new(Context::new(wan, settings, deps));
+        let connections = Arc::new(Connections::new(wan.env.clone()));
+        let registry = Registry::new(&context);
+        let dialer = HubDialer::new(&context, &registry, &connections);
+        let statuses = ReceivedNodeStatuses::new(&context);
+        let windows = MaintenanceWindows::new(&context, &registry, &connections);
+        let bundles = BundleCache::new(&context);
+        let reports = Reports::new(&context, &registry, &connections, &windows, &bundles);
+        let sender = BundleSender::new(&context, &registry, &windows, &bundles, &reports);
+        let receiver = BundleReceiver::new(&context, &dialer, &statuses);
+        let releases = ReleaseFiles::new(&context, &connections, &dialer, &windows, &sender, &receiver);
+        let values = ReceivedValues::new(&context, &registry);
+        let outbox = ValueOutbox::new(&context);
+        let forwards = PortForwards::new(&context, &registry, &connections);
         let fleet = Arc::new(Fleet {
-            env: wan.env.clone(),
-            identity: wan.identity.clone(),
-            settings,
-            configured: wan.settings.join.clone(),
-            deps,
-            instance: wan.env.random.u64(),
-            connections: connections::Connections::new(wan.env.clone()),
-            records: records::SiteRecordCache::default(),
-            targets: targets_cache::TargetRevisionsCache::default(),
-            reports: reports::Reports::default(),
-            reported_failures: history::ReportedFailures::default(),
-            statuses: reporting::ReceivedNodeStatuses::default(),
-            outbox: values::ValueOutbox::default(),
-            values: values::ReceivedValues::default(),
+            context,
+            registry,
+            connections,
+            dialer,
+            statuses,
+            windows,
+            bundles,
+            reports,
+            sender,
+            receiver,
+            releases,
+            values,
+            outbox,
+            forwards,
             views: status::SiteStatusCache::default(),
-            windows: windows::MaintenanceWindows::default(),
-            buffers: quota::BufferQuota::for_all_sites(),
-            tunnel_windows: Arc::default(),
-            delivery: delivery::BundleDelivery::default(),
-            releases: releases::ReleaseFileState::default(),
-            forwards: forward::PortForwardState::default(),
             admissions: tokio::sync::Mutex::default(),
             relay_limit: parking_lot::Mutex::default(),
-            endpoint: watch::Sender::default(),
-            attempts: watch::Sender::default(),
             server_addresses: watch::Sender::default(),
-            keep_alive_intervals: watch::Sender::default(),
-            redial: Notify::new(),
         });
-        wan.attach_site_connections(fleet.clone(), Arc::clone(&fleet.deps.store));
+        wan.attach_site_connections(fleet.clone(), Arc::clone(&fleet.context.store));
         fleet
     }
 
     /// The fleet settings, which come from the `wan` and `remote_write` blocks of the configuration.
     pub fn settings(&self) -> &FleetSettings {
-        &self.settings
+        &self.context.settings
     }
 
     /// The hubs of this datacenter.
     pub fn hubs(&self) -> Vec<String> {
-        let state = self.deps.store.snapshot();
-        let joined =
-            state.hubs().filter(|(_, hub)| hub.stage == FleetMembership::Joined).map(|(name, _)| name.to_owned());
-        let configured = self.configured_invitations().map(|invitation| invitation.datacenter);
-        joined.chain(configured.filter(|name| state.hub(name).is_none())).collect()
-    }
-
-    fn leader_scope(&self) -> LeaderScope {
-        LeaderScope::new(&self.deps.consensus, &self.deps.levels, &self.deps.metrics)
-    }
-
-    fn server(&self) -> Server<'_> {
-        let FleetDeps { store, consensus, levels, metrics, .. } = &self.deps;
-        Server { datacenter: &self.identity.datacenter, env: &self.env, store, consensus, levels, metrics }
+        self.context.hubs()
     }
 
     /// The description of this server that is sent to the other end of a connection.
     pub fn server_info(&self) -> ServerInfo {
-        let cluster = format!("{:x}", self.deps.consensus.cluster_id().unwrap_or(0));
-        ServerInfo { cluster, node: self.identity.node.clone(), version: env!("CARGO_PKG_VERSION").to_owned() }
+        self.context.server_info()
     }
 }

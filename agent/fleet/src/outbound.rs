@@ -22,7 +22,7 @@ use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::connections::Route;
 use crate::reply::{REPLY_HEADER_BYTES_MAX, Reply, ReplyHeader, UNKNOWN_DATACENTER_STATUS};
@@ -33,7 +33,6 @@ use crate::{Fleet, quota};
 /// How long a request waits for a connection that is being reopened. The request checks for the connection every
 /// `RECONNECT_POLL_INTERVAL`.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
-const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The timeout for a response. The timeout is longer than any blocking query.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
@@ -66,7 +65,7 @@ pub(super) struct Destination<'a> {
 impl Destination<'_> {
     /// Sends an HTTP request. `limit` bounds the wait for the start of the response.
     pub async fn send_http_request(&self, request: &Request, limit: Option<Duration>) -> Result<Response, RemoteError> {
-        if self.fleet.site(self.datacenter).is_none() && request.body.len() > quota::REQUEST_BYTES_MAX {
+        if self.fleet.registry.site(self.datacenter).is_none() && request.body.len() > quota::REQUEST_BYTES_MAX {
             let message = "the request is too large: a site can send at most 1 MiB per request to another datacenter";
             return Ok(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message).response());
         }
@@ -81,9 +80,9 @@ impl Destination<'_> {
         query.retain(|(name, _)| name != "token");
         // The other datacenter trusts the permissions that it gets, so they must be as new as the request requires.
         let may_be_stale = request.method == hyper::Method::GET && request.has_parameter("stale");
-        if self.fleet.deps.access.settings.enabled
+        if self.fleet.context.access.settings.enabled
             && !may_be_stale
-            && let Err(error) = self.fleet.server().barrier().await
+            && let Err(error) = self.fleet.context.server().barrier().await
         {
             return Ok(ApiError::from(error).response());
         }
@@ -115,7 +114,7 @@ impl Destination<'_> {
     /// Whether sending `request` would disclose the secret of one of this datacenter's ACL tokens to the other
     /// datacenter. Prepared queries and the ACL API take tokens in their bodies and paths.
     fn discloses_token(&self, request: &Request) -> bool {
-        let state = self.fleet.deps.store.snapshot();
+        let state = self.fleet.context.store.snapshot();
         let is_secret =
             |text: &str| text != ANONYMOUS_SECRET && state.document_by_name(Collection::AclToken, text).value.is_some();
         // Decode the body as the receiver's handlers do, which also accept UTF-16.
@@ -135,11 +134,11 @@ impl Destination<'_> {
     }
 
     async fn resolve_caller(&self, token: &str) -> Result<(Caller, u64), UnknownToken> {
-        let deps = &self.fleet.deps;
+        let deps = &self.fleet.context;
         let resolve = || deps.access.caller_permissions_in_datacenter(&deps.store, token, self.datacenter);
         match resolve() {
             // Retry after a read barrier, because the token may be newer than this server's state.
-            Err(UnknownToken) if self.fleet.server().barrier().await.is_ok() => resolve(),
+            Err(UnknownToken) if self.fleet.context.server().barrier().await.is_ok() => resolve(),
             resolved => resolved,
         }
     }
@@ -176,15 +175,6 @@ impl Destination<'_> {
 }
 
 impl Fleet {
-    /// Returns the routes to a site or a hub as soon as a route exists, or an empty list after `wait`.
-    pub(super) async fn wait_for_routes(&self, name: &str, wait: Duration) -> Vec<Route> {
-        let deadline = Instant::now() + wait;
-        while self.connections.newest_connection_details(name).is_none() && Instant::now() < deadline {
-            sleep(RECONNECT_POLL_INTERVAL).await;
-        }
-        self.connections.routes(name)
-    }
-
     /// Returns the routes to the site or hub named `hop`. If there is none, waits up to `RECONNECT_GRACE` for a
     /// reconnection.
     ///
@@ -193,10 +183,10 @@ impl Fleet {
     async fn routes_for_call(&self, hop: &str, call: &RemoteCall) -> Vec<Route> {
         let mut wait = RECONNECT_GRACE;
         if matches!(call.operation, Operation::Tunnel { .. }) {
-            let offline_ms = self.env.clock.wall_ms().saturating_sub(self.connections.offline_since(hop, None));
+            let offline_ms = self.context.env.clock.wall_ms().saturating_sub(self.connections.offline_since(hop, None));
             wait = wait.saturating_sub(Duration::from_millis(offline_ms));
         }
-        self.wait_for_routes(hop, wait).await
+        self.connections.wait_for_routes(hop, wait).await
     }
 
     /// Admits a new tunnel on `route`, and returns its flow control window. Fails if the route is at its tunnel limit.
@@ -204,8 +194,8 @@ impl Fleet {
     /// The receiver enforces the same limit. Checking it here avoids sending a request that would be refused anyway,
     /// and that would delay other requests.
     fn admit_outbound_tunnel(&self, hop: &str, route: &Route) -> Result<ReceiveWindow, TooManyTunnels> {
-        let tunnels_max = if self.site(hop).is_some() { TUNNELS_FROM_HUB_MAX } else { TUNNELS_FROM_SITE_MAX };
-        route.tunnels.admit(tunnels_max, &self.tunnel_windows)
+        let tunnels_max = if self.registry.site(hop).is_some() { TUNNELS_FROM_HUB_MAX } else { TUNNELS_FROM_SITE_MAX };
+        route.tunnels.admit(tunnels_max, &self.context.tunnel_windows)
     }
 
     /// Sends an HTTP or tunnel request over the connection to the site or hub named `hop`. Never retries a write that
@@ -264,7 +254,7 @@ impl Fleet {
                         FlowControlOffer::negotiated_framing(&trailer, hop),
                         window,
                     ))),
-                    _ => Reply::read(&head, stream, call, self.site(hop).is_some()).await.map_err(lost),
+                    _ => Reply::read(&head, stream, call, self.registry.site(hop).is_some()).await.map_err(lost),
                 },
                 Ok(Err(error)) => Err(error),
                 Err(elapsed) => Err(lost(elapsed.into())),

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use agent_cluster::leader::Leader;
-use agent_core::fleet::invitation::became_hub_topic;
 use agent_core::fleet::registry::{ObservedSiteStatus, store_site_status_if_changed};
-use agent_core::state::State;
 use tokio::time::sleep;
 
 use crate::Fleet;
@@ -19,46 +17,30 @@ const SITE_RECORDS_PER_RAFT_ENTRY_MAX: usize = 16;
 /// How long a server may be out of contact with the leader before it disconnects its sites. The timeout bounds how long
 /// an isolated server keeps serving a removed site. To keep that bound fixed, the timeout does not scale with
 /// `raft_multiplier`.
-const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const LEADER_CONTACT_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 impl Fleet {
-    /// Resolves once this datacenter is a hub.
-    pub(super) async fn wait_until_datacenter_is_hub(&self) {
-        let mut changed = self.deps.store.watch(&[became_hub_topic()]);
-        while !self.deps.store.read(State::is_hub) {
-            (&mut changed).await;
-        }
-    }
-
     pub(super) async fn run_hub_maintenance(&self) {
-        self.wait_until_datacenter_is_hub().await;
+        self.context.wait_until_datacenter_is_hub().await;
         tokio::join!(
-            self.leader_scope().run(|leader| self.store_site_statuses_periodically(leader)),
+            self.context.leader_scope().run(|leader| self.store_site_statuses_periodically(leader)),
             self.disconnect_sites_when_isolated(),
-            self.signal_window_transitions(),
-            self.leader_scope().run(|leader| self.record_reported_failures(leader)),
-            self.record_post_rollout_failures(),
-            self.expire_values(),
-            self.forward_values(),
-            self.evict_reports(),
-            self.leader_scope().run(|leader| self.save_reports_when_due(leader))
+            self.windows.signal_window_transitions(),
+            self.context.leader_scope().run(|leader| self.reports.record_reported_failures(leader)),
+            self.reports.record_post_rollout_failures(),
+            self.values.expire_values(),
+            self.values.forward_values(),
+            self.reports.evict_reports(),
+            self.context.leader_scope().run(|leader| self.reports.save_reports_when_due(leader))
         );
-    }
-
-    /// Whether this server lost contact with the leader at least `LEADER_CONTACT_TIMEOUT` ago. Such a server serves no
-    /// sites.
-    ///
-    /// Returns false if the server has not reached a leader since it started. The hub may then be about to elect one.
-    pub(super) fn is_isolated_from_leader(&self) -> bool {
-        self.deps.consensus.time_without_leader_contact().is_some_and(|silence| silence >= LEADER_CONTACT_TIMEOUT)
     }
 
     async fn store_site_statuses_periodically(&self, leader: Leader) {
         loop {
             sleep(SITE_STATUS_SAVE_INTERVAL).await;
-            for batch in self.all_site_records().chunks(SITE_RECORDS_PER_RAFT_ENTRY_MAX) {
+            for batch in self.registry.all_site_records().chunks(SITE_RECORDS_PER_RAFT_ENTRY_MAX) {
                 let changes = batch.iter().filter_map(|(name, site)| {
                     let observed = match self.connections.newest_connection_details(name) {
                         Some(presence) => ObservedSiteStatus::Online(presence.server.clone(), presence.address),
@@ -66,7 +48,7 @@ impl Fleet {
                             ObservedSiteStatus::Offline(self.connections.offline_since(name, site.offline_since_ms))
                         }
                     };
-                    self.deps.store.read(|state| store_site_status_if_changed(state, name, site, observed))
+                    self.context.store.read(|state| store_site_status_if_changed(state, name, site, observed))
                 });
                 let ops: Vec<_> = changes.collect();
                 if !ops.is_empty()
@@ -84,10 +66,13 @@ impl Fleet {
     async fn disconnect_sites_when_isolated(&self) {
         loop {
             let remaining = LEADER_CONTACT_TIMEOUT
-                .saturating_sub(self.deps.consensus.time_without_leader_contact().unwrap_or(Duration::MAX));
+                .saturating_sub(self.context.consensus.time_without_leader_contact().unwrap_or(Duration::MAX));
             if remaining.is_zero() {
-                let sites =
-                    self.connections.all_local_routes().into_iter().filter(|(name, _)| self.site(name).is_some());
+                let sites = self
+                    .connections
+                    .all_local_routes()
+                    .into_iter()
+                    .filter(|(name, _)| self.registry.site(name).is_some());
                 sites.for_each(|(_, route)| {
                     route
                         .uplink

@@ -3,25 +3,38 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::policy::{self, CompiledPolicies};
 use agent_core::fleet::registry::{self, Site};
+use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::fleet::wire::AclRuleSet;
 use agent_core::state::State;
 use agent_core::state::tables::{Document, Index};
 use parking_lot::Mutex;
 
-use crate::Fleet;
+use crate::context::Context;
 use crate::sorted_lookup::SortedCursor;
+use crate::targets_cache::TargetRevisionsCache;
 
-/// A cache of decoded site records and policies. Each entry stores the index of the document that it was decoded from.
-#[derive(Default)]
-pub(super) struct SiteRecordCache {
+/// The hub's sites, policies and target revisions. Each is cached with the index of the document that it came from.
+pub struct Registry {
+    context: Arc<Context>,
+    targets: TargetRevisionsCache,
     sites: Mutex<BTreeMap<String, (Index, Arc<Site>)>>,
     policies: Mutex<(Index, Arc<CompiledPolicies>)>,
 }
 
-impl SiteRecordCache {
-    fn site(&self, name: &str, document: &Document) -> Option<Arc<Site>> {
+impl Registry {
+    pub(crate) fn new(context: &Arc<Context>) -> Arc<Self> {
+        Arc::new(Registry {
+            context: Arc::clone(context),
+            targets: TargetRevisionsCache::default(),
+            sites: Mutex::default(),
+            policies: Mutex::default(),
+        })
+    }
+
+    fn decode_site(&self, name: &str, document: &Document) -> Option<Arc<Site>> {
         let mut sites = self.sites.lock();
         if let Some((_, site)) = sites.get(name).filter(|(index, _)| *index == document.modify_index) {
             return Some(Arc::clone(site));
@@ -32,7 +45,7 @@ impl SiteRecordCache {
     }
 
     /// All records, sorted by name.
-    pub fn all_sites(&self, state: &State) -> Vec<(String, Arc<Site>)> {
+    pub(crate) fn all_sites(&self, state: &State) -> Vec<(String, Arc<Site>)> {
         let cached: Vec<(&str, &Arc<Document>, Option<Arc<Site>>)> = {
             let sites = self.sites.lock();
             let mut sites = SortedCursor::new(sites.iter());
@@ -44,7 +57,9 @@ impl SiteRecordCache {
         };
         let records = cached.into_iter();
         records
-            .filter_map(|(name, document, site)| Some((name.to_owned(), site.or_else(|| self.site(name, document))?)))
+            .filter_map(|(name, document, site)| {
+                Some((name.to_owned(), site.or_else(|| self.decode_site(name, document))?))
+            })
             .collect()
     }
 
@@ -55,12 +70,10 @@ impl SiteRecordCache {
         }
         Arc::clone(&cached.1)
     }
-}
 
-impl Fleet {
     /// The registry record for a site name. The site may be pending or removed.
     pub(super) fn registry_record(&self, name: &str) -> Option<Arc<Site>> {
-        self.records.site(name, &*self.deps.store.read(|state| state.site_document(name))?)
+        self.decode_site(name, &*self.context.store.read(|state| state.site_document(name))?)
     }
 
     /// The record of an admitted site.
@@ -70,14 +83,14 @@ impl Fleet {
 
     /// All records, sorted by name.
     pub(super) fn all_site_records(&self) -> Vec<(String, Arc<Site>)> {
-        self.records.all_sites(&self.deps.store.snapshot())
+        self.all_sites(&self.context.store.snapshot())
     }
 
     /// Returns the permissions of the site `from` in the datacenter `to`, or `None` if `to` must stay hidden from that
     /// site.
     pub(super) fn site_permissions_in_datacenter(&self, from: &str, to: &str) -> Option<AclRuleSet> {
-        let (policies, site) = (self.records.site_policies(&self.deps.store.snapshot()), self.site(from)?);
-        match to == self.identity.datacenter {
+        let (policies, site) = (self.site_policies(&self.context.store.snapshot()), self.site(from)?);
+        match to == self.context.identity.datacenter {
             true => Some(policies.site_to_hub_permissions((from, &site.labels))),
             false => policies.site_to_site_permissions((from, &site.labels), (to, &self.site(to)?.labels)),
         }
@@ -85,13 +98,13 @@ impl Fleet {
 
     /// The last index at which a site's permissions at the hub may have changed.
     pub(super) fn site_permissions_index(&self, site: &str) -> Index {
-        let state = self.deps.store.snapshot();
+        let state = self.context.store.snapshot();
         policy::last_change_index(&state).max(state.site_document(site).map_or(0, |document| document.modify_index))
     }
 
-    /// Resolves when [`Fleet::site_permissions_in_datacenter`] differs from `before`.
+    /// Resolves when [`Self::site_permissions_in_datacenter`] differs from `before`.
     pub(super) async fn wait_for_site_permissions_change(&self, from: &str, to: &str, before: &AclRuleSet) {
-        let mut changed = self.deps.store.watch(&[
+        let mut changed = self.context.store.watch(&[
             policy::policies_topic(),
             registry::site_record_topic(from),
             registry::site_record_topic(to),
@@ -103,9 +116,28 @@ impl Fleet {
 
     /// Resolves when the named site has no record, or its record no longer satisfies `condition`.
     pub(super) async fn wait_while_record_matches(&self, name: &str, condition: impl Fn(&Site) -> bool) {
-        let mut changed = self.deps.store.watch(&[registry::site_record_topic(name)]);
+        let mut changed = self.context.store.watch(&[registry::site_record_topic(name)]);
         while self.registry_record(name).is_some_and(|site| condition(&site)) {
             (&mut changed).await;
         }
+    }
+
+    pub(crate) fn current_target_revisions(&self, state: &State) -> Option<Arc<TargetRevisions>> {
+        self.targets.get(state)
+    }
+
+    /// The names of the admitted sites.
+    pub fn sites(&self) -> Vec<String> {
+        self.all_site_records().into_iter().filter(|(_, site)| site.device.is_some()).map(|(name, _)| name).collect()
+    }
+
+    /// The number of devices that wait for approval.
+    pub fn pending_device_count(&self) -> usize {
+        self.all_site_records().iter().map(|(_, site)| site.pending.len()).sum()
+    }
+
+    /// The revision that a site should run. `None` if the hub has no desired state.
+    pub(crate) fn target_revision(&self, state: &State, name: &str) -> Option<RevisionId> {
+        Some(self.current_target_revisions(state)?.revision(name))
     }
 }

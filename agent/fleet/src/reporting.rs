@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::gossip::{GossipHandle, Roster};
@@ -29,6 +30,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::Fleet;
+use crate::context::Context;
 
 /// How long the leader delays its response to a node's status request (a long poll). The node sends its status again
 /// when it receives the response.
@@ -44,37 +46,27 @@ const OVERDUE_STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_STREAM_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The node statuses that this server has received as the site's leader.
-#[derive(Default)]
-pub(super) struct ReceivedNodeStatuses {
+pub struct ReceivedNodeStatuses {
+    context: Arc<Context>,
     /// The Raft term, and the node statuses that were received during that term.
     table: Mutex<(u64, NodeStatuses)>,
     changed: watch::Sender<()>,
 }
 
-impl ReceivedNodeStatuses {
-    /// Runs `work` on the node statuses of the Raft term `term`. Returns `None` if a later term has begun.
-    fn with_statuses_of_term<T>(&self, term: u64, work: impl FnOnce(&mut NodeStatuses) -> T) -> Option<T> {
-        let mut table = self.table.lock();
-        if table.0 < term {
-            *table = (term, NodeStatuses::default());
-        }
-        (table.0 == term).then(|| work(&mut table.1))
-    }
-}
-
 /// A guard that marks a node's status request as ended in the leader's table of node statuses. It does so on drop, so
 /// that a node's disconnection is recorded too.
 struct StatusRequestGuard<'a> {
-    fleet: &'a Fleet,
+    statuses: &'a ReceivedNodeStatuses,
     node: &'a str,
     term: u64,
 }
 
 impl Drop for StatusRequestGuard<'_> {
     fn drop(&mut self) {
-        let statuses = &self.fleet.statuses;
-        statuses
-            .with_statuses_of_term(self.term, |table| table.record_status_request_end(self.node, self.fleet.env.now()));
+        let statuses = self.statuses;
+        statuses.with_statuses_of_term(self.term, |table| {
+            table.record_status_request_end(self.node, statuses.context.env.now())
+        });
         statuses.changed.send_replace(());
     }
 }
@@ -127,21 +119,39 @@ struct ReportSnapshot {
     has_timers: bool,
 }
 
-impl Fleet {
+impl ReceivedNodeStatuses {
+    pub(crate) fn new(context: &Arc<Context>) -> Arc<Self> {
+        Arc::new(ReceivedNodeStatuses {
+            context: Arc::clone(context),
+            table: Mutex::default(),
+            changed: watch::Sender::default(),
+        })
+    }
+
+    /// Runs `work` on the node statuses of the Raft term `term`. Returns `None` if a later term has begun.
+    fn with_statuses_of_term<T>(&self, term: u64, work: impl FnOnce(&mut NodeStatuses) -> T) -> Option<T> {
+        let mut table = self.table.lock();
+        if table.0 < term {
+            *table = (term, NodeStatuses::default());
+        }
+        (table.0 == term).then(|| work(&mut table.1))
+    }
+
     /// Stores a node's status, and waits until the node should send its status again. Returns false at once unless this
     /// server is the leader.
     pub async fn handle_node_status(&self, node: &str, message: NodeStatusMessage) -> bool {
-        let leadership = self.deps.consensus.leadership();
+        let leadership = self.context.consensus.leadership();
         if !leadership.is_self {
             return false;
         }
-        self.statuses.with_statuses_of_term(leadership.term, |table| {
-            table.record_status_request_start(node, message, self.env.now())
+        self.with_statuses_of_term(leadership.term, |table| {
+            table.record_status_request_start(node, message, self.context.env.now())
         });
-        let _request = StatusRequestGuard { fleet: self, node, term: leadership.term };
-        self.statuses.changed.send_replace(());
+        let _request = StatusRequestGuard { statuses: self, node, term: leadership.term };
+        self.changed.send_replace(());
         // Ignore the result, because this long poll normally ends with a timeout.
-        let _ = timeout(NODE_STATUS_LONG_POLL_TIME, self.deps.consensus.wait_for_leadership_change(&leadership)).await;
+        let _ =
+            timeout(NODE_STATUS_LONG_POLL_TIME, self.context.consensus.wait_for_leadership_change(&leadership)).await;
         true
     }
 
@@ -151,8 +161,9 @@ impl Fleet {
     /// Node statuses are stored for one Raft term at a time. Returns `None` if a new term has begun during this call,
     /// and its statuses have replaced the old ones.
     pub(super) fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
-        let (now, unheard) = (self.env.now(), self.deps.store.read(|state| agents_unknown_to_gossip(state, roster)));
-        self.statuses.with_statuses_of_term(self.deps.consensus.leadership().term, |table| {
+        let (now, unheard) =
+            (self.context.env.now(), self.context.store.read(|state| agents_unknown_to_gossip(state, roster)));
+        self.with_statuses_of_term(self.context.consensus.leadership().term, |table| {
             let state = |member: &Member| {
                 let state = match member.status {
                     Status::Leaving | Status::Left => return None,
@@ -168,28 +179,30 @@ impl Fleet {
             (nodes, table.has_pending_status_timeouts(now, SiteFacts::MISSING_NODE_STATUS_TIMEOUT))
         })
     }
+}
 
+impl Fleet {
     fn build_report(&self, hub: &str, roster: &Roster) -> Option<ReportSnapshot> {
-        let (mut nodes, has_timers) = self.node_states(roster)?;
-        let state = self.deps.store.snapshot();
+        let (mut nodes, has_timers) = self.statuses.node_states(roster)?;
+        let state = self.context.store.snapshot();
         flag_nodes_that_ignore_releases(&mut nodes, &state, roster);
-        let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
+        let policy = self.context.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
         // Check whether this hub provides the desired state, because one hub's revision numbers are meaningless to
         // another hub.
-        let is_provider = self.managing_hub().as_deref() == Some(hub);
+        let is_provider = self.receiver.managing_hub().as_deref() == Some(hub);
         let definitions = LazyCell::new(|| state.node_definitions().definitions);
-        let acl = &self.deps.access.settings;
+        let acl = &self.context.access.settings;
         let is_open = acl.enabled
             && acl.first_secret.0.is_empty()
             && acl.primary.is_empty()
             && bootstrap_disabled_at_index(&state).is_none();
         let facts = SiteFacts {
-            open_to_bootstrap: is_open.then(|| self.deps.access.node()),
+            open_to_bootstrap: is_open.then(|| self.context.access.node()),
             applied: state
                 .applied_bundle_record()
                 .filter(|applied| applied.hub == hub)
                 .map_or(0, |applied| applied.revision),
-            rejected: self.watch_rejected_revision().borrow().clone().filter(|_| is_provider),
+            rejected: self.receiver.watch_rejected_revision().borrow().clone().filter(|_| is_provider),
             nodes: &nodes,
             has_definitions: &|node| definitions.iter().any(|named| named.matches_node_name(node)),
             hub_policy: policy.as_ref(),
@@ -201,12 +214,12 @@ impl Fleet {
             .map(|applied| applied.short_items_digest())
             .unwrap_or_default();
         report.details.limits =
-            self.site_limits().borrow().as_ref().filter(|_| is_provider).map(|limits| limits.summary.clone());
+            self.receiver.site_limits().borrow().as_ref().filter(|_| is_provider).map(|limits| limits.summary.clone());
         report.details.keep_alive_s =
-            self.keep_alive_intervals.borrow().get(hub).and_then(|interval| interval.as_secs().try_into().ok());
+            self.dialer.keep_alive_intervals.borrow().get(hub).and_then(|interval| interval.as_secs().try_into().ok());
         let revert = state.bundle_confirmation().revert.filter(|revert| revert.hub == hub);
-        let blocked_leader =
-            (is_provider && *self.watch_new_connections_blocked().borrow()).then_some(&*self.identity.node);
+        let blocked_leader = (is_provider && *self.receiver.watch_new_connections_blocked().borrow())
+            .then_some(&*self.context.identity.node);
         let report = report.with_revert_status(revert.as_ref(), blocked_leader);
         Some(ReportSnapshot { report, is_incomplete: facts.is_awaiting_node_statuses(), has_timers })
     }
@@ -223,7 +236,7 @@ pub(super) async fn run(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink:
 
 async fn stream_reports(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink: &Uplink) -> io::Result<Infallible> {
     // Wait for a read barrier, because a new leader may not have applied all earlier writes yet.
-    fleet.server().barrier().await.map_err(io::Error::other)?;
+    fleet.context.server().barrier().await.map_err(io::Error::other)?;
     let (mut from_hub, mut to_hub) = tokio::io::split(uplink.open_stream().await.map_err(io::Error::other)?);
     write_message(&mut to_hub, &SiteRequest::Reports, &[]).await?;
     let (requests_tx, requests_rx) = watch::channel(0);
@@ -254,14 +267,15 @@ async fn send_reports(
         Topic::documents(Collection::Applied),
         Topic::documents(Collection::AclToken),
     ];
-    let (mut changed, mut statuses) = (fleet.deps.store.watch(&topics), fleet.statuses.changed.subscribe());
-    let (mut limits, mut intervals) = (fleet.site_limits(), fleet.keep_alive_intervals.subscribe());
-    let (mut rejected, mut blocked) = (fleet.watch_rejected_revision(), fleet.watch_new_connections_blocked());
+    let (mut changed, mut statuses) = (fleet.context.store.watch(&topics), fleet.statuses.changed.subscribe());
+    let (mut limits, mut intervals) = (fleet.receiver.site_limits(), fleet.dialer.keep_alive_intervals.subscribe());
+    let (mut rejected, mut blocked) =
+        (fleet.receiver.watch_rejected_revision(), fleet.receiver.watch_new_connections_blocked());
     let (mut pacer, mut answered, complete_by) =
-        (ReportPacer::default(), 0, fleet.env.now() + SiteFacts::FIRST_NODE_STATUS_TIMEOUT);
+        (ReportPacer::default(), 0, fleet.context.env.now() + SiteFacts::FIRST_NODE_STATUS_TIMEOUT);
     loop {
         statuses.mark_unchanged();
-        let (request, roster, now) = (*requests.borrow_and_update(), gossip.roster(), fleet.env.now());
+        let (request, roster, now) = (*requests.borrow_and_update(), gossip.roster(), fleet.context.env.now());
         let snapshot = fleet.build_report(hub, &roster).ok_or_else(|| io::Error::other("the leader has changed"))?;
         let step = if request != std::mem::replace(&mut answered, request) {
             PacingDecision::Send(pacer.record_sent(now, snapshot.report))
@@ -291,7 +305,7 @@ async fn send_reports(
             _ = intervals.changed() => {}
             _ = blocked.changed() => {}
             _ = gossip.wait_for_roster_change(roster.version) => {}
-            () = sleep_until(fleet.env.to_tokio_instant(due.unwrap_or(now))), if due.is_some() => {}
+            () = sleep_until(fleet.context.env.to_tokio_instant(due.unwrap_or(now))), if due.is_some() => {}
         }
         sleep(BATCH_DELAY).await;
     }

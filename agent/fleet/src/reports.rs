@@ -1,6 +1,10 @@
 //! The hub's side of site reports: receives them, shares them between the hub's servers, and occasionally writes them
 //! to Raft.
 
+mod history;
+mod overviews;
+mod traffic;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Weak};
@@ -18,7 +22,7 @@ use agent_core::state::tables::{Collection, DocumentOp, Index, UnixMs};
 use agent_core::token_bucket::{Rate, TokenBucket};
 use agent_core::watch::Topic;
 use agent_fleet_rules::batches::split_into_batches;
-use agent_fleet_rules::report::ReportUpdate;
+use agent_fleet_rules::report::{RelabeledSites, ReportUpdate};
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
 use parking_lot::Mutex;
@@ -26,11 +30,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::Fleet;
 use crate::changed_sites::SitesToVisit;
-use crate::connections::SiteChangeSubscription;
+use crate::connections::{Connections, SiteChangeSubscription};
+use crate::context::Context;
+use crate::delivery::BundleCache;
+use crate::records::Registry;
 use crate::siblings::send_sibling_request;
 use crate::sorted_lookup::SortedCursor;
+use crate::windows::MaintenanceWindows;
 
 /// The rate limit on the reports of one site, except for reports that the hub requests. A well-behaved site stays below
 /// this limit.
@@ -140,19 +147,16 @@ fn newest_report(site: &Site, received: Option<&StoredReport>, saved: Option<&Sa
 }
 
 /// The reports of all sites, as this server knows them.
-#[derive(Default)]
-pub(super) struct Reports(Mutex<ReportTable>);
-
-impl Reports {
-    /// The last report from the device that is currently registered for a site.
-    pub fn current_report(&self, state: &State, name: &str, site: &Site) -> Option<StoredReport> {
-        self.0.lock().current_report(state, name, site)
-    }
-
-    /// Sets each site's `report` field to the last report of the site's current device. `sites` must be sorted by name.
-    pub fn fill_in_reports(&self, state: &State, sites: &mut [SiteOverview]) {
-        self.0.lock().fill_in_reports(state, sites);
-    }
+pub struct Reports {
+    context: Arc<Context>,
+    registry: Arc<Registry>,
+    connections: Arc<Connections>,
+    windows: Arc<MaintenanceWindows>,
+    bundles: Arc<BundleCache>,
+    table: Mutex<ReportTable>,
+    failures: history::ReportedFailures,
+    /// Caches whether a label change has altered a site's bundle.
+    relabeled: Mutex<RelabeledSites>,
 }
 
 /// Why a report stream ended.
@@ -167,11 +171,40 @@ impl From<io::Error> for StreamEndReason {
     }
 }
 
-impl Fleet {
+impl Reports {
+    pub(crate) fn new(
+        context: &Arc<Context>,
+        registry: &Arc<Registry>,
+        connections: &Arc<Connections>,
+        windows: &Arc<MaintenanceWindows>,
+        bundles: &Arc<BundleCache>,
+    ) -> Arc<Self> {
+        Arc::new(Reports {
+            context: Arc::clone(context),
+            registry: Arc::clone(registry),
+            connections: Arc::clone(connections),
+            windows: Arc::clone(windows),
+            bundles: Arc::clone(bundles),
+            table: Mutex::default(),
+            failures: history::ReportedFailures::default(),
+            relabeled: Mutex::default(),
+        })
+    }
+
+    /// The last report from the device that is currently registered for a site.
+    pub(crate) fn current_report(&self, state: &State, name: &str, site: &Site) -> Option<StoredReport> {
+        self.table.lock().current_report(state, name, site)
+    }
+
+    /// Sets each site's `report` field to the last report of the site's current device. `sites` must be sorted by name.
+    pub(crate) fn fill_in_reports(&self, state: &State, sites: &mut [SiteOverview]) {
+        self.table.lock().fill_in_reports(state, sites);
+    }
+
     /// Returns the last report of a site. Every hub server has the report, not only the server that the site is
     /// connected to.
     pub fn report(&self, site: &str) -> Option<StoredReport> {
-        self.reports.current_report(&self.deps.store.snapshot(), site, &*self.site(site)?)
+        self.current_report(&self.context.store.snapshot(), site, &*self.registry.site(site)?)
     }
 
     /// Asks a site to build and send a report now, regardless of the site's report pacing.
@@ -179,7 +212,7 @@ impl Fleet {
     /// # Errors
     /// The site is offline or did not respond. See [`RefreshError`].
     pub async fn refresh_report(&self, site: &str) -> Result<Arc<Report>, RefreshError> {
-        let route = self.site(site).and_then(|_| self.connections.routes(site).into_iter().next());
+        let route = self.registry.site(site).and_then(|_| self.connections.routes(site).into_iter().next());
         let route = route.ok_or(RefreshError::Offline)?;
         let refreshed = async {
             if route.is_local {
@@ -201,7 +234,7 @@ impl Fleet {
     pub(super) async fn request_report(&self, site: &str) -> Option<StoredReport> {
         let exchange = async {
             let (mut answered, number) = loop {
-                let requests = self.reports.0.lock().streams.get(site).and_then(Weak::upgrade);
+                let requests = self.table.lock().streams.get(site).and_then(Weak::upgrade);
                 if let Some(requests) = requests {
                     requests.sent.send_modify(|number| *number += 1);
                     break (requests.answered.subscribe(), *requests.sent.borrow());
@@ -225,7 +258,7 @@ impl Fleet {
         stream: Box<dyn Stream>,
     ) -> StreamEndReason {
         let requests = Arc::<ReportRequestCounters>::default();
-        self.reports.0.lock().streams.insert(site.into(), Arc::downgrade(&requests));
+        self.table.lock().streams.insert(site.into(), Arc::downgrade(&requests));
         let (mut from_site, mut to_site) = tokio::io::split(stream);
         let Err(end) = tokio::select! {
             biased;
@@ -248,13 +281,13 @@ impl Fleet {
         requests: &ReportRequestCounters,
     ) -> std::convert::Infallible {
         let mut windows = self.windows.transitions.subscribe();
-        while let Some(known) = self.site(site) {
+        while let Some(known) = self.registry.site(site) {
             tokio::select! {
                 biased;
-                () = self.wait_while_record_matches(site, |record| record.labels == known.labels) => {}
+                () = self.registry.wait_while_record_matches(site, |record| record.labels == known.labels) => {}
                 _ = windows.changed() => {}
             }
-            let Some((stored, record)) = self.report(site).zip(self.site(site)) else { continue };
+            let Some((stored, record)) = self.report(site).zip(self.registry.site(site)) else { continue };
             if stored.report.details.bundle.is_empty() && stored.labels.as_deref() != Some(&record.labels) {
                 requests.sent.send_modify(|number| *number += 1);
             }
@@ -270,7 +303,8 @@ impl Fleet {
         requests: &Arc<ReportRequestCounters>,
     ) -> Result<std::convert::Infallible, StreamEndReason> {
         let revoked = || io::Error::from(io::ErrorKind::PermissionDenied);
-        let device_ms = self.site(site).and_then(|site| Some(site.device.as_ref()?.since_ms)).ok_or_else(revoked)?;
+        let device_ms =
+            self.registry.site(site).and_then(|site| Some(site.device.as_ref()?.since_ms)).ok_or_else(revoked)?;
         let mut report = Arc::<Report>::default();
         loop {
             let length = from_site.read_u32().await? as usize;
@@ -282,14 +316,15 @@ impl Fleet {
             let update =
                 update.with_decoded_details(&trailer).map_err(|error| StreamEndReason::Malformed(error.to_string()))?;
             let answered = update.request.min(*requests.sent.borrow());
-            while answered <= *requests.answered.borrow() && !bucket.lock().try_take(REPORT_RATE_LIMIT, self.env.now())
+            while answered <= *requests.answered.borrow()
+                && !bucket.lock().try_take(REPORT_RATE_LIMIT, self.context.env.now())
             {
                 sleep(Duration::from_secs(1)).await;
             }
             let next = update.delta.apply(&report).map_err(|error| StreamEndReason::Malformed(error.to_string()))?;
             if next != *report {
                 report = Arc::new(next);
-                self.reports.0.lock().summaries.deduplicate_limits(&mut report);
+                self.table.lock().summaries.deduplicate_limits(&mut report);
             }
             // Boxed, so that a waiting stream needs little memory.
             Box::pin(self.store_report_from_site(site, &report, device_ms, requests)).await.ok_or_else(revoked)?;
@@ -306,30 +341,31 @@ impl Fleet {
         device_ms: UnixMs,
         stream: &Arc<ReportRequestCounters>,
     ) -> Option<()> {
-        let record = self.site(name)?;
+        let record = self.registry.site(name)?;
         let are_labels_known = || {
-            let previous = self.reports.current_report(&self.deps.store.snapshot(), name, &record);
+            let previous = self.current_report(&self.context.store.snapshot(), name, &record);
             previous.is_some_and(|previous| previous.site_labels_if_same_bundle(report).is_some())
         };
         let items = if report.details.bundle.is_empty() || are_labels_known() {
             None
         } else {
-            self.bundle_items_digest(name, &record, report.applied).await
+            self.bundles.bundle_items_digest(name, &record, report.applied).await
         };
         // Read the site's record again, because the device may have been replaced during the `await` above.
-        let (site, state) = (self.site(name)?, self.deps.store.snapshot());
-        let is_delivering = self.window_status(name, &site).is_none_or(|window| !window.is_closed());
+        let (site, state) = (self.registry.site(name)?, self.context.store.snapshot());
+        let is_delivering = self.windows.window_status(name, &site).is_none_or(|window| !window.is_closed());
         let route = self.connections.local_route(name);
-        let mut table = self.reports.0.lock();
+        let mut table = self.table.lock();
         let previous = table.current_report(&state, name, &site);
-        let mut stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms())
-            .with_applied_bundle_labels(&record.labels, items, is_delivering);
+        let mut stored =
+            StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.context.env.clock.wall_ms())
+                .with_applied_bundle_labels(&record.labels, items, is_delivering);
         if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
             return None;
         }
         let name = ServerName::from(name);
         stored.traffic.add_bytes(route.map_or(0, |route| route.uplink.take_uncounted_bytes()), stored.received_ms);
-        self.reported_failures.observe_report(&name, report);
+        self.failures.observe_report(&name, report);
         table.store_and_share(Arc::clone(&name), stored);
         self.connections.signal_site_change(&name);
         Some(())
@@ -337,10 +373,10 @@ impl Fleet {
 
     /// Adds a connection's traffic since the previous count to the monthly total that is stored with the site's report.
     pub(super) fn count_traffic(&self, name: &str, uplink: &Uplink) {
-        let Some(site) = self.site(name) else { return };
-        let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
+        let Some(site) = self.registry.site(name) else { return };
+        let (state, mut table) = (self.context.store.snapshot(), self.table.lock());
         let Some(mut stored) = table.current_report(&state, name, &site) else { return };
-        stored.traffic.add_bytes(uplink.take_uncounted_bytes(), self.env.clock.wall_ms());
+        stored.traffic.add_bytes(uplink.take_uncounted_bytes(), self.context.env.clock.wall_ms());
         let name = ServerName::from(name);
         table.store_and_share(Arc::clone(&name), stored);
         self.connections.signal_site_change(&name);
@@ -349,14 +385,14 @@ impl Fleet {
     /// Stores a report that another hub server has shared. The site's record may not have reached this server yet, so
     /// the check that the report belongs to the site's current device is deferred until the report is read.
     fn store_report_from_sibling(&self, name: ServerName, mut stored: StoredReport) {
-        self.reports.0.lock().summaries.deduplicate_limits(&mut stored.report);
-        let current_ms = self.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
-        let received = &mut self.reports.0.lock().received;
+        self.table.lock().summaries.deduplicate_limits(&mut stored.report);
+        let current_ms = self.registry.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
+        let received = &mut self.table.lock().received;
         let is_newer = |known: &StoredReport| {
             stored.supersedes(known) || known.device_ms != stored.device_ms && current_ms == Some(stored.device_ms)
         };
         if received.get(&name).is_none_or(is_newer) {
-            self.reported_failures.observe_report(&name, &stored.report);
+            self.failures.observe_report(&name, &stored.report);
             received.insert(Arc::clone(&name), stored);
             self.connections.signal_site_change(&name);
         }
@@ -366,14 +402,14 @@ impl Fleet {
     pub(super) async fn stream_reports_to_sibling(&self, stream: &mut Box<dyn Stream>) -> io::Result<()> {
         let subscription = Arc::<SiteChangeSubscription>::default();
         {
-            let mut table = self.reports.0.lock();
+            let mut table = self.table.lock();
             table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
             table.subscriptions.push(Arc::downgrade(&subscription));
             table.received.keys().for_each(|name| subscription.mark_changed(name));
         }
         loop {
             let name = subscription.next_changed_name().await;
-            let stored = self.reports.0.lock().received.get(&name).cloned();
+            let stored = self.table.lock().received.get(&name).cloned();
             if let Some(stored) = stored {
                 write_message(stream, &(name, &stored), &stored.encode_json_fields()).await?;
             }
@@ -382,7 +418,7 @@ impl Fleet {
 
     /// Receives reports from another hub server until the connection to that server ends.
     pub(super) async fn receive_reports_from_sibling(&self, sibling: &Uplink) -> io::Result<()> {
-        self.wait_until_datacenter_is_hub().await;
+        self.context.wait_until_datacenter_is_hub().await;
         let mut stream = send_sibling_request(sibling, SiblingRequest::Reports).await?;
         loop {
             let message = read_message_up_to(&mut stream, SIBLING_REPORT_BYTES_MAX).await?;
@@ -394,12 +430,12 @@ impl Fleet {
 
     /// Evicts the reports of removed and replaced devices from memory.
     pub(super) async fn evict_reports(&self) {
-        let (mut changes, mut changed) = (self.site_changes(), self.changed_sites());
-        let mut records = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
+        let (mut changes, mut changed) = (self.connections.site_changes(), self.connections.changed_sites());
+        let mut records = self.context.store.watch(&[Topic::documents(Collection::Site)]);
         loop {
             sleep(REPORT_SCAN_INTERVAL).await;
             changes.mark_unchanged();
-            self.evict_obsolete_reports(&self.deps.store.read(|state| changed.take_changes(state)));
+            self.evict_obsolete_reports(&self.context.store.read(|state| changed.take_changes(state)));
             tokio::select! {
                 biased;
                 _ = changes.changed() => {}
@@ -410,15 +446,15 @@ impl Fleet {
 
     /// Saves changed reports to Raft when they are due.
     pub(super) async fn save_reports_when_due(&self, leader: Leader) {
-        let mut changes = self.site_changes();
-        let mut records = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
-        let (mut changed, mut due) = (self.changed_sites(), ReportSaveDeadlines::new());
+        let mut changes = self.connections.site_changes();
+        let mut records = self.context.store.watch(&[Topic::documents(Collection::Site)]);
+        let (mut changed, mut due) = (self.connections.changed_sites(), ReportSaveDeadlines::new());
         loop {
             sleep(REPORT_SCAN_INTERVAL).await;
             changes.mark_unchanged();
-            let now_ms = self.env.clock.wall_ms();
+            let now_ms = self.context.env.clock.wall_ms();
             due.extract_if(.., |_, due_ms| *due_ms <= now_ms).for_each(|(name, _)| changed.mark_changed(&name));
-            let visit = self.deps.store.read(|state| changed.take_changes(state));
+            let visit = self.context.store.read(|state| changed.take_changes(state));
             if matches!(visit, SitesToVisit::All) {
                 due.clear();
             }
@@ -445,7 +481,7 @@ impl Fleet {
     /// writes every changed report to Raft immediately.
     pub async fn save_reports(&self) {
         self.connections.all_local_routes().iter().for_each(|(name, route)| self.count_traffic(name, &route.uplink));
-        let Some(leader) = self.leader_scope().current() else { return };
+        let Some(leader) = self.context.leader_scope().current() else { return };
         let ops = self.ops_to_save_due_reports(&SitesToVisit::All, &mut ReportSaveDeadlines::new(), true);
         for batch in split_into_batches(ops) {
             if let Err(error) = leader.write_documents(batch).await {
@@ -462,16 +498,16 @@ impl Fleet {
             SitesToVisit::Only(names) => names.iter().any(|name| self.report(name).is_none()),
         };
         if !is_needed {
-            return self.reports.0.lock().summaries.evict_unused();
+            return self.table.lock().summaries.evict_unused();
         }
-        let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
+        let (state, mut table) = (self.context.store.snapshot(), self.table.lock());
         table.streams.retain(|_, stream| stream.strong_count() > 0);
         table.saved.retain(|name, _| state.report_document(name).is_some());
         // Also keep the report of any connected site, because the site's registry record may not have been replicated
         // to this server yet.
         let is_current =
-            |name: &str, stored: &StoredReport| self.site(name).is_some_and(|site| stored.belongs_to(&site));
-        table.received.retain(|name, stored| is_current(name, stored) || self.is_connected(name));
+            |name: &str, stored: &StoredReport| self.registry.site(name).is_some_and(|site| stored.belongs_to(&site));
+        table.received.retain(|name, stored| is_current(name, stored) || self.connections.is_connected(name));
         table.summaries.evict_unused();
     }
 
@@ -486,18 +522,18 @@ impl Fleet {
         due: &mut ReportSaveDeadlines,
         is_final: bool,
     ) -> Vec<DocumentOp> {
-        let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
+        let (state, now_ms) = (self.context.store.snapshot(), self.context.env.clock.wall_ms());
         let (mut ops, mut traffic_ops) = (Vec::new(), Vec::new());
         for SiteOverview { name, connection, desired, record, .. } in self.overviews_of_selected_sites(visit) {
             due.remove(&name);
             // Save the report as the site sent it, and not the copy in `SiteOverview`. The hub may have added a
             // placeholder expansion error to that copy.
-            let Some(stored) = self.reports.current_report(&state, &name, &record) else {
+            let Some(stored) = self.current_report(&state, &name, &record) else {
                 ops.extend(state.report_document(&name).map(|_| SavedReport::delete_op(&name)));
                 continue;
             };
             let was_online = connection.is_some();
-            let (due_ms, streak) = self.reports.0.lock().saved_report(&state, &name).map_or((Some(0), 0), |saved| {
+            let (due_ms, streak) = self.table.lock().saved_report(&state, &name).map_or((Some(0), 0), |saved| {
                 let times = [
                     saved.next_periodic_write_ms(&stored, was_online, now_ms),
                     saved.next_status_write_ms(&stored, desired),
@@ -505,7 +541,7 @@ impl Fleet {
                 (times.into_iter().flatten().min(), saved.next_write_streak(&stored, desired, now_ms))
             });
             if due_ms.is_none_or(|due_ms| due_ms > now_ms && !is_final) {
-                let mut table = self.reports.0.lock();
+                let mut table = self.table.lock();
                 let updated =
                     table.saved_report(&state, &name).and_then(|it| it.traffic_update_to_save(&stored, is_final));
                 traffic_ops.extend(updated.map(|updated| updated.to_put_op(&name)));

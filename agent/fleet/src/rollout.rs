@@ -1,4 +1,4 @@
-//! The task of the hub's leader that drives rollouts. The rules are in [`agent_core::fleet::rollout`].
+//! The task of the hub's leader that drives rollouts. The rules are in [`agent_fleet_rules::rollout`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,25 +33,25 @@ const REPORT_REQUESTS_IN_FLIGHT_MAX: usize = 256;
 
 /// Drives rollouts while this server is the leader. This task runs on every server.
 pub(super) async fn run(fleet: &Arc<Fleet>) {
-    let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Rollout)]);
-    while fleet.deps.store.read(State::rollout_head).is_none() {
+    let mut changed = fleet.context.store.watch(&[Topic::documents(Collection::Rollout)]);
+    while fleet.context.store.read(State::rollout_head).is_none() {
         (&mut changed).await;
     }
     drop(changed);
-    fleet.leader_scope().run(|leader| drive_rollouts(fleet, leader)).await;
+    fleet.context.leader_scope().run(|leader| drive_rollouts(fleet, leader)).await;
 }
 
 /// Runs the rollout controller on the leader. Canceling the future is safe, because every write is a check-and-set.
 async fn drive_rollouts(fleet: &Arc<Fleet>, leader: Leader) {
     let mut records =
-        fleet.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
+        fleet.context.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
     let (mut sites, mut controller, mut probes) =
-        (fleet.site_changes(), Controller::default(), PendingReportRequests::default());
+        (fleet.connections.site_changes(), Controller::default(), PendingReportRequests::default());
     loop {
         sites.mark_unchanged();
-        let (now, state) = (fleet.env.now(), fleet.deps.store.snapshot());
+        let (now, state) = (fleet.context.env.now(), fleet.context.store.snapshot());
         let mut site_count = 0;
-        let step = controller.step(now, fleet.env.clock.wall_ms(), &state, || {
+        let step = controller.step(now, fleet.context.env.clock.wall_ms(), &state, || {
             let facts = fleet.sites_for_rollout();
             site_count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
             facts
@@ -73,7 +73,8 @@ async fn drive_rollouts(fleet: &Arc<Fleet>, leader: Leader) {
             () = probes.process_next_result(fleet, &mut controller) => {}
             () = &mut records => {}
             Ok(()) = sites.changed(), if before.phase == Phase::Running => {}
-            () = sleep_until(fleet.env.to_tokio_instant(step.deadline.unwrap_or(now))), if step.deadline.is_some() => {}
+            () = sleep_until(fleet.context.env.to_tokio_instant(step.deadline.unwrap_or(now))),
+                if step.deadline.is_some() => {}
         }
         let answer_more = async {
             loop {
@@ -87,8 +88,8 @@ async fn drive_rollouts(fleet: &Arc<Fleet>, leader: Leader) {
 /// Writes the document operations from one step of the rollout controller to Raft. After a failure, waits for
 /// `WRITE_RETRY_DELAY`.
 async fn store_progress(fleet: &Fleet, leader: &Leader, before: &Rollout, ops: Vec<DocumentOp>) {
-    match leader.write_documents(fleet.with_history_events(ops)).await {
-        Ok(true) => log_change(before, &fleet.deps.store.read(State::rollout_head).unwrap_or_default().rollout),
+    match leader.write_documents(fleet.context.with_history_events(ops)).await {
+        Ok(true) => log_change(before, &fleet.context.store.read(State::rollout_head).unwrap_or_default().rollout),
         Ok(false) => {}
         Err(error) => {
             tracing::warn!(%error, "could not store the progress of the rollout; retrying");
@@ -111,17 +112,19 @@ impl PendingReportRequests {
             && let Some(probe) = self.queued.pop_front()
         {
             let fleet = Arc::clone(fleet);
-            let rollout = fleet.deps.store.read(State::rollout_head).unwrap_or_default().rollout.id;
+            let rollout = fleet.context.store.read(State::rollout_head).unwrap_or_default().rollout.id;
             let span = info_span!("rollout", rollout, site = probe.site);
             let request = async move {
-                let report = fleet.refresh_report(&probe.site).await;
+                let report = fleet.reports.refresh_report(&probe.site).await;
                 tracing::debug!(responded = report.is_ok(), "requested a site's report for the rollout's gate");
                 (probe, report.ok())
             };
             self.in_flight.spawn_boxed(request.instrument(span));
         }
         match self.in_flight.join_next().await {
-            Some(Ok((probe, report))) => controller.record_requested_report(fleet.env.now(), &probe, report.as_deref()),
+            Some(Ok((probe, report))) => {
+                controller.record_requested_report(fleet.context.env.now(), &probe, report.as_deref())
+            }
             Some(Err(error)) => tracing::error!(%error, "the health probe of a rollout failed"),
             None => std::future::pending().await,
         }
@@ -145,7 +148,7 @@ impl Fleet {
     /// Returns the admitted sites in the form that the rollout controller uses.
     pub fn sites_for_rollout(&self) -> Sites {
         let (sites, has_windows) =
-            (self.basic_site_overviews(&self.deps.store.snapshot()), self.has_maintenance_windows());
+            (self.reports.basic_site_overviews(&self.context.store.snapshot()), self.windows.has_maintenance_windows());
         let admitted = sites.into_iter().filter(|site| site.record.device.is_some());
         let facts = admitted.map(|SiteOverview { name, record, connection, report, .. }| {
             let stored = connection.and(report);

@@ -29,16 +29,16 @@ impl Fleet {
     /// reconnect. The method then returns a message, and the caller closes the connection with that message as the
     /// reason.
     pub(super) async fn announce_ca_changes(&self, links: &Links, mut announced: Digest, uplink: &Uplink) -> String {
-        let (mut changed, mut backoff) = (self.deps.store.watch(&[current_ca_topic()]), UPDATE_RESEND_BACKOFF);
+        let (mut changed, mut backoff) = (self.context.store.watch(&[current_ca_topic()]), UPDATE_RESEND_BACKOFF);
         let current = || {
-            let ca = self.deps.store.read(State::agent_ca).filter(|_| !links.deps.tls.uses_certificate_files());
+            let ca = self.context.store.read(State::agent_ca).filter(|_| !links.deps.tls.uses_certificate_files());
             ca.map(|ca| ca.der())
         };
         loop {
             while current().is_none_or(|ca| Digest::of(&ca) == announced) {
                 (&mut changed).await;
             }
-            Box::pin(sleep(with_jitter(ANNOUNCEMENT_JITTER_MAX, self.env.random.u64()))).await;
+            Box::pin(sleep(with_jitter(ANNOUNCEMENT_JITTER_MAX, self.context.env.random.u64()))).await;
             let Some(ca) = current() else { continue };
             match Box::pin(send_update(
                 uplink,
@@ -69,7 +69,7 @@ impl Fleet {
         uplink: &Uplink,
     ) -> String {
         let reason = "the site has a new CA, and connects again to present it";
-        let mut endpoint = self.endpoint.subscribe();
+        let mut endpoint = self.dialer.endpoint.subscribe();
         let is_new = |ca: &[u8]| Digest::of(ca) != presented && !links.deps.tls.uses_certificate_files();
         // This cannot fail, because `self` owns the sender.
         let _ = endpoint.wait_for(|open| open.as_ref().is_some_and(|(_, tls)| is_new(&tls.authority))).await;
@@ -80,7 +80,7 @@ impl Fleet {
     /// Returns the CA that a site presents as its own, if that CA has issued the site's certificate.
     pub(super) fn ca_presented_by_site(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
         let ca = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca)?;
-        verify_against_pinned_ca(ca, &uplink.chain, &hello.site, &self.identity).ok().map(|_| PinnedCa::new(ca))
+        verify_against_pinned_ca(ca, &uplink.chain, &hello.site, &self.context.identity).ok().map(|_| PinnedCa::new(ca))
     }
 
     /// For a device that has rotated its CA, returns the former CA that the hub has on record.
@@ -96,8 +96,8 @@ impl Fleet {
         let chain: Vec<_> =
             uplink.chain.iter().take(CHAIN_CERTIFICATES_MAX).map(|certificate| PinnedCa::new(certificate)).collect();
         let former =
-            self.deps.store.read(|state| ca_rotation::find_known_former_ca(state, hello, presented, &chain))?;
-        verify_against_pinned_ca(&former.der(), &uplink.chain, &hello.site, &self.identity).ok().map(|_| former)
+            self.context.store.read(|state| ca_rotation::find_known_former_ca(state, hello, presented, &chain))?;
+        verify_against_pinned_ca(&former.der(), &uplink.chain, &hello.site, &self.context.identity).ok().map(|_| former)
     }
 
     /// Stores a site's new CA at the hub, if the site has rotated its CA.
@@ -117,11 +117,11 @@ impl Fleet {
             return Ok(known);
         };
         while let Some(op) =
-            self.deps.store.read(|state| ca_rotation::accept_ca_rotation(state, &hello.site, &known, &next))
+            self.context.store.read(|state| ca_rotation::accept_ca_rotation(state, &hello.site, &known, &next))
         {
-            let is_registered = self.site(&hello.site).is_some_and(|site| site.admits_device(&known));
-            let ops = if is_registered { self.with_history_events(vec![op]) } else { vec![op] };
-            if self.server().write_documents(ops).await? {
+            let is_registered = self.registry.site(&hello.site).is_some_and(|site| site.admits_device(&known));
+            let ops = if is_registered { self.context.with_history_events(vec![op]) } else { vec![op] };
+            if self.context.server().write_documents(ops).await? {
                 tracing::info!(site = hello.site, fingerprint = next.fingerprint(), "stored the new CA of a site");
                 return Ok(next);
             }

@@ -98,8 +98,10 @@ impl Fleet {
     pub(super) async fn track_sibling(self: Arc<Self>, sibling: Uplink) {
         self.releases.add_sibling(&sibling);
         let reports = async {
-            let _ =
-                tokio::join!(self.receive_reports_from_sibling(&sibling), self.receive_values_from_sibling(&sibling));
+            let _ = tokio::join!(
+                self.reports.receive_reports_from_sibling(&sibling),
+                self.values.receive_values_from_sibling(&sibling)
+            );
             std::future::pending().await
         };
         tokio::select! {
@@ -116,7 +118,7 @@ impl Fleet {
             let is_conflict = presence.is_some() && self.connections.local_route(&name).is_some();
             registration.set_route(Arc::clone(&name), presence);
             while conflicts.try_join_next().is_some() {}
-            if is_conflict && self.site(&name).is_some() {
+            if is_conflict && self.registry.site(&name).is_some() {
                 conflicts.spawn_boxed(Arc::clone(self).resolve_duplicate_connection(name));
             }
         }
@@ -200,13 +202,13 @@ impl Fleet {
             SiblingRequest::Challenge(challenge) => {
                 write_message(&mut stream, &self.answer_duplicate_connection_check(&challenge).await, &[]).await
             }
-            SiblingRequest::Reports => self.stream_reports_to_sibling(&mut stream).await,
-            SiblingRequest::Values => self.stream_values_to_sibling(&mut stream).await,
+            SiblingRequest::Reports => self.reports.stream_reports_to_sibling(&mut stream).await,
+            SiblingRequest::Values => self.values.stream_values_to_sibling(&mut stream).await,
             SiblingRequest::ReleaseChunk(chunk, scope) => {
-                Box::pin(self.send_release_chunk_to_sibling(chunk, scope, stream)).await
+                Box::pin(self.releases.send_release_chunk_to_sibling(chunk, scope, stream)).await
             }
             SiblingRequest::RefreshReport(site) => {
-                let stored = self.request_report(&site).await;
+                let stored = self.reports.request_report(&site).await;
                 write_message(
                     &mut stream,
                     &stored,

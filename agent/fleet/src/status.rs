@@ -10,13 +10,10 @@ use agent_core::fleet::registry::{Device, Site};
 use agent_core::fleet::report::{SiteOverview, StoredReport};
 use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::fleet::wire::ServerInfo;
-use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index, UnixMs};
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
-use agent_fleet_rules::report::RelabeledSites;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use crate::Fleet;
 
@@ -27,13 +24,11 @@ const DUPLICATE_DEVICE_WARNING_TTL_MS: u64 = 20 * 60 * 1000;
 /// How far the clock of another hub server may be ahead.
 const CLOCK_SKEW_MS_MAX: u64 = 60 * 60 * 1000;
 
-/// Caches two results that would be too slow to compute for each site in each query. One is the description of each
-/// site's device. The other is whether a label change has altered a site's bundle.
+/// Caches the description of each site's device, which would be too slow to compute in each query.
 #[derive(Default)]
 pub(super) struct SiteStatusCache {
     /// The device views by site name, each with the site record that the view was computed from.
     devices: Mutex<BTreeMap<String, (Weak<Site>, DeviceView)>>,
-    relabeled: Mutex<RelabeledSites>,
 }
 
 impl SiteStatusCache {
@@ -46,10 +41,6 @@ impl SiteStatusCache {
         devices.insert(site.name.clone(), (record, view.clone()));
         Some(view)
     }
-}
-
-fn site_overview_from_record(name: String, record: Arc<Site>) -> SiteOverview {
-    SiteOverview { name, record, connection: None, desired: None, report: None, has_outdated_items: false }
 }
 
 fn report_view(stored: &StoredReport, now_ms: UnixMs, is_listed: impl Fn(&str) -> bool) -> ReportDetails {
@@ -102,11 +93,6 @@ fn wan_pool_member(datacenter: &str, server: &ServerInfo, address: SocketAddr) -
 }
 
 impl Fleet {
-    /// Returns a receiver that is notified when a report or a connection changes on any server of this datacenter.
-    pub fn site_changes(&self) -> watch::Receiver<u64> {
-        self.connections.changes.subscribe()
-    }
-
     /// Returns this server's current index for blocking fleet queries. `of_client` is the index in the client's
     /// request.
     ///
@@ -114,11 +100,11 @@ impl Fleet {
     /// index than this server's. An index must not go backward, so this server then raises its own index above the
     /// client's. It does not do so for an implausibly high index.
     pub fn blocking_query_index(&self, of_client: Index) -> Index {
-        let replicated = self.deps.store.read(|state| {
+        let replicated = self.context.store.read(|state| {
             state.last_document_change_index(Collection::Site) + TargetRevisions::last_change_index(state)
         });
         let (theirs, changes) = (of_client.saturating_sub(replicated), &self.connections.changes);
-        let is_plausible = theirs <= self.env.clock.wall_ms() + CLOCK_SKEW_MS_MAX;
+        let is_plausible = theirs <= self.context.env.clock.wall_ms() + CLOCK_SKEW_MS_MAX;
         changes.send_if_modified(|count| {
             *count = if is_plausible && theirs > *count { theirs + 1 } else { *count };
             false
@@ -126,60 +112,14 @@ impl Fleet {
         replicated + *changes.borrow()
     }
 
-    pub(super) fn current_target_revisions(&self, state: &State) -> Option<Arc<TargetRevisions>> {
-        self.targets.get(state)
-    }
-
-    /// Returns an overview of every site in the registry, sorted by name. Omits the data that depends on a site's
-    /// desired revision.
-    pub(super) fn basic_site_overviews(&self, state: &State) -> Vec<SiteOverview> {
-        let records = self.records.all_sites(state).into_iter();
-        let mut sites: Vec<SiteOverview> =
-            records.map(|(name, record)| site_overview_from_record(name, record)).collect();
-        self.connections.fill_in_connections(&mut sites);
-        self.reports.fill_in_reports(state, &mut sites);
-        sites
-    }
-
-    fn fill_in_desired_revisions(&self, state: &State, sites: &mut [SiteOverview]) {
-        let (targets, mut relabeled) = (self.current_target_revisions(state), self.views.relabeled.lock());
-        for site in &mut *sites {
-            let targets = targets.as_ref().filter(|_| site.record.device.is_some());
-            site.desired = targets.map(|targets| targets.revision(&site.name));
-            site.has_outdated_items = relabeled.has_outdated_bundle(state, site);
-        }
-        drop(relabeled);
-        self.add_expansion_errors_to_reports(state, sites);
-    }
-
-    /// Returns an overview of every site in the registry, sorted by name.
-    pub fn site_overviews(&self) -> Vec<SiteOverview> {
-        let state = self.deps.store.snapshot();
-        let mut sites = self.basic_site_overviews(&state);
-        self.fill_in_desired_revisions(&state, &mut sites);
-        sites
-    }
-
-    /// Returns the state of one site in the registry.
-    pub fn site_overview(&self, name: &str) -> Option<SiteOverview> {
-        let (state, record) = (self.deps.store.snapshot(), self.registry_record(name)?);
-        let mut site = SiteOverview {
-            connection: self.connections.newest_connection_details(name).filter(|_| record.device.is_some()),
-            report: self.reports.current_report(&state, name, &record),
-            ..site_overview_from_record(name.to_owned(), record)
-        };
-        self.fill_in_desired_revisions(&state, std::slice::from_mut(&mut site));
-        Some(site)
-    }
-
     /// Describes one site in the registry, with all its services.
     pub fn site_details(&self, name: &str) -> Option<SiteDetails> {
-        Some(self.build_site_details(&self.site_overview(name)?, |_| true))
+        Some(self.build_site_details(&self.reports.site_overview(name)?, |_| true))
     }
 
     /// Describes a site. A healthy service is listed only if `is_listed` selects its name.
     pub fn build_site_details(&self, site: &SiteOverview, is_listed: impl Fn(&str) -> bool) -> SiteDetails {
-        let (record, now_ms) = (&site.record, self.env.clock.wall_ms());
+        let (record, now_ms) = (&site.record, self.context.env.clock.wall_ms());
         let mut view = SiteDetails {
             name: site.name.clone(),
             status: site.status(),
@@ -189,7 +129,7 @@ impl Fleet {
             health: site.health(),
             desired_revision: site.desired,
             behind: site.is_behind_desired_revision(),
-            window: self.maintenance_window_view(site),
+            window: self.windows.maintenance_window_view(site),
             report: site.report.as_ref().map(|stored| report_view(stored, now_ms, is_listed)),
             bytes_this_month: site.traffic_bytes_this_month(now_ms),
             ..SiteDetails::default()
@@ -214,44 +154,24 @@ impl Fleet {
         }
     }
 
-    /// The bytes that this server's connection to a site has carried in both directions, without UDP and IP headers.
-    pub fn bytes_exchanged_with_site(&self, name: &str) -> Option<u64> {
-        let counts = self.connections.local_route(name)?.uplink.traffic_counters();
-        Some(counts.bytes_sent + counts.bytes_received)
-    }
-
-    /// The names of the admitted sites.
-    pub fn sites(&self) -> Vec<String> {
-        self.all_site_records().into_iter().filter(|(_, site)| site.device.is_some()).map(|(name, _)| name).collect()
-    }
-
-    /// The number of devices that wait for approval.
-    pub fn pending_device_count(&self) -> usize {
-        self.all_site_records().iter().map(|(_, site)| site.pending.len()).sum()
-    }
-
-    /// Whether any server of this datacenter is connected to the named site or hub.
-    pub fn is_connected(&self, name: &str) -> bool {
-        self.connections.newest_connection_details(name).is_some()
-    }
-
     /// Lists the sites and the connected hubs in the format of WAN pool members. One server represents each site or
     /// hub.
     pub fn members(&self) -> Vec<(Server, Status)> {
         let listed = |name: String| match self.connections.newest_connection_details(&name) {
             Some(presence) => Some((wan_pool_member(&name, &presence.server, presence.address), Status::Alive)),
             None => self
+                .registry
                 .site(&name)?
                 .device
                 .as_ref()
                 .map(|device| (wan_pool_member(&name, &device.server, device.address), Status::Failed)),
         };
-        self.hubs().into_iter().chain(self.sites()).filter_map(listed).collect()
+        self.context.hubs().into_iter().chain(self.registry.sites()).filter_map(listed).collect()
     }
 
     /// Returns this server's connections to hubs. If `sites` is true, its connections to sites are included.
     pub fn describe_connections(&self, sites: bool) -> Vec<LinkView> {
-        let hubs = self.hubs();
+        let hubs = self.context.hubs();
         let views = self.connections.all_local_routes().into_iter().filter_map(|(name, route)| {
             let is_ours = hubs.iter().any(|hub| **hub == *name);
             let server = || format!("{}.{name}", route.presence.server.node).into();

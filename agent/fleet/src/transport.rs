@@ -1,4 +1,4 @@
-//! Connects [`Fleet`] to the WAN transport, by implementing [`SiteConnections`].
+//! Connects [`Fleet`] to the WAN transport and to notifiers, by implementing [`SiteConnections`] and [`SiteSource`].
 
 use std::io;
 use std::sync::Arc;
@@ -27,25 +27,25 @@ impl SiteConnections for Fleet {
     fn run(self: Arc<Self>, links: Arc<Links>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             tokio::join!(
-                self.store_configured_invitations(),
+                self.dialer.store_configured_invitations(),
                 dial::maintain_hub_connections(&self, &links),
-                self.confirm_bundles(&links.deps.gossip),
+                self.receiver.confirm_bundles(&links.deps.gossip),
                 self.run_hub_maintenance(),
                 self.track_server_addresses(&links),
-                self.leader_scope().run(|leader| known_nodes::maintain_known_nodes(&self, leader)),
+                self.context.leader_scope().run(|leader| known_nodes::maintain_known_nodes(&self, leader)),
                 rollout::run(&self)
             );
         })
     }
 
     fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>) {
-        self.endpoint.send_replace(Some((dialer, tls)));
+        self.dialer.endpoint.send_replace(Some((dialer, tls)));
     }
 
     fn until_hub(&self) -> BoxFuture<'_, Option<u16>> {
         Box::pin(async {
-            self.wait_until_datacenter_is_hub().await;
-            self.settings.extra_tcp_port
+            self.context.wait_until_datacenter_is_hub().await;
+            self.context.settings.extra_tcp_port
         })
     }
 
@@ -62,7 +62,7 @@ impl SiteConnections for Fleet {
     }
 
     fn join<'a>(&'a self, invitation: &'a Invitation) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(self.join_hub(invitation))
+        Box::pin(self.dialer.join_hub(invitation))
     }
 
     fn track_sibling_site_connections(self: Arc<Self>, sibling: Uplink) -> BoxFuture<'static, ()> {
@@ -83,15 +83,15 @@ impl SiteConnections for Fleet {
     }
 
     fn is_hub_target(&self, address: &str, invitation: Option<&Invitation>) -> bool {
-        let hubs = self.hubs();
+        let hubs = self.context.hubs();
         match invitation {
             Some(invitation) => hubs.contains(&invitation.datacenter),
-            None => !hubs.is_empty() && self.attempts.borrow().hub_addresses.contains(address),
+            None => !hubs.is_empty() && self.dialer.attempts.borrow().hub_addresses.contains(address),
         }
     }
 
     fn is_hub_connection(&self, uplink: &Uplink) -> bool {
-        self.is_connection_to_joined_hub(uplink)
+        self.dialer.is_connection_to_joined_hub(uplink)
     }
 
     fn cluster_id_of(&self, name: &str) -> Option<Arc<str>> {
@@ -99,7 +99,7 @@ impl SiteConnections for Fleet {
     }
 
     fn failures(&self) -> Vec<DialFailureView> {
-        self.attempts.borrow().failures.values().cloned().collect()
+        self.dialer.attempts.borrow().failures.values().cloned().collect()
     }
 
     /// Returns the sites or hubs to which a request for `datacenter` can be sent.
@@ -107,11 +107,11 @@ impl SiteConnections for Fleet {
     /// If `datacenter` is one of this datacenter's sites or hubs, returns only `datacenter`. If it is the local
     /// datacenter or a member of the WAN pool, returns nothing. For any other valid name, a site returns its hubs.
     fn next_hops(&self, datacenter: &str, is_in_pool: &dyn Fn() -> bool) -> Vec<String> {
-        let hubs = self.hubs();
-        if self.site(datacenter).is_some() || hubs.iter().any(|hub| hub == datacenter) {
+        let hubs = self.context.hubs();
+        if self.registry.site(datacenter).is_some() || hubs.iter().any(|hub| hub == datacenter) {
             return vec![datacenter.to_owned()];
         }
-        let is_local = datacenter == self.identity.datacenter;
+        let is_local = datacenter == self.context.identity.datacenter;
         if hubs.is_empty() || is_local || !is_valid_name(datacenter) || is_in_pool() { Vec::new() } else { hubs }
     }
 
@@ -137,10 +137,10 @@ impl SiteConnections for Fleet {
 
 impl SiteSource for Fleet {
     fn site_changes(&self) -> watch::Receiver<u64> {
-        self.site_changes()
+        self.connections.site_changes()
     }
 
     fn site_overviews(&self) -> Vec<SiteOverview> {
-        self.site_overviews()
+        self.reports.site_overviews()
     }
 }

@@ -26,6 +26,7 @@ pub struct LinkView {
 }
 
 impl LinkView {
+    /// Describes an open connection.
     pub fn new(
         server: ServerName,
         datacenter: Arc<str>,

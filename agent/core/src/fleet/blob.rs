@@ -110,7 +110,7 @@ pub(crate) fn ops_to_put_chunk(digest: &Digest, number: u32, data: &[u8]) -> [Do
 }
 
 /// Returns the operations that store a blob of at most [`CHUNK_BYTES`] and mark it as complete.
-pub(crate) fn ops_to_put_single_chunk_blob(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
+pub fn ops_to_put_single_chunk_blob(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
     let BlobRef { digest, size } = BlobRef::of(content);
     let chunk = (size > 0).then(|| put_document_op(&chunk_id(&digest, 0), &Chunk { data: STANDARD.encode(content) }));
     chunk.into_iter().chain([put_document_op(&digest.hex(), &CompletionMarker { size, sealed_ms: now_ms })]).collect()

@@ -84,7 +84,7 @@ pub struct Event {
     pub time_ms: UnixMs,
     /// What happened.
     pub kind: EventKind,
-    /// The accessor ID of the token that caused the event. See [`ChangeOrigin::accessor`].
+    /// The accessor ID of the token that caused the event: empty without ACLs, and `None` for the hub itself.
     pub accessor: Option<String>,
     /// The revision that the event is about.
     pub revision: Option<RevisionId>,

@@ -1,4 +1,5 @@
-//! The rules for a hub and its sites.
+//! The records and messages of a hub and its sites, and the rules that `agent-fleet-rules` cannot hold because this
+//! crate, `agent-api` or the WAN transport needs them.
 //!
 //! A site is a datacenter with one connection to its hub. A site is not a member of the WAN gossip pool, so its traffic
 //! does not depend on the number of sites. The hub grants a site only the permissions that [`policy`] defines.
@@ -51,8 +52,10 @@ use crate::wan::records::is_marked_as_removed;
 /// The labels of a site. Only the hub's operator sets them.
 pub type Labels = BTreeMap<String, String>;
 
-const LABELS_MAX: usize = 32;
-const LABEL_VALUE_BYTES_MAX: usize = 128;
+/// The maximum number of labels of a site.
+pub const LABELS_MAX: usize = 32;
+/// The maximum length of a label's value.
+pub const LABEL_VALUE_BYTES_MAX: usize = 128;
 
 /// The selector key that matches the name of a site.
 const NAME_LABEL: &str = "name";

@@ -137,11 +137,11 @@ pub struct HubUpdateAck {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
     /// Tests whether the other end is alive. A JSON trailer may follow the ping: an [`UpdateFromHub`] from a hub, or a
-    /// [`super::keep_alive::NatProbe`] or a [`super::values::wire::ValueStreamRequest`] from a site.
+    /// [`super::keep_alive::NatProbe`] or a `ValueStreamRequest` from a site.
     Ping,
     /// A client's request, forwarded to another datacenter.
     Call(RemoteCall),
-    /// Opens the site's stream of reports. [`super::report::ReportUpdate`] messages follow for as long as the
+    /// Opens the site's stream of reports. `ReportUpdate` messages follow for as long as the
     /// connection lasts.
     Reports,
     /// A site subscribes to its desired state. See [`super::delivery`].

@@ -20,6 +20,12 @@ pub struct StateHarness {
     pub history: CheckHistory,
 }
 
+impl Default for StateHarness {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl StateHarness {
     /// An empty state whose first command gets index 10.
     pub fn new() -> Self {

@@ -217,7 +217,7 @@ impl Agent {
         self.hub.ledger.close().await;
         if let Some(server) = self.server() {
             // A timeout is harmless: each site sends a new report when it reconnects.
-            let _ = tokio::time::timeout(SITE_REPORTS_SAVE_TIMEOUT, server.fleet.save_reports()).await;
+            let _ = tokio::time::timeout(SITE_REPORTS_SAVE_TIMEOUT, server.fleet.reports.save_reports()).await;
         }
         let consensus = self.server().map(|server| server.consensus.clone());
         let audit = self.api.audit.clone();

@@ -294,8 +294,8 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
         wan: Arc::clone(&api.wan),
         plugin_trust: api.limits.plugin_trust.clone(),
     };
-    running.spawn_until_stopped(Arc::clone(&api.fleet).apply_desired_state());
-    running.spawn_until_stopped(Arc::clone(&api.fleet).maintain_release_files());
+    running.spawn_until_stopped(Arc::clone(&api.fleet.receiver).apply_desired_state());
+    running.spawn_until_stopped(Arc::clone(&api.fleet.releases).maintain_release_files());
     running.spawn_until_stopped(Arc::clone(&api.replication).run(api.leader_scope(), copying));
     running.spawn_until_stopped(notify::run(notify::Deps {
         notifiers: Arc::clone(&api.notifiers),

@@ -1,8 +1,8 @@
 //! The table of all configuration keys, with their types and whether they have an effect.
 //!
 //! The key names are those of Consul 1.8 and later, including deprecated names. An unknown key causes an error that
-//! names the key. A key in [`KeySupport::Ignored`] is type-checked and causes a warning. [`super::raw`] and
-//! [`super::validated_config`] read the values. [`super::unsupported`] rejects restrictive settings that lictor does
+//! names the key. A key in [`KeySupport::Ignored`] is type-checked and causes a warning. `super::raw` and
+//! [`super::validated_config`] read the values. `super::unsupported` rejects restrictive settings that lictor does
 //! not implement, and its tests classify all such keys.
 
 use std::collections::{BTreeMap, BTreeSet};

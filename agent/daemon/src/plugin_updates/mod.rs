@@ -1,6 +1,6 @@
 //! Plugin updates: finds new versions, tests them alongside the active version, activates them and saves the outcome.
 //!
-//! [`run_update_loop`] is the loop of one plugin. It takes versions from a `source`, and keeps the last good version
+//! `run_update_loop` is the loop of one plugin. It takes versions from a `source`, and keeps the last good version
 //! and the last rejection in the `store`. The rules are in [`agent_core::plugin`].
 
 pub mod bundled;

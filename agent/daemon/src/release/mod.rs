@@ -1,4 +1,4 @@
-//! Runs the releases that a hub assigns. The rules are in [`agent_core::fleet::release`].
+//! Runs the releases that a hub assigns. The rules are in [`agent_fleet_rules::release`].
 //!
 //! ```text
 //! supervisor.rs    the installed binary starts a release's agent as its child, and replaces it if it fails

@@ -93,7 +93,7 @@ pub(super) fn add_cache_miss_headers(request: &Request, mut response: Response) 
 /// Lists this datacenter, the other datacenters by distance, and then the sites by name.
 async fn list_datacenters(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let sites = if request.has_parameter("no-sites") { Vec::new() } else { api.fleet.sites() };
+    let sites = if request.has_parameter("no-sites") { Vec::new() } else { api.fleet.registry.sites() };
     let names = [vec![api.identity.datacenter.clone()], api.wan.trusted_datacenters(), sites].concat();
     Ok(add_cache_miss_headers(request, Response::json(request, api.limits.pretty, &names)))
 }

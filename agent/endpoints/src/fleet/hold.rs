@@ -25,8 +25,8 @@ async fn show_delivery_hold(api: &ServerApi, request: &Request) -> Result<Respon
     let held = api.store.read(|state| Some((state.delivery_hold()?, state.rollout_head()?.stable)));
     let Some((hold, stable)) = held else { return Ok(Response::json(request, api.limits.pretty, &None::<HoldView>)) };
     let mut sites = Vec::new();
-    for site in api.fleet.site_overviews() {
-        let items = api.fleet.bundle_items_digest(&site.name, &site.record, stable).await;
+    for site in api.fleet.reports.site_overviews() {
+        let items = api.fleet.bundles.bundle_items_digest(&site.name, &site.record, stable).await;
         sites.extend(ConfirmEffect::of(&site, stable, items).map(|effect| HeldSite {
             effect,
             status: site.status(),

@@ -72,7 +72,7 @@ fn add_reported_state(api: &ServerApi, status: &mut DeliveryStatus) {
     view.updated_outside_window = api.fleet.count_sites_outside_window(view.to);
     let head = api.store.read(State::rollout_head);
     let Some(head) = head.filter(|head| head.rollout.id == view.id && !view.phase.is_active()) else { return };
-    let sites = api.fleet.site_overviews();
+    let sites = api.fleet.reports.site_overviews();
     (view.late_failure_count, view.late_failures) =
         count_and_list_failed_sites(failures_after_rollout(&head.rollout, &sites));
     (view.undo_failure_count, view.undo_failures) =

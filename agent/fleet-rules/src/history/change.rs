@@ -24,7 +24,7 @@ impl ChangeOrigin {
     }
 }
 
-/// A change to record in the fleet's history. Similar changes to several sites become one [`Event`].
+/// A change to record in the fleet's history. Similar changes to several sites become one `Event`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub(super) kind: EventKind,

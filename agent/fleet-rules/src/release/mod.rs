@@ -7,12 +7,14 @@
 //! restart_lock.rs  lets the servers of a site restart one at a time
 //! supervisor.rs    the installed binary's rules: which release to start, and what an exit means
 //! updater.rs       the agent's rules: when to stage, try, confirm or leave a release
+//! restarts.rs      which nodes may restart while the maintenance window is closed
 //! ```
 
 mod acceptance;
 mod action;
 mod record;
 mod restart_lock;
+mod restarts;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -24,5 +26,6 @@ pub use action::{
 };
 pub use record::{ReleaseRecord, ReleaseTrial, SupportedDataFormats, UpdateFailureCause};
 pub use restart_lock::{RestartCoordinator, RestartDecision, ops_to_free_restart_lock};
+pub use restarts::RestartRules;
 pub use supervisor::{AgentExit, LaunchMode, LaunchParameters, Supervisor};
 pub use updater::{Updater, shortest_rolling_restart_timeout};

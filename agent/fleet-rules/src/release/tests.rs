@@ -13,7 +13,6 @@ use agent_core::fleet::window::RestartPermission;
 use agent_core::plugin::signature::SigningKey;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, Proposal, Reply, State, apply};
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{

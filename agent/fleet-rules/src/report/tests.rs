@@ -451,3 +451,14 @@ fn a_check_whose_plugin_is_loading_is_neither_a_problem_nor_passing() {
     let report = build_report(&trial, 1, &[reported_node(1, true)], None);
     assert_eq!((report.problem_count, report.services[0].passing), (0, 0));
 }
+
+#[test]
+fn a_report_update_omits_the_site_limits_if_they_are_unchanged() {
+    let limits =
+        Some(Arc::new(ReportedLimits { commands: Some(["command".to_owned()].into()), ..ReportedLimits::default() }));
+    let old = Report { details: SiteReportDetails { limits, ..SiteReportDetails::default() }, ..Report::default() };
+    let new = Report { details: SiteReportDetails { can_revert: true, ..old.details.clone() }, ..old.clone() };
+    let update = ReportUpdate { request: 0, delta: ReportDelta::between(&old, &new) };
+    assert!(!String::from_utf8(update.json_trailer()).unwrap().contains("command"));
+    assert_eq!(update.delta.apply(&old), Ok(new));
+}

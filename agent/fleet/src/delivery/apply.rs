@@ -32,8 +32,7 @@ use agent_core::watch::Topic;
 use tokio::time::sleep;
 
 use super::receive::BundleOffer;
-use super::run_cpu_work;
-use crate::Fleet;
+use super::{BundleReceiver, run_cpu_work};
 
 /// The delay after a failure.
 const APPLY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
@@ -67,23 +66,25 @@ pub(super) fn estimate_bytes_to_read(bundle: &Bundle) -> u64 {
     read.map(|(_, content)| content.size + 256).sum()
 }
 
-impl Fleet {
+impl BundleReceiver {
     /// Applies the desired state whenever this server is the leader.
     pub async fn apply_desired_state(self: Arc<Self>) {
         loop {
-            self.leader_scope().run_for_one_term(|leader| self.run_desired_state_loop(leader)).await;
+            self.context.leader_scope().run_for_one_term(|leader| self.run_desired_state_loop(leader)).await;
             self.set_rejected_revision(None);
         }
     }
 
     async fn run_desired_state_loop(&self, leader: Leader) -> Infallible {
-        let (mut offers, mut settings) = (self.delivery.offer.subscribe(), self.delivery.limits.subscribe());
+        let (mut offers, mut settings) = (self.offer.subscribe(), self.limits.subscribe());
         let (mut backoff, mut is_rejected) = (APPLY_BACKOFF, false);
         loop {
             let topics = [&[Topic::documents(Collection::Site)][..], &confirmation::bundle_status_topics()].concat();
-            let changed = self.deps.store.watch(&topics);
-            let edited =
-                self.deps.store.watch(&plan::topics_of_bundle_items(&self.deps.store.snapshot().applied_bundle()));
+            let changed = self.context.store.watch(&topics);
+            let edited = self
+                .context
+                .store
+                .watch(&plan::topics_of_bundle_items(&self.context.store.snapshot().applied_bundle()));
             if [offers.has_changed(), settings.has_changed()].iter().any(|changed| matches!(changed, Ok(true))) {
                 (backoff, is_rejected) = (APPLY_BACKOFF, false);
             }
@@ -127,20 +128,20 @@ impl Fleet {
         }
         let has_data =
             |state: &State| state.applied_bundle_record().is_some() || transfer::has_blobs_of_former_hub(state);
-        if offer.is_none() && !self.deps.store.read(has_data) {
+        if offer.is_none() && !self.context.store.read(has_data) {
             return Ok(());
         }
         leader.barrier().await?;
-        if let Some(release) = self.deps.store.read(plan::command_to_delete_bundle_records) {
+        if let Some(release) = self.context.store.read(plan::command_to_delete_bundle_records) {
             leader.update(release).await?;
             tracing::info!("stopped the definitions from a hub that this site has left");
         }
-        if self.deps.store.read(transfer::has_blobs_of_former_hub) {
+        if self.context.store.read(transfer::has_blobs_of_former_hub) {
             self.delete_unreferenced_blobs(leader, &Bundle::default(), &[]).await?;
         }
         if let Some(offer) = offer.filter(|_| !*is_rejected) {
             let revision = offer.bundle.revision;
-            self.delivery.rejected.send_if_modified(|last| last.take_if(|last| last.revision != revision).is_some());
+            self.rejected.send_if_modified(|last| last.take_if(|last| last.revision != revision).is_some());
             if self.is_bundle_blocked_by_revert(leader, &offer).await? {
                 return self.revert_local_changes(leader, limits).await;
             }
@@ -174,12 +175,12 @@ impl Fleet {
     /// says that the hub no longer offers the reverted bundle. This method updates that flag to match `offer`.
     async fn is_bundle_blocked_by_revert(&self, leader: &Leader, offer: &BundleOffer) -> Result<bool, ApplyError> {
         if let Some(command) =
-            self.deps.store.read(|state| command_to_update_withdrawn_flag(state, offer.as_offered_bundle()))
+            self.context.store.read(|state| command_to_update_withdrawn_flag(state, offer.as_offered_bundle()))
         {
             leader.update(command).await?;
         }
         Ok(self
-            .deps
+            .context
             .store
             .read(State::bundle_confirmation)
             .find_revert_record(offer.as_offered_bundle())
@@ -187,7 +188,7 @@ impl Fleet {
     }
 
     fn set_rejected_revision(&self, rejected: Option<RejectedRevision>) {
-        self.delivery.rejected.send_if_modified(|last| {
+        self.rejected.send_if_modified(|last| {
             let is_new = *last != rejected;
             if let Some(RejectedRevision { revision, error }) = rejected.as_ref().filter(|_| is_new) {
                 tracing::warn!(revision, %error, "rejected the desired state from the hub");
@@ -207,8 +208,8 @@ impl Fleet {
     ) -> Result<(), ApplyError> {
         let bundle = &offer.bundle;
         check_bundle(&bundle.items).map_err(|error| ApplyError::Rejected(error.to_string()))?;
-        if !self.deps.levels.has_reached(ROLLOUTS_LEVEL) {
-            self.deps.levels.try_reach_level(ROLLOUTS_LEVEL).await?;
+        if !self.context.levels.has_reached(ROLLOUTS_LEVEL) {
+            self.context.levels.try_reach_level(ROLLOUTS_LEVEL).await?;
         }
         self.delete_unreferenced_blobs(leader, bundle, &offer.terms.prefetch).await?;
         let validated = bundle.items.iter().filter(|((kind, _), _)| validation_needs_content(*kind));
@@ -216,14 +217,14 @@ impl Fleet {
         let inline = bundle.items.values().filter(|content| offer.inline.contains_key(&content.digest)).copied();
         self.store_blobs(leader, offer, inline.collect(), true).await?;
         self.store_blobs(leader, offer, first.collect(), false).await?;
-        let (state, checked, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
+        let (state, checked, site) = (self.context.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         run_cpu_work(estimate_bytes_to_read(bundle), move || site.check(&state, &checked.bundle))
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
         self.store_blobs(leader, offer, bundle.items.values().copied().collect(), false).await?;
         let trusts_open_connection = self.must_confirm_over_existing_connection(offer).await?;
 
-        let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
+        let (state, planned, site) = (self.context.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         let before = state.applied_bundle_record();
         let planning = move || {
             command_to_apply_offered_bundle(
@@ -246,7 +247,7 @@ impl Fleet {
             ApplyError::Server(ServerError::Refused(Refusal::Other(reason))) => ApplyError::Rejected(reason),
             other => other,
         })?;
-        match before == self.deps.store.read(State::applied_bundle_record) {
+        match before == self.context.store.read(State::applied_bundle_record) {
             true => tracing::warn!("reverted local changes to the keys, policies or plugins that the hub manages"),
             false => tracing::info!(hub = offer.hub, revision = bundle.revision, "applied the desired state"),
         }
@@ -256,7 +257,7 @@ impl Fleet {
     /// Downloads and stores the content that the hub has announced, ahead of the site's next maintenance window.
     async fn prefetch(&self, leader: &Leader, offer: &Arc<BundleOffer>) -> Result<(), ApplyError> {
         let mut blobs: BTreeSet<BlobRef> = prefetch::truncate_to_limits(offer.terms.prefetch.iter().copied()).collect();
-        self.deps.store.read(|state| blobs.retain(|blob| !state.has_blob(blob)));
+        self.context.store.read(|state| blobs.retain(|blob| !state.has_blob(blob)));
         let bytes: u64 = blobs.iter().map(|blob| blob.size).sum();
         match self.store_blobs(leader, offer, blobs, false).await {
             Ok(()) if bytes > 0 => tracing::info!(bytes, "downloaded content ahead of the maintenance window"),
@@ -272,7 +273,7 @@ impl Fleet {
     }
 
     fn is_current_offer(&self, offer: &Arc<BundleOffer>) -> bool {
-        self.delivery.offer.borrow().as_ref().is_some_and(|current| Arc::ptr_eq(current, offer))
+        self.offer.borrow().as_ref().is_some_and(|current| Arc::ptr_eq(current, offer))
     }
 
     /// Stores the chunks of `blobs` that the site does not have yet. If `is_inline` is set, takes the data from `offer`
@@ -287,13 +288,13 @@ impl Fleet {
         blobs: BTreeSet<BlobRef>,
         is_inline: bool,
     ) -> Result<(), ApplyError> {
-        let mut offers = self.delivery.offer.subscribe();
-        for batch in self.deps.store.read(|state| transfer::missing_chunk_batches(state, &blobs)) {
+        let mut offers = self.offer.subscribe();
+        for batch in self.context.store.read(|state| transfer::missing_chunk_batches(state, &blobs)) {
             let data = if is_inline {
                 let content = |chunk: ChunkId| offer.inline.get(&chunk.digest).cloned().unwrap_or_default();
                 batch.chunks().into_iter().flat_map(content).collect()
             } else {
-                self.deps.consensus.check_space(batch.size() as u64).map_err(ServerError::from)?;
+                self.context.consensus.check_space(batch.size() as u64).map_err(ServerError::from)?;
                 tokio::select! {
                     biased;
                     _ = offers.wait_for(|now| now.as_ref().is_none_or(|now| !Arc::ptr_eq(now, offer))) => {
@@ -302,17 +303,19 @@ impl Fleet {
                     data = offer.download_chunks(&batch) => data?,
                 }
             };
-            let ops = batch.ops_to_store(&data, self.env.clock.wall_ms()).ok_or_else(digest_mismatch_error)?;
+            let ops = batch.ops_to_store(&data, self.context.env.clock.wall_ms()).ok_or_else(digest_mismatch_error)?;
             leader.update(Command::Documents(ops)).await?;
         }
         for blob in blobs {
-            let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
+            let (state, now_ms) = (self.context.store.snapshot(), self.context.env.clock.wall_ms());
             if state.has_blob(&blob) {
                 continue;
             }
             let Ok(seal) = run_cpu_work(blob.size, move || blob::verify_and_mark_complete(&state, &blob, now_ms)).await
             else {
-                for ops in self.deps.store.read(|state| blob::ops_to_delete_blob(state, &blob.digest)).chunks(OPS_MAX) {
+                for ops in
+                    self.context.store.read(|state| blob::ops_to_delete_blob(state, &blob.digest)).chunks(OPS_MAX)
+                {
                     leader.update(Command::Documents(ops.to_vec())).await?;
                 }
                 return Err(digest_mismatch_error());
@@ -328,7 +331,7 @@ impl Fleet {
         target: &Bundle,
         upcoming: &[BlobRef],
     ) -> Result<(), ApplyError> {
-        for ops in self.deps.store.read(|state| transfer::ops_to_delete_unused_blobs(state, target, upcoming)) {
+        for ops in self.context.store.read(|state| transfer::ops_to_delete_unused_blobs(state, target, upcoming)) {
             leader.update(Command::Documents(ops)).await?;
         }
         Ok(())
@@ -336,7 +339,7 @@ impl Fleet {
 
     /// Undoes local changes to the items of the applied bundle. This works without a connection to the hub.
     async fn revert_local_changes(&self, leader: &Leader, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
-        let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
+        let (state, limits) = (self.context.store.snapshot(), Arc::clone(limits));
         let Some(applied) = state.applied_bundle_record() else { return Ok(()) };
         let bundle = state.applied_bundle();
         let planned = run_cpu_work(estimate_bytes_to_read(&bundle), move || {

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::run_cpu_work;
-use crate::Fleet;
+use crate::context::Context;
 
 /// The maximum number of cached revisions: enough for the stable revision, the candidate, and a few older revisions
 /// that reconnecting sites still run.
@@ -136,8 +136,9 @@ impl BundleSource {
     }
 }
 
-#[derive(Default)]
-pub(super) struct BundleCache {
+/// The decoded revisions of a hub, and the bundles that they yield.
+pub struct BundleCache {
+    context: Arc<Context>,
     /// The decoded revisions, with the most recently used revision last.
     revisions: Mutex<VecDeque<Arc<DecodedRevision>>>,
     /// The lock that a connection holds while it decodes a revision, so that each revision is decoded by only one
@@ -147,9 +148,18 @@ pub(super) struct BundleCache {
 }
 
 impl BundleCache {
+    pub(crate) fn new(context: &Arc<Context>) -> Arc<Self> {
+        Arc::new(BundleCache {
+            context: Arc::clone(context),
+            revisions: Mutex::default(),
+            decoding: tokio::sync::Mutex::default(),
+            updates: Mutex::default(),
+        })
+    }
+
     /// Returns the inputs for a site's bundle at revision `id`, or `None` if the revision is not stored or cannot
     /// be expanded for the site.
-    pub async fn load_bundle_source(
+    pub(super) async fn load_bundle_source(
         &self,
         state: &Arc<State>,
         id: RevisionId,
@@ -204,7 +214,7 @@ impl BundleCache {
     }
 
     /// The encoded update from `base` to `target`.
-    pub fn encoded_bundle_update(
+    pub(super) fn encoded_bundle_update(
         &self,
         state: &State,
         base: Option<&SiteBundle>,
@@ -221,25 +231,18 @@ impl BundleCache {
         insert_bounded(&self.updates, key, message.clone());
         Ok(message)
     }
-}
-
-impl Fleet {
-    /// The revision that a site should run. `None` if the hub has no desired state.
-    pub(super) fn target_revision(&self, state: &State, name: &str) -> Option<RevisionId> {
-        Some(self.current_target_revisions(state)?.revision(name))
-    }
 
     /// The digest of the items (keys, policies, plugins and so on) in a site's bundle for revision `id`. `None` if that
     /// bundle cannot be computed.
     pub async fn bundle_items_digest(&self, name: &str, record: &Arc<Site>, id: RevisionId) -> Option<Digest> {
-        let state = self.deps.store.snapshot();
-        let source = self.delivery.bundles.load_bundle_source(&state, id, name, Arc::clone(record)).await?;
+        let state = self.context.store.snapshot();
+        let source = self.load_bundle_source(&state, id, name, Arc::clone(record)).await?;
         Some(source.bundle_for_site(name).position.items)
     }
 
     /// Whether a revision assigns a release to any site.
     fn has_release_in_revision(&self, id: RevisionId) -> bool {
-        let decoded = self.delivery.bundles.decoded_revision(&self.deps.store.snapshot(), id);
+        let decoded = self.decoded_revision(&self.context.store.snapshot(), id);
         decoded.is_some_and(|decoded| {
             decoded.revision.items().any(|item| release_part_for_bundle_item(item.kind, &item.name).is_some())
         })
@@ -257,8 +260,8 @@ impl Fleet {
         from: RevisionId,
         to: RevisionId,
     ) -> Vec<SiteOverview> {
-        let state = self.deps.store.snapshot();
-        let [Some(old), Some(new)] = [from, to].map(|id| self.delivery.bundles.decoded_revision(&state, id)) else {
+        let state = self.context.store.snapshot();
+        let [Some(old), Some(new)] = [from, to].map(|id| self.decoded_revision(&state, id)) else {
             return sites;
         };
         let needs_restarts = self.has_release_in_revision(from);
@@ -281,7 +284,7 @@ impl Fleet {
         let mut revisions = BTreeMap::new();
         for site in sites {
             let Some(id) = site.desired else { continue };
-            let decoded = revisions.entry(id).or_insert_with(|| self.delivery.bundles.decoded_revision(state, id));
+            let decoded = revisions.entry(id).or_insert_with(|| self.decoded_revision(state, id));
             if let Some(error) = decoded.as_ref().and_then(|it| it.expansion_error(&site.name, &site.record)) {
                 site.report = site.report.take().map(|stored| stored.with_withheld_revision(id, &error));
             }

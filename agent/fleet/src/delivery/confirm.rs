@@ -18,8 +18,7 @@ use tokio::time::{sleep, sleep_until};
 
 use super::apply::{ApplyError, estimate_bytes_to_read};
 use super::receive::BundleOffer;
-use super::run_cpu_work;
-use crate::Fleet;
+use super::{BundleReceiver, run_cpu_work};
 
 /// The retry delay after a failed attempt to write a bundle's confirmation or revert.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,14 +31,15 @@ struct BundleConfirmationMonitor {
     watch: ConfirmationStateMachine,
 }
 
-impl Fleet {
+impl BundleReceiver {
     /// Confirms or reverts new bundles whenever this server is the leader.
     pub(crate) async fn confirm_bundles(&self, gossip: &GossipHandle) {
         // Keep the `BundleConfirmationMonitor` across Raft terms, so that repeated elections cannot postpone a revert
         // forever.
         let mut current = None;
         loop {
-            self.leader_scope()
+            self.context
+                .leader_scope()
                 .run_for_one_term(|leader| self.run_bundle_confirmation_loop(leader, gossip, &mut current))
                 .await;
         }
@@ -48,11 +48,11 @@ impl Fleet {
     /// Returns a receiver that reports whether the unconfirmed bundle seems to block new connections to the hub. The
     /// value is meaningful only on the site's leader.
     pub(crate) fn watch_new_connections_blocked(&self) -> watch::Receiver<bool> {
-        self.delivery.new_connections_blocked.subscribe()
+        self.new_connections_blocked.subscribe()
     }
 
     fn set_new_connections_blocked(&self, blocked: bool) {
-        self.delivery.new_connections_blocked.send_if_modified(|last| std::mem::replace(last, blocked) != blocked);
+        self.new_connections_blocked.send_if_modified(|last| std::mem::replace(last, blocked) != blocked);
     }
 
     async fn run_bundle_confirmation_loop(
@@ -62,8 +62,8 @@ impl Fleet {
         current: &mut Option<BundleConfirmationMonitor>,
     ) -> Infallible {
         loop {
-            let changed = self.deps.store.watch(&confirmation::bundle_status_topics());
-            *current = self.deps.store.read(|state| self.resume_or_start_confirmation(state, current.take()));
+            let changed = self.context.store.watch(&confirmation::bundle_status_topics());
+            *current = self.context.store.read(|state| self.resume_or_start_confirmation(state, current.take()));
             self.set_new_connections_blocked(false);
             let Some(current) = current else {
                 changed.await;
@@ -89,8 +89,12 @@ impl Fleet {
         let index = state.bundle_confirmation_index();
         last.filter(|last| last.index == index).or_else(|| {
             let (record, confirmation) = (state.applied_bundle_record()?, state.bundle_confirmation());
-            let watch =
-                ConfirmationStateMachine::new(&confirmation, record.revision, self.env.now(), self.env.random.u64())?;
+            let watch = ConfirmationStateMachine::new(
+                &confirmation,
+                record.revision,
+                self.context.env.now(),
+                self.context.env.random.u64(),
+            )?;
             Some(BundleConfirmationMonitor {
                 index,
                 hub: confirmation.revert.map_or(record.hub, |revert| revert.hub),
@@ -107,13 +111,15 @@ impl Fleet {
         loop {
             // `node_states` returns `None` only if a later Raft term has begun. Waiting forever is safe in that case,
             // because this future is about to be dropped.
-            let Some((nodes, _)) = self.node_states(&gossip.roster()) else { return std::future::pending().await };
-            match current.watch.next_step(self.env.now(), &nodes) {
-                ConfirmationStep::Wait(until) => sleep_until(self.env.to_tokio_instant(until)).await,
+            let Some((nodes, _)) = self.statuses.node_states(&gossip.roster()) else {
+                return std::future::pending().await;
+            };
+            match current.watch.next_step(self.context.env.now(), &nodes) {
+                ConfirmationStep::Wait(until) => sleep_until(self.context.env.to_tokio_instant(until)).await,
                 ConfirmationStep::Conclude(outcome) => return outcome,
                 ConfirmationStep::TestUplink => {
                     let result = self.test_and_record_uplink(&current.hub).await;
-                    if let Some(outcome) = current.watch.record_uplink_test(self.env.now(), result) {
+                    if let Some(outcome) = current.watch.record_uplink_test(self.context.env.now(), result) {
                         return outcome;
                     }
                     self.set_new_connections_blocked(current.watch.are_new_connections_blocked());
@@ -130,8 +136,8 @@ impl Fleet {
         index: Index,
         outcome: ConfirmationOutcome,
     ) -> Result<(), ApplyError> {
-        let limits = self.delivery.limits.borrow().clone().ok_or(ApplyError::Superseded)?;
-        let state = self.deps.store.snapshot();
+        let limits = self.limits.borrow().clone().ok_or(ApplyError::Superseded)?;
+        let state = self.context.store.snapshot();
         if state.bundle_confirmation_index() != index {
             return Ok(());
         }
@@ -148,7 +154,7 @@ impl Fleet {
         // Notify the `reverts` subscribers even if the write returned an error, because the write may still have taken
         // effect.
         if matches!(result, Ok(ConfirmationOutcome::RevertRequired { .. })) {
-            self.delivery.reverts.send_replace(());
+            self.reverts.send_replace(());
         }
         written?;
         match result {
@@ -159,8 +165,8 @@ impl Fleet {
     }
 
     async fn test_and_record_uplink(&self, hub: &str) -> UplinkTestResult {
-        let result = Box::pin(self.test_uplink(hub)).await;
-        *self.delivery.last_uplink_test.lock() = Some(result);
+        let result = Box::pin(self.dialer.test_uplink(hub)).await;
+        *self.last_uplink_test.lock() = Some(result);
         result
     }
 
@@ -174,11 +180,11 @@ impl Fleet {
     /// # Errors
     /// The site is about to retry a bundle that it has reverted before, but the hub does not respond.
     pub(super) async fn must_confirm_over_existing_connection(&self, offer: &BundleOffer) -> io::Result<bool> {
-        if *self.delivery.last_uplink_test.lock() == Some(UplinkTestResult::NewConnection) {
+        if *self.last_uplink_test.lock() == Some(UplinkTestResult::NewConnection) {
             return Ok(false);
         }
         let (confirmation, has_changes) = self
-            .deps
+            .context
             .store
             .read(|state| (state.bundle_confirmation(), state.applied_bundle().items != offer.bundle.items));
         if confirmation.unconfirmed.is_some() || !has_changes {

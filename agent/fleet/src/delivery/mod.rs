@@ -30,15 +30,25 @@ use agent_core::fleet::report::RejectedRevision;
 use agent_runtime::task::spawn_blocking;
 use tokio::sync::{Mutex, watch};
 
-use crate::Fleet;
+use crate::context::Context;
+use crate::dialer::HubDialer;
+use crate::records::Registry;
+use crate::reporting::ReceivedNodeStatuses;
+use crate::reports::Reports;
+use crate::windows::MaintenanceWindows;
+
+pub use bundles::BundleCache;
 
 /// The maximum amount of data, in bytes, that `run_cpu_work` processes directly on the async runtime.
 const INLINE_INPUT_BYTES_MAX: u64 = 128 << 10;
 
-/// This server's state for sending bundles as a hub, and for receiving them as a site.
-#[derive(Default)]
-pub(super) struct BundleDelivery {
-    bundles: bundles::BundleCache,
+/// A hub server's side of delivery.
+pub(crate) struct BundleSender {
+    context: Arc<Context>,
+    registry: Arc<Registry>,
+    windows: Arc<MaintenanceWindows>,
+    bundles: Arc<BundleCache>,
+    reports: Arc<Reports>,
     /// The sequence number of the last read barrier that was started.
     barriers_started: AtomicU64,
     /// The sequence number of the last read barrier that succeeded.
@@ -47,6 +57,33 @@ pub(super) struct BundleDelivery {
     /// up. When a queued task gets the mutex, it skips its own barrier if one has started and succeeded during its
     /// wait.
     barriers_done: Mutex<u64>,
+}
+
+impl BundleSender {
+    pub(crate) fn new(
+        context: &Arc<Context>,
+        registry: &Arc<Registry>,
+        windows: &Arc<MaintenanceWindows>,
+        bundles: &Arc<BundleCache>,
+        reports: &Arc<Reports>,
+    ) -> Arc<Self> {
+        Arc::new(BundleSender {
+            context: Arc::clone(context),
+            registry: Arc::clone(registry),
+            windows: Arc::clone(windows),
+            bundles: Arc::clone(bundles),
+            reports: Arc::clone(reports),
+            barriers_started: AtomicU64::default(),
+            barriers_done: Mutex::default(),
+        })
+    }
+}
+
+/// A site's side of delivery: the hub's latest offer, and what became of it.
+pub struct BundleReceiver {
+    context: Arc<Context>,
+    dialer: Arc<HubDialer>,
+    statuses: Arc<ReceivedNodeStatuses>,
     /// The limits on what this site accepts from its hub; `None` until the agent has set the limits. No bundle is
     /// accepted until then.
     limits: watch::Sender<Option<Arc<SiteLimits>>>,
@@ -60,32 +97,50 @@ pub(super) struct BundleDelivery {
     reverts: watch::Sender<()>,
 }
 
-impl Fleet {
+impl BundleReceiver {
+    pub(crate) fn new(
+        context: &Arc<Context>,
+        dialer: &Arc<HubDialer>,
+        statuses: &Arc<ReceivedNodeStatuses>,
+    ) -> Arc<Self> {
+        Arc::new(BundleReceiver {
+            context: Arc::clone(context),
+            dialer: Arc::clone(dialer),
+            statuses: Arc::clone(statuses),
+            limits: watch::Sender::default(),
+            offer: watch::Sender::default(),
+            rejected: watch::Sender::default(),
+            last_uplink_test: parking_lot::Mutex::default(),
+            new_connections_blocked: watch::Sender::default(),
+            reverts: watch::Sender::default(),
+        })
+    }
+
     /// Sets the limits on what this site accepts from its hub. A previously rejected bundle is then validated again.
     pub fn set_site_limits(&self, limits: SiteLimits) {
-        self.delivery.limits.send_replace(Some(Arc::new(limits)));
+        self.limits.send_replace(Some(Arc::new(limits)));
     }
 
     /// Watches the limits on what this site accepts from its hub.
     pub(super) fn site_limits(&self) -> watch::Receiver<Option<Arc<SiteLimits>>> {
-        self.delivery.limits.subscribe()
+        self.limits.subscribe()
     }
 
     /// Whether the site's limits allow the hub to replace the plugin `name`. See [`SiteLimits::may_replace_plugin`].
     pub fn hub_may_replace_plugin(&self, name: &str) -> bool {
-        self.delivery.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))
+        self.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))
     }
 
     /// Returns a channel that reports which revision this site has rejected. The rejection is cleared when the hub no
     /// longer offers that revision. Meaningful only on the site's leader.
     pub(crate) fn watch_rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
-        self.delivery.rejected.subscribe()
+        self.rejected.subscribe()
     }
 
     /// The one hub from which this site takes its desired state.
     pub fn managing_hub(&self) -> Option<String> {
-        let limits = self.delivery.limits.borrow().clone()?;
-        self.deps.store.read(|state| state.managing_hub(limits.hub.as_deref()))
+        let limits = self.limits.borrow().clone()?;
+        self.context.store.read(|state| state.managing_hub(limits.hub.as_deref()))
     }
 }
 

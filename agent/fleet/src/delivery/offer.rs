@@ -9,8 +9,8 @@ use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::window::prefetch;
 use agent_core::state::State;
 
+use super::BundleSender;
 use super::bundles::{BundleSource, SiteBundle};
-use crate::Fleet;
 
 /// What the hub has sent so far on one site's subscription to its desired state.
 pub(super) struct DeliveryStreamState {
@@ -32,7 +32,7 @@ pub(super) struct NextBundleOffer {
     pub prefetch: Vec<BlobRef>,
 }
 
-impl Fleet {
+impl BundleSender {
     /// Returns what to send to a site next: a bundle to apply, blobs to prefetch, or both.
     ///
     /// Returns `None` if there is nothing new to send. Also returns `None` if the site has no target revision, or if
@@ -43,13 +43,13 @@ impl Fleet {
         site: &str,
         offered: &DeliveryStreamState,
     ) -> Option<NextBundleOffer> {
-        let (target, record) = (self.load_target_bundle_source(state, site).await?, self.site(site)?);
-        let next = match self.window_status(site, &record) {
+        let (target, record) = (self.load_target_bundle_source(state, site).await?, self.registry.site(site)?);
+        let next = match self.windows.window_status(site, &record) {
             None => NextBundleOffer { source: Some(target), prefetch: Vec::new() },
             Some(_) => {
-                let (bundle, targets) = (target.bundle_for_site(site), self.current_target_revisions(state)?);
+                let (bundle, targets) = (target.bundle_for_site(site), self.registry.current_target_revisions(state)?);
                 let (from, to) = (offered.version, bundle.position);
-                let window = self.window_blocking_revision_change(
+                let window = self.windows.window_blocking_revision_change(
                     (site, &record),
                     targets.rollout(),
                     from.revision,
@@ -77,14 +77,16 @@ impl Fleet {
     /// site reports only the revision number, so the hub cannot tell whether the site has applied the new items. An
     /// offer with an unchanged revision number therefore always expires when the window closes.
     pub(super) fn has_offer_expired(&self, site: &str, offered: &DeliveryStreamState) -> bool {
-        if !self.has_maintenance_windows() {
+        if !self.windows.has_maintenance_windows() {
             return false;
         }
-        let (Some(from), Some(record)) = (offered.changed_from, self.site(site)) else { return false };
-        let Some(targets) = self.current_target_revisions(&self.deps.store.snapshot()) else { return false };
+        let (Some(from), Some(record)) = (offered.changed_from, self.registry.site(site)) else { return false };
+        let Some(targets) = self.registry.current_target_revisions(&self.context.store.snapshot()) else {
+            return false;
+        };
         let to = offered.version.revision;
-        self.window_blocking_revision_change((site, &record), targets.rollout(), from, to).is_some()
-            && (from == to || self.report(site).is_none_or(|stored| stored.report.applied != to))
+        self.windows.window_blocking_revision_change((site, &record), targets.rollout(), from, to).is_some()
+            && (from == to || self.reports.report(site).is_none_or(|stored| stored.report.applied != to))
     }
 
     /// The blobs to prefetch while a site's target revision waits for the site's maintenance window.
@@ -101,7 +103,7 @@ impl Fleet {
         // The site's last report can be older than a revert, and still name the target revision as applied. But
         // `offered` then already has another revision. `has_reverted` detects this mismatch.
         let revision = target.position.revision;
-        let has_refused = self.report(site).is_some_and(|stored| {
+        let has_refused = self.reports.report(site).is_some_and(|stored| {
             let has_reverted = stored.report.applied == revision && offered.version.revision != revision;
             has_reverted || stored.report.rejected.as_ref().is_some_and(|rejected| rejected.revision == revision)
         });
@@ -119,16 +121,18 @@ impl Fleet {
     }
 
     pub(super) async fn load_target_bundle_source(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {
-        let bundles = &self.delivery.bundles;
-        bundles.load_bundle_source(state, self.target_revision(state, site)?, site, self.site(site)?).await
+        let bundles = &self.bundles;
+        bundles
+            .load_bundle_source(state, self.registry.target_revision(state, site)?, site, self.registry.site(site)?)
+            .await
     }
 
     /// The site's bundle in the active rollout, if the site has a maintenance window and may prefetch that bundle.
     pub(super) async fn bundle_of_active_rollout(&self, state: &Arc<State>, site: &str) -> Option<Arc<SiteBundle>> {
-        let (targets, record) = (self.current_target_revisions(state)?, self.site(site)?);
+        let (targets, record) = (self.registry.current_target_revisions(state)?, self.registry.site(site)?);
         let rollout = targets.rollout();
-        self.window_status(site, &record).filter(|_| rollout.should_site_prefetch(site, &record.labels))?;
-        Some(self.delivery.bundles.load_bundle_source(state, rollout.to, site, record).await?.bundle_for_site(site))
+        self.windows.window_status(site, &record).filter(|_| rollout.should_site_prefetch(site, &record.labels))?;
+        Some(self.bundles.load_bundle_source(state, rollout.to, site, record).await?.bundle_for_site(site))
     }
 
     /// Returns the bundle that `offered.version` identifies. Returns `None` if the hub cannot reproduce that bundle
@@ -147,7 +151,7 @@ impl Fleet {
             return Some(Arc::clone(target));
         }
         let source =
-            self.delivery.bundles.load_bundle_source(state, offered.version.revision, site, self.site(site)?).await?;
+            self.bundles.load_bundle_source(state, offered.version.revision, site, self.registry.site(site)?).await?;
         Some(source.bundle_for_site(site)).filter(|bundle| bundle.position == offered.version)
     }
 }

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::Fleet;
+use super::BundleReceiver;
 use crate::quota::with_transfer_timeout;
 
 /// The backoff with which a site reopens its subscription to the hub's desired state, if the subscription fails but the
@@ -72,14 +72,14 @@ impl Drop for DiscardBundleOfferOnDrop<'_> {
     }
 }
 
-impl Fleet {
+impl BundleReceiver {
     /// Receives the desired state over a connection to `hub`. Pauses while `hub` is not the hub that provides this
     /// site's desired state.
     pub(crate) async fn subscribe_to_desired_state(&self, hub: &str, uplink: &Uplink) -> Infallible {
         resubscribe(|| async {
             loop {
                 self.wait_for_managing_hub(hub, true).await;
-                let mut reverts = self.delivery.reverts.subscribe();
+                let mut reverts = self.reverts.subscribe();
                 let result = tokio::select! {
                     biased;
                     () = self.wait_for_managing_hub(hub, false) => continue,
@@ -101,8 +101,8 @@ impl Fleet {
     }
 
     async fn wait_for_managing_hub(&self, hub: &str, is_provider: bool) {
-        let mut limits = self.delivery.limits.subscribe();
-        let mut changed = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
+        let mut limits = self.limits.subscribe();
+        let mut changed = self.context.store.watch(&[Topic::documents(Collection::Site)]);
         while (self.managing_hub().as_deref() == Some(hub)) != is_provider {
             tokio::select! {
                 biased;
@@ -115,10 +115,10 @@ impl Fleet {
     /// Receives updates to the site's bundle until the hub ends the stream. When a maintenance window closes, the hub
     /// ends the stream to withdraw a bundle that the site has not applied yet.
     async fn receive_updates(&self, hub: &str, uplink: &Uplink) -> io::Result<()> {
-        let _guard = DiscardBundleOfferOnDrop(&self.delivery.offer, hub);
+        let _guard = DiscardBundleOfferOnDrop(&self.offer, hub);
         // Wait for a read barrier, because a new leader's state may not contain the last bundle yet.
-        self.server().barrier().await.map_err(io::Error::other)?;
-        let mut bundle = self.deps.store.snapshot().applied_bundle();
+        self.context.server().barrier().await.map_err(io::Error::other)?;
+        let mut bundle = self.context.store.snapshot().applied_bundle();
         let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
         write_message(&mut stream, &SiteRequest::Follow(BundleVersion::of(&bundle)), &[]).await?;
         let mut has_offer = false;
@@ -133,7 +133,7 @@ impl Fleet {
             let inline = update.apply_to(&mut bundle).map_err(io::Error::other)?;
             let offer =
                 BundleOffer { hub: hub.to_owned(), bundle: bundle.clone(), inline, terms, uplink: uplink.clone() };
-            self.delivery.offer.send_replace(Some(Arc::new(offer)));
+            self.offer.send_replace(Some(Arc::new(offer)));
         }
     }
 }

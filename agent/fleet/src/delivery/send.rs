@@ -19,14 +19,14 @@ use agent_runtime::env::Stream;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
+use super::BundleSender;
 use super::offer::{DeliveryStreamState, NextBundleOffer};
-use crate::Fleet;
 use crate::quota::with_transfer_timeout;
 
 /// The delay before a retry while there is no leader or no buffer space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Fleet {
+impl BundleSender {
     /// Sends an update now and after each change, until the site ends the stream. `from` identifies the bundle that the
     /// site already has.
     pub(crate) async fn send_updates(
@@ -35,7 +35,7 @@ impl Fleet {
         from: BundleVersion,
         mut stream: Box<dyn Stream>,
     ) -> io::Result<()> {
-        let mut changed = self.deps.store.watch(&[
+        let mut changed = self.context.store.watch(&[
             TargetRevisions::topic(),
             registry::site_record_topic(site),
             window::maintenance_windows_topic(),
@@ -66,7 +66,7 @@ impl Fleet {
         offered: &mut DeliveryStreamState,
         stream: &mut Box<dyn Stream>,
     ) -> io::Result<()> {
-        if self.next_bundle_offer(&self.deps.store.snapshot(), site, offered).await.is_some() {
+        if self.next_bundle_offer(&self.context.store.snapshot(), site, offered).await.is_some() {
             while self.try_send_update(site, offered, stream).await?.is_none() {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -83,7 +83,7 @@ impl Fleet {
         stream: &mut Box<dyn Stream>,
     ) -> io::Result<Option<()>> {
         self.wait_for_read_barrier().await;
-        let state = self.deps.store.snapshot();
+        let state = self.context.store.snapshot();
         let Some(NextBundleOffer { source, prefetch }) = self.next_bundle_offer(&state, site, offered).await else {
             return Ok(Some(()));
         };
@@ -93,7 +93,7 @@ impl Fleet {
             let update = match bundle {
                 Some(bundle) => {
                     let base = self.offered_bundle(&state, site, offered, &bundle).await;
-                    self.delivery.bundles.encoded_bundle_update(&state, base.as_deref(), &bundle)?
+                    self.bundles.encoded_bundle_update(&state, base.as_deref(), &bundle)?
                 }
                 None => encode_message_head(&BundleUpdate::unchanged(version), 0)?.into(),
             };
@@ -103,7 +103,7 @@ impl Fleet {
                 ..self.bundle_apply_options(&state, version.revision, is_change)
             };
             drop(state);
-            let Some(_reserved) = self.buffers.reserve(update.len()) else { return Ok(None) };
+            let Some(_reserved) = self.context.buffers.reserve(update.len()) else { return Ok(None) };
             let message = append_apply_options(&update, &terms)?;
             with_transfer_timeout(message.len(), stream.write_all(&message)).await?;
         }
@@ -120,7 +120,7 @@ impl Fleet {
     /// details then also list the revisions that the hub has undone. The site needs that list only if it has to revert
     /// the new items. A site that merely reconnects has no new items, so it does not get the list.
     fn bundle_apply_options(&self, state: &State, revision: RevisionId, is_change: bool) -> BundleApplyOptions {
-        let Some(targets) = self.current_target_revisions(state) else { return BundleApplyOptions::default() };
+        let Some(targets) = self.registry.current_target_revisions(state) else { return BundleApplyOptions::default() };
         let undone = targets.rollout().undone_revisions().filter(|_| is_change).collect();
         BundleApplyOptions { undone, ..targets.bundle_options_for(revision) }
     }
@@ -128,12 +128,12 @@ impl Fleet {
     /// Waits until this server has applied every write that was acknowledged before the call. Concurrent callers share
     /// a read barrier.
     async fn wait_for_read_barrier(&self) {
-        let started = &self.delivery.barriers_started;
+        let started = &self.barriers_started;
         let before = started.load(Ordering::SeqCst);
-        let mut done = self.delivery.barriers_done.lock().await;
+        let mut done = self.barriers_done.lock().await;
         while *done <= before {
             let number = started.fetch_add(1, Ordering::SeqCst) + 1;
-            match Box::pin(self.deps.consensus.barrier(ReadMode::Quorum)).await {
+            match Box::pin(self.context.consensus.barrier(ReadMode::Quorum)).await {
                 Ok(()) => *done = number,
                 Err(_) => sleep(RETRY_INTERVAL).await,
             }
@@ -143,7 +143,7 @@ impl Fleet {
     /// Returns the requested chunks, concatenated. Returns `None` unless all of the chunks belong to the site's current
     /// bundle, or to the bundle that the site may prefetch.
     pub(crate) async fn read_chunks_for_site(&self, site: &str, chunks: &[ChunkId]) -> Option<Vec<u8>> {
-        let state = self.deps.store.snapshot();
+        let state = self.context.store.snapshot();
         let bundle = self
             .load_target_bundle_source(&state, site)
             .await
@@ -166,10 +166,10 @@ impl Fleet {
     /// revision counts too, because the site may still be running it. That is the case while delivery is on hold, while
     /// the site has not been given its target revision yet, or after it has rejected that revision.
     pub(crate) async fn is_release_file_of_site(&self, site: &str, blob: &BlobRef) -> bool {
-        let (state, bundles) = (self.deps.store.snapshot(), &self.delivery.bundles);
-        let Some(record) = self.site(site) else { return false };
+        let (state, bundles) = (self.context.store.snapshot(), &self.bundles);
+        let Some(record) = self.registry.site(site) else { return false };
         let stable = state.rollout_head().map(|head| head.stable);
-        for revision in self.target_revision(&state, site).into_iter().chain(stable) {
+        for revision in self.registry.target_revision(&state, site).into_iter().chain(stable) {
             let source = bundles.load_bundle_source(&state, revision, site, record.clone()).await;
             if source.is_some_and(|source| {
                 state.downloadable_release_blobs(&source.bundle_for_site(site).bundle.items).contains(blob)

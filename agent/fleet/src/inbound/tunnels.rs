@@ -79,7 +79,7 @@ impl Connection {
         class: TrafficClass,
     ) -> io::Result<()> {
         self.tunnels.refunds.fetch_add(1, Ordering::Relaxed);
-        let datacenter = &self.fleet.identity.datacenter;
+        let datacenter = &self.fleet.context.identity.datacenter;
         let framing = FlowControlOffer::negotiated_framing(&trailer, datacenter);
         drop(trailer);
         let OpenTunnel { proxy, window, memory, forwarding: _forwarding } =
@@ -105,10 +105,10 @@ impl Connection {
     async fn open_tunnel(&self, call: &RemoteCall) -> Result<OpenTunnel<'_>, Box<Response>> {
         let (fleet, limits) = (&self.fleet, &self.tunnels);
         let refusal = |status, message: String| Box::new(ApiError::new(status, message).response());
-        let window = limits.quota.admit(limits.tunnels_max, &fleet.tunnel_windows);
+        let window = limits.quota.admit(limits.tunnels_max, &fleet.context.tunnel_windows);
         let window = window.map_err(|error| refusal(StatusCode::TOO_MANY_REQUESTS, error.to_string()))?;
         if matches!(self.remote, RemoteEnd::Site(_)) {
-            quota::throttle(&mut *limits.rate.lock().await, 1, 0, &fleet.env).await;
+            quota::throttle(&mut *limits.rate.lock().await, 1, 0, &fleet.context.env).await;
         }
         let forwarding = self.acquire_forwarding_permits(&call.to, &limits.forwarding, |route| route.forwarded_tunnels);
         let forwarding = forwarding.map_err(|_| Box::new(overloaded_response()))?;
@@ -126,10 +126,12 @@ impl Connection {
             return std::future::pending().await;
         };
         let fleet = &self.fleet;
-        while let Some(grant) =
-            fleet.site_permissions_in_datacenter(name, &call.to).filter(|grant| grant.can_connect_to_service(service))
+        while let Some(grant) = fleet
+            .registry
+            .site_permissions_in_datacenter(name, &call.to)
+            .filter(|grant| grant.can_connect_to_service(service))
         {
-            fleet.wait_for_site_permissions_change(name, &call.to, &grant).await;
+            fleet.registry.wait_for_site_permissions_change(name, &call.to, &grant).await;
         }
     }
 }

@@ -20,8 +20,7 @@ use agent_uplink::Uplink;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ChunkResult;
-use crate::Fleet;
+use super::{ChunkResult, ReleaseFiles};
 use crate::quota::with_transfer_timeout;
 use crate::siblings::send_sibling_request;
 
@@ -97,15 +96,15 @@ fn decode_chunk(message: &Bytes) -> ChunkResult {
     }
 }
 
-impl Fleet {
+impl ReleaseFiles {
     /// Queues a transfer of `blob` unless one already exists. Returns whether the transfer has completed within
     /// [`FILE_DOWNLOAD_WAIT_MAX`].
     pub(super) async fn wait_for_transfer(&self, blob: BlobRef) -> Result<bool, FetchError> {
-        self.releases.transfers.send_modify(|all| {
+        self.transfers.send_modify(|all| {
             all.retain(|_, failure| failure.as_ref().is_none_or(|(at, _)| at.elapsed() < TRANSFER_ERROR_RETENTION));
             all.entry(blob).or_default();
         });
-        let mut transfers = self.releases.transfers.subscribe();
+        let mut transfers = self.transfers.subscribe();
         let ended = async {
             let all = transfers.wait_for(|all| !matches!(all.get(&blob), Some(None))).await.ok()?;
             all.get(&blob).cloned().flatten()
@@ -118,7 +117,7 @@ impl Fleet {
     }
 
     pub(super) async fn run_release_transfers(&self) {
-        let mut transfers = self.releases.transfers.subscribe();
+        let mut transfers = self.transfers.subscribe();
         while transfers.changed().await.is_ok() {
             let next = transfers.borrow().iter().find(|(_, failure)| failure.is_none()).map(|(blob, _)| *blob);
             let Some(blob) = next else { continue };
@@ -127,7 +126,7 @@ impl Fleet {
                 tracing::warn!(digest = %blob.digest, %error, "could not get a file of a release");
             }
             // Changing `transfers` also wakes the enclosing loop, which then starts the next transfer.
-            self.releases.transfers.send_modify(|all| match result {
+            self.transfers.send_modify(|all| match result {
                 Ok(()) => _ = all.remove(&blob),
                 Err(error) => _ = all.insert(blob, Some((Instant::now(), error))),
             });
@@ -135,7 +134,7 @@ impl Fleet {
     }
 
     async fn transfer_release_file(&self, blob: BlobRef) -> Result<(), FetchError> {
-        if self.deps.release_files.stored_bytes(blob).await == 0 {
+        if self.context.release_files.stored_bytes(blob).await == 0 {
             self.remove_unassigned_release_files().await;
         }
         match self.download_from_any_source(blob, ChunkLookupScope::Partial).await {
@@ -151,21 +150,21 @@ impl Fleet {
     /// This method is called only when a new download starts, not as soon as a release is unassigned. A rollout may be
     /// undone and later repeated. Its partly downloaded files are then still there, and the download can resume.
     async fn remove_unassigned_release_files(&self) {
-        let kept: Option<BTreeSet<Digest>> = self.deps.store.read(|state| {
+        let kept: Option<BTreeSet<Digest>> = self.context.store.read(|state| {
             state.applied_bundle_record().filter(|applied| !applied.is_undo)?;
             Some(state.assigned_release_blobs().iter().map(|blob| blob.digest).collect())
         });
         if let Some(kept) = kept.filter(|kept| !kept.is_empty()) {
-            self.deps.release_files.remove(move |digest| !kept.contains(digest)).await;
+            self.context.release_files.remove(move |digest| !kept.contains(digest)).await;
         }
     }
 
     async fn download_from_any_source(&self, blob: BlobRef, scope: ChunkLookupScope) -> Result<(), FetchError> {
-        if self.deps.release_files.append(blob, 0, Vec::new()).await? == blob.size {
+        if self.context.release_files.append(blob, 0, Vec::new()).await? == blob.size {
             return Ok(());
         }
-        let siblings = self.releases.siblings.lock().clone();
-        let unresponsive = &self.releases.unresponsive;
+        let siblings = self.siblings.lock().clone();
+        let unresponsive = &self.unresponsive;
         unresponsive.lock().retain(|_, since| since.elapsed() < UNRESPONSIVE_SIBLING_BACKOFF);
         for sibling in siblings {
             let address = sibling.address();
@@ -188,7 +187,7 @@ impl Fleet {
 
     /// Downloads the rest of the file `blob` from `source`, and appends each chunk to this server's copy.
     async fn download_from_source(&self, source: &FileSource, blob: BlobRef) -> Result<(), FetchError> {
-        let files = &self.deps.release_files;
+        let files = &self.context.release_files;
         let mut offset = files.append(blob, 0, Vec::new()).await?;
         while offset < blob.size {
             match source.fetch_chunk(ChunkRequest { blob, offset }).await? {

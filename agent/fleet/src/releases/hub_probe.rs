@@ -13,7 +13,7 @@ use agent_fleet_rules::release::ConnectionTestResponse;
 use agent_raft::ReadMode;
 use tokio::time::timeout;
 
-use crate::Fleet;
+use super::ReleaseFiles;
 
 /// The timeout for asking the hub whether a revision is stable. The server may be asking on behalf of a client agent,
 /// so this timeout is shorter than the client agent's.
@@ -29,7 +29,7 @@ const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 
 const REPLY_BYTES_MAX: usize = 1024;
 
-impl Fleet {
+impl ReleaseFiles {
     /// At a site: asks the hub whether `revision` is stable. Returns `None` if the hub does not respond.
     ///
     /// The query uses the site's existing connection, which may belong to another server of the site. If
@@ -39,7 +39,9 @@ impl Fleet {
         let hub = self.hub_for_releases()?;
         let connecting = async {
             let is_needed = opens_connection && self.connections.local_route(&hub).is_none();
-            is_needed && timeout(CONNECTIVITY_CHECK_TIMEOUT, Box::pin(self.can_open_connection(&hub))).await == Ok(true)
+            is_needed
+                && timeout(CONNECTIVITY_CHECK_TIMEOUT, Box::pin(self.dialer.can_open_connection(&hub))).await
+                    == Ok(true)
         };
         let (contact, has_connected) = tokio::join!(
             timeout(REVISION_QUERY_TIMEOUT, self.query_whether_revision_is_stable(&hub, revision)),
@@ -54,7 +56,7 @@ impl Fleet {
         hub: &str,
         revision: RevisionId,
     ) -> io::Result<ConnectionTestResponse> {
-        self.wait_for_routes(hub, ROUTE_WAIT_TIMEOUT).await;
+        self.connections.wait_for_routes(hub, ROUTE_WAIT_TIMEOUT).await;
         let route = self.route_to_hub(hub).ok_or(io::ErrorKind::NotConnected)?;
         let (mut stream, _) = route.open_stream(hub).await?;
         let request = trailer::encode(&ReleaseRequest::ReleaseRevision(revision));
@@ -76,10 +78,13 @@ impl Fleet {
         site: &str,
         revision: RevisionId,
     ) -> RevisionQueryResponse {
-        let is_final = || self.deps.store.read(|state| state.is_revision_stable(revision));
+        let is_final = || self.context.store.read(|state| state.is_revision_stable(revision));
         let is_stable = is_final()
-            && matches!(timeout(READ_BARRIER_TIMEOUT, self.deps.consensus.barrier(ReadMode::Quorum)).await, Ok(Ok(())))
+            && matches!(
+                timeout(READ_BARRIER_TIMEOUT, self.context.consensus.barrier(ReadMode::Quorum)).await,
+                Ok(Ok(()))
+            )
             && is_final();
-        RevisionQueryResponse { is_stable, restarts: self.restart_permission(site, revision) }
+        RevisionQueryResponse { is_stable, restarts: self.windows.restart_permission(site, revision) }
     }
 }

@@ -32,9 +32,12 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::Fleet;
-use crate::connections::Route;
+use crate::connections::{Connections, Route};
+use crate::context::Context;
+use crate::delivery::{BundleReceiver, BundleSender};
+use crate::dialer::HubDialer;
 use crate::quota::with_transfer_timeout;
+use crate::windows::MaintenanceWindows;
 
 /// The maximum number of chunks that a hub server sends to its sites concurrently. Chunks have their own limit, so that
 /// a rollout over slow uplinks cannot use up the buffers of other requests.
@@ -49,7 +52,13 @@ const CHUNK_QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 type ChunkResult = Result<Option<Vec<u8>>, FetchError>;
 
 /// This server's state for downloading, serving and expiring release files.
-pub(super) struct ReleaseFileState {
+pub struct ReleaseFiles {
+    context: Arc<Context>,
+    connections: Arc<Connections>,
+    dialer: Arc<HubDialer>,
+    windows: Arc<MaintenanceWindows>,
+    sender: Arc<BundleSender>,
+    receiver: Arc<BundleReceiver>,
     /// The connections to the other servers of this datacenter.
     siblings: Mutex<Vec<Uplink>>,
     /// The time at which each of the other servers last failed to respond to a request.
@@ -59,35 +68,44 @@ pub(super) struct ReleaseFileState {
     retention: Mutex<UnusedFileTracker>,
 }
 
-impl Default for ReleaseFileState {
-    fn default() -> ReleaseFileState {
-        ReleaseFileState {
-            siblings: Mutex::default(),
-            unresponsive: Mutex::default(),
-            transfers: watch::Sender::default(),
-            chunks_in_flight: Semaphore::new(CHUNKS_IN_FLIGHT_MAX),
-            retention: Mutex::default(),
-        }
-    }
-}
-
-impl ReleaseFileState {
-    /// Records a connection to another server of this datacenter.
-    pub fn add_sibling(&self, sibling: &Uplink) {
-        let mut siblings = self.siblings.lock();
-        siblings.retain(|known| !known.has_ended());
-        siblings.push(sibling.clone());
-        self.unresponsive.lock().remove(&sibling.address());
-    }
-}
-
 async fn write_chunk(stream: &mut Box<dyn Stream>, chunk: ChunkResult) -> io::Result<()> {
     let reply: ChunkResponseHeader = chunk.as_ref().map(Option::is_some).map_err(FetchError::clone);
     let data = chunk.ok().flatten().unwrap_or_default();
     with_transfer_timeout(data.len(), write_message(stream, &reply, &data)).await
 }
 
-impl Fleet {
+impl ReleaseFiles {
+    pub(crate) fn new(
+        context: &Arc<Context>,
+        connections: &Arc<Connections>,
+        dialer: &Arc<HubDialer>,
+        windows: &Arc<MaintenanceWindows>,
+        sender: &Arc<BundleSender>,
+        receiver: &Arc<BundleReceiver>,
+    ) -> Arc<Self> {
+        Arc::new(ReleaseFiles {
+            context: Arc::clone(context),
+            connections: Arc::clone(connections),
+            dialer: Arc::clone(dialer),
+            windows: Arc::clone(windows),
+            sender: Arc::clone(sender),
+            receiver: Arc::clone(receiver),
+            siblings: Mutex::default(),
+            unresponsive: Mutex::default(),
+            transfers: watch::Sender::default(),
+            chunks_in_flight: Semaphore::new(CHUNKS_IN_FLIGHT_MAX),
+            retention: Mutex::default(),
+        })
+    }
+
+    /// Records a connection to another server of this datacenter.
+    pub(crate) fn add_sibling(&self, sibling: &Uplink) {
+        let mut siblings = self.siblings.lock();
+        siblings.retain(|known| !known.has_ended());
+        siblings.push(sibling.clone());
+        self.unresponsive.lock().remove(&sibling.address());
+    }
+
     /// Downloads missing release files on request, and deletes a hub's unused release files. Runs until the future is
     /// dropped.
     pub async fn maintain_release_files(self: Arc<Self>) {
@@ -115,17 +133,17 @@ impl Fleet {
     }
 
     async fn require_file_assigned_to_site(&self, blob: BlobRef) -> Result<(), FetchError> {
-        let is_assigned = || self.deps.store.read(|state| state.assigned_release_blobs().contains(&blob));
+        let is_assigned = || self.context.store.read(|state| state.assigned_release_blobs().contains(&blob));
         // Check again after a read barrier, because the requesting node may have learned of the release from a server
         // that is ahead of this server.
-        if is_assigned() || self.server().barrier().await.is_ok() && is_assigned() {
+        if is_assigned() || self.context.server().barrier().await.is_ok() && is_assigned() {
             return Ok(());
         }
         Err(FetchError::NotAssigned)
     }
 
     async fn read_or_fetch_chunk(&self, ChunkRequest { blob, offset }: ChunkRequest) -> ChunkResult {
-        let files = &self.deps.release_files;
+        let files = &self.context.release_files;
         let chunk = files.read(blob, offset, false).await?;
         if chunk.is_some() || !self.wait_for_transfer(blob).await? {
             return Ok(chunk);
@@ -135,7 +153,7 @@ impl Fleet {
 
     /// The hub that assigns releases to this site.
     fn hub_for_releases(&self) -> Option<String> {
-        self.managing_hub().or_else(|| self.hubs().into_iter().next())
+        self.receiver.managing_hub().or_else(|| self.context.hubs().into_iter().next())
     }
 
     /// Returns a route to `hub`. Prefers this server's own connection. Otherwise the route goes through the site's
@@ -154,7 +172,7 @@ impl Fleet {
         let chunk = match scope {
             ChunkLookupScope::Complete | ChunkLookupScope::Partial => {
                 let read =
-                    self.deps.release_files.read(request.blob, request.offset, scope == ChunkLookupScope::Partial);
+                    self.context.release_files.read(request.blob, request.offset, scope == ChunkLookupScope::Partial);
                 read.await.map_err(FetchError::from).and_then(|chunk| chunk.map(Some).ok_or(FetchError::Missing))
             }
             // Fail if this server has no connection of its own to the hub. Passing the request on could cause a
@@ -177,10 +195,10 @@ impl Fleet {
         request: ChunkRequest,
         mut stream: Box<dyn Stream>,
     ) -> io::Result<()> {
-        if !self.is_release_file_of_site(site, &request.blob).await {
+        if !self.sender.is_release_file_of_site(site, &request.blob).await {
             return write_chunk(&mut stream, Err(FetchError::NotAssigned)).await;
         }
-        let Ok(_turn) = timeout(CHUNK_QUEUE_TIMEOUT, self.releases.chunks_in_flight.acquire()).await else {
+        let Ok(_turn) = timeout(CHUNK_QUEUE_TIMEOUT, self.chunks_in_flight.acquire()).await else {
             return write_chunk(&mut stream, Ok(None)).await;
         };
         let chunk = self.read_or_fetch_chunk(request).await;

@@ -11,34 +11,34 @@ use agent_core::watch::Topic;
 use agent_runtime::task::spawn_blocking;
 use tokio::time::{sleep, sleep_until};
 
-use crate::Fleet;
+use super::ReleaseFiles;
 
 /// The delay before each sweep for unused files. The delay lets one sweep cover all changes that a `lictor fleet apply`
 /// command makes.
 const UNUSED_FILE_SWEEP_DELAY: Duration = Duration::from_secs(60);
 
-impl Fleet {
+impl ReleaseFiles {
     /// Postpones the deletion of an unused release file by a full grace period, because `lictor fleet apply` needs the
     /// file.
     pub fn postpone_release_file_deletion(&self, digest: &Digest) {
-        self.releases.retention.lock().postpone_deletion(digest, self.env.now());
+        self.retention.lock().postpone_deletion(digest, self.context.env.now());
     }
 
     pub(super) async fn expire_release_files(&self) {
-        let mut files = self.deps.release_files.watch_file_presence();
+        let mut files = self.context.release_files.watch_file_presence();
         if files.wait_for(|is_used| *is_used).await.is_err() {
             return;
         }
-        let mut changed = self.deps.store.watch(&[TargetRevisions::topic(), Topic::documents(Collection::Revision)]);
+        let mut changed = self.context.store.watch(&[TargetRevisions::topic(), Topic::documents(Collection::Revision)]);
         loop {
             sleep(UNUSED_FILE_SWEEP_DELAY).await;
             let unused = self.unused_release_files().await.unwrap_or_default();
-            let expired = self.releases.retention.lock().take_expired_files(&unused, self.env.now());
-            self.deps.release_files.remove(move |digest| expired.contains(digest)).await;
-            let deadline = self.releases.retention.lock().next_expiry();
+            let expired = self.retention.lock().take_expired_files(&unused, self.context.env.now());
+            self.context.release_files.remove(move |digest| expired.contains(digest)).await;
+            let deadline = self.retention.lock().next_expiry();
             let due = async {
                 match deadline {
-                    Some(at) => sleep_until(self.env.to_tokio_instant(at)).await,
+                    Some(at) => sleep_until(self.context.env.to_tokio_instant(at)).await,
                     None => std::future::pending().await,
                 }
             };
@@ -57,8 +57,8 @@ impl Fleet {
         if self.hub_for_releases().is_some() {
             return None;
         }
-        let stored = self.deps.release_files.digests().await.ok()?;
-        let state = self.deps.store.snapshot();
+        let stored = self.context.release_files.digests().await.ok()?;
+        let state = self.context.store.snapshot();
         let retained = spawn_blocking(move || state.needed_release_files()).await.ok()??;
         Some(&stored - &retained)
     }

@@ -10,6 +10,6 @@ mod receive;
 mod remote_write;
 mod send;
 
-pub(super) use receive::ReceivedValues;
+pub use receive::ReceivedValues;
 pub use remote_write::RemoteWriteSettings;
-pub(super) use send::ValueOutbox;
+pub use send::ValueOutbox;

@@ -27,9 +27,10 @@ use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use crate::Fleet;
 use crate::connections::SiteChangeSubscription;
+use crate::context::Context;
 use crate::quota::{throttle, with_transfer_timeout};
+use crate::records::Registry;
 use crate::siblings::send_sibling_request;
 
 /// A site's rate limit is measured in requests, so values are converted: this many values count as one request. At 50
@@ -52,8 +53,9 @@ struct ValueTable {
 }
 
 /// The values of all sites, as this hub server knows them.
-#[derive(Default)]
-pub(crate) struct ReceivedValues {
+pub struct ReceivedValues {
+    pub(super) context: Arc<Context>,
+    registry: Arc<Registry>,
     table: Mutex<ValueTable>,
     /// Notified when values are stored. This wakes the task that expires old values.
     stored: Notify,
@@ -96,7 +98,29 @@ impl Drop for RemoteWriteOrderGuard<'_> {
     }
 }
 
+fn decode_batch(message: &Bytes, decoder: &mut BatchDecoder) -> io::Result<(BatchHead, Batch, usize)> {
+    let (head, mut payload) = split_message::<BatchHead>(message).map_err(io::Error::other)?;
+    if head.is_compressed {
+        let mut plain = Vec::new();
+        DeflateDecoder::new(&payload[..]).take(BATCH_BYTES_MAX as u64).read_to_end(&mut plain)?;
+        payload = plain.into();
+    }
+    Ok((head, decoder.decode(&payload).map_err(io::Error::other)?, payload.len()))
+}
+
 impl ReceivedValues {
+    pub(crate) fn new(context: &Arc<Context>, registry: &Arc<Registry>) -> Arc<Self> {
+        Arc::new(ReceivedValues {
+            context: Arc::clone(context),
+            registry: Arc::clone(registry),
+            table: Mutex::default(),
+            stored: Notify::default(),
+            unwritten: Mutex::default(),
+            queued: Notify::default(),
+            next_sibling_id: AtomicU64::default(),
+        })
+    }
+
     /// Notifies the other hub servers of a site's new values, and of this server's progress in forwarding them.
     pub(super) fn notify_siblings_of_values(&self, site: &ServerName) {
         let is_open = |subscription: &Weak<SiteChangeSubscription>| {
@@ -125,19 +149,7 @@ impl ReceivedValues {
             yield_now().await;
         }
     }
-}
 
-fn decode_batch(message: &Bytes, decoder: &mut BatchDecoder) -> io::Result<(BatchHead, Batch, usize)> {
-    let (head, mut payload) = split_message::<BatchHead>(message).map_err(io::Error::other)?;
-    if head.is_compressed {
-        let mut plain = Vec::new();
-        DeflateDecoder::new(&payload[..]).take(BATCH_BYTES_MAX as u64).read_to_end(&mut plain)?;
-        payload = plain.into();
-    }
-    Ok((head, decoder.decode(&payload).map_err(io::Error::other)?, payload.len()))
-}
-
-impl Fleet {
     /// Serves a site's stream of values. `bucket` limits the rate of all streams of the site's connection.
     pub(crate) async fn receive_values(
         &self,
@@ -147,15 +159,15 @@ impl Fleet {
         mut stream: Box<dyn Stream>,
     ) -> io::Result<()> {
         let (site, mut decoder) = (ServerName::from(site), BatchDecoder::default());
-        let has_no_values = self.values.table.lock().sites.get(&site).is_none_or(RecentValues::is_empty);
+        let has_no_values = self.table.lock().sites.get(&site).is_none_or(RecentValues::is_empty);
         write_message(&mut stream, &(), &trailer::encode(&ValueStreamResponse { has_no_values })).await?;
         loop {
             let length = tokio::io::AsyncReadExt::read_u32(&mut stream).await? as usize;
-            let reserved = self.buffers.reserve(length).filter(|_| length <= BATCH_BYTES_MAX);
+            let reserved = self.context.buffers.reserve(length).filter(|_| length <= BATCH_BYTES_MAX);
             let reserved = reserved.ok_or_else(|| io::Error::other("there is no room for the batch of values"))?;
             // Read the clock before reading the message, because the ages of values are relative to the time of
             // sending. On a slow uplink, the end of a message arrives much later than its start.
-            let started_ms = self.env.clock.wall_ms();
+            let started_ms = self.context.env.clock.wall_ms();
             let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
             let decoded = decode_batch(&message, &mut decoder);
             drop((message, reserved));
@@ -163,13 +175,13 @@ impl Fleet {
                 Ok(decoded) => decoded,
                 Err(error) => {
                     tracing::debug!(%site, %error, "rejected a batch of values");
-                    throttle(bucket, 1, BATCH_BYTES_MAX, &self.env).await;
+                    throttle(bucket, 1, BATCH_BYTES_MAX, &self.context.env).await;
                     return Err(error);
                 }
             };
             let requests = 1 + (batch.value_count() + batch.samplings.len()) / VALUES_COUNTED_AS_ONE_REQUEST;
             self.store_batch(&site, request, (head, batch), started_ms)?;
-            throttle(bucket, requests, bytes, &self.env).await;
+            throttle(bucket, requests, bytes, &self.context.env).await;
             with_transfer_timeout(0, write_message(&mut stream, &(), &[])).await?;
         }
     }
@@ -181,9 +193,9 @@ impl Fleet {
         (head, mut batch): (BatchHead, Batch),
         now_ms: UnixMs,
     ) -> io::Result<()> {
-        let record = self.site(site).ok_or(io::ErrorKind::PermissionDenied)?;
+        let record = self.registry.site(site).ok_or(io::ErrorKind::PermissionDenied)?;
         let unacknowledged = batch.split_off_after(acknowledged_sequence);
-        let new = self.values.update(site, now_ms, |values| {
+        let new = self.update(site, now_ms, |values| {
             // The site may resend values that the hub has already acknowledged. `batch` now holds those resent values,
             // and `unacknowledged` holds the rest.
             //
@@ -194,11 +206,11 @@ impl Fleet {
         });
         // Only this server queues these values for remote write. The other hub servers do not, so each value is
         // forwarded once.
-        if self.settings.remote_write.is_some() {
-            self.values.unwritten.lock().push(site, &record.labels, &new);
-            self.values.queued.notify_one();
+        if self.context.settings.remote_write.is_some() {
+            self.unwritten.lock().push(site, &record.labels, &new);
+            self.queued.notify_one();
         }
-        self.values.notify_siblings_of_values(site);
+        self.notify_siblings_of_values(site);
         Ok(())
     }
 
@@ -208,7 +220,7 @@ impl Fleet {
         let (subscription, mut sent_ms) =
             (Arc::<SiteChangeSubscription>::default(), BTreeMap::<ServerName, UnixMs>::new());
         {
-            let mut table = self.values.table.lock();
+            let mut table = self.table.lock();
             table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
             table.subscriptions.push(Arc::downgrade(&subscription));
             table.sites.keys().for_each(|site| subscription.mark_changed(site));
@@ -216,10 +228,9 @@ impl Fleet {
         loop {
             let site = subscription.next_changed_name().await;
             let known_ms = sent_ms.get(&site).copied().unwrap_or_default();
-            let update = self.values.table.lock().sites.get(&site).map(|values| values.values_newer_than(known_ms));
+            let update = self.table.lock().sites.get(&site).map(|values| values.values_newer_than(known_ms));
             let update = update.unwrap_or_default();
-            let head: ValuesMessageHeader =
-                (Arc::clone(&site), self.values.unwritten.lock().oldest_unwritten_ms(&site));
+            let head: ValuesMessageHeader = (Arc::clone(&site), self.unwritten.lock().oldest_unwritten_ms(&site));
             let payload = postcard::to_allocvec(&update).map_err(io::Error::other)?;
             write_message(stream, &head, &payload).await?;
             sent_ms.insert(site, update.newest_ms());
@@ -229,57 +240,57 @@ impl Fleet {
     /// Receives the sites' metric values from another hub server until the connection to that server ends. A server of
     /// version 0.7 ends the stream at once.
     pub(crate) async fn receive_values_from_sibling(&self, sibling: &Uplink) -> io::Result<()> {
-        self.wait_until_datacenter_is_hub().await;
+        self.context.wait_until_datacenter_is_hub().await;
         let mut stream = send_sibling_request(sibling, SiblingRequest::Values).await?;
-        let progress = RemoteWriteOrderGuard::new(&self.values);
+        let progress = RemoteWriteOrderGuard::new(self);
         loop {
             let message = read_message_up_to(&mut stream, SIBLING_MESSAGE_BYTES_MAX).await?;
             let ((site, oldest_unwritten_ms), payload) =
                 split_message::<ValuesMessageHeader>(&message).map_err(io::Error::other)?;
             progress.set_oldest_queued_sample_time(&site, oldest_unwritten_ms);
             let update = postcard::from_bytes(&payload).map_err(io::Error::other)?;
-            let now_ms = self.env.clock.wall_ms();
-            self.values.update(&site, now_ms, |values| values.merge(update, now_ms));
+            let now_ms = self.context.env.clock.wall_ms();
+            self.update(&site, now_ms, |values| values.merge(update, now_ms));
         }
     }
 
     /// Frees expired values and those of removed sites. Does nothing while there are no values.
     pub(crate) async fn expire_values(&self) {
         loop {
-            if self.values.table.lock().sites.is_empty() {
-                self.values.stored.notified().await;
+            if self.table.lock().sites.is_empty() {
+                self.stored.notified().await;
             }
             sleep(EXPIRY_INTERVAL).await;
-            let now_ms = self.env.clock.wall_ms();
+            let now_ms = self.context.env.clock.wall_ms();
             let expire = |site: &ServerName, sites: &mut BTreeMap<ServerName, RecentValues>| {
                 let allowance = memory_limit_per_site_bytes(sites.len());
                 let Some(values) = sites.get_mut(site) else { return };
                 values.trim(allowance, now_ms);
-                if values.is_empty() || self.site(site).is_none() {
+                if values.is_empty() || self.registry.site(site).is_none() {
                     sites.remove(site);
                 }
             };
-            self.values.for_each_site(expire).await;
+            self.for_each_site(expire).await;
         }
     }
 
     /// The current values of the sites that match `selector`, in the Prometheus text format.
     pub async fn values_for_prometheus(&self, selector: &Labels) -> String {
-        let (mut exposition, now_ms) = (Exposition::default(), self.env.clock.wall_ms());
+        let (mut exposition, now_ms) = (Exposition::default(), self.context.env.clock.wall_ms());
         let add = |site: &ServerName, sites: &mut BTreeMap<ServerName, RecentValues>| {
-            let record = self.site(site).filter(|record| matches_selector(selector, site, &record.labels));
+            let record = self.registry.site(site).filter(|record| matches_selector(selector, site, &record.labels));
             if let Some((record, values)) = record.zip(sites.get(site)) {
                 exposition.add_site(site, &record.labels, values, now_ms);
             }
         };
-        self.values.for_each_site(add).await;
+        self.for_each_site(add).await;
         exposition.finish()
     }
 
     /// The metric values that a site has recently sent; `None` if there is no such site.
     pub fn recent_values(&self, site: &str) -> Option<RecentValuesView> {
-        self.site(site)?;
-        let table = self.values.table.lock();
-        Some(table.sites.get(site).map(|values| values.view(self.env.clock.wall_ms())).unwrap_or_default())
+        self.registry.site(site)?;
+        let table = self.table.lock();
+        Some(table.sites.get(site).map(|values| values.view(self.context.env.clock.wall_ms())).unwrap_or_default())
     }
 }

@@ -15,7 +15,7 @@ use hyper::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderName, H
 use hyper::{HeaderMap, StatusCode};
 use tokio::time::{sleep, timeout};
 
-use crate::Fleet;
+use super::ReceivedValues;
 
 /// How long to wait after new values arrive, so that the values of several sites can be combined into one request.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
@@ -100,32 +100,32 @@ fn protocol_headers() -> HeaderMap {
     ])
 }
 
-impl Fleet {
+impl ReceivedValues {
     /// Statistics about the samples for Prometheus remote write; `None` if remote write is not configured.
     pub fn remote_write_counts(&self) -> Option<SampleCounts> {
-        self.settings.remote_write.as_ref().map(|_| self.values.unwritten.lock().counts())
+        self.context.settings.remote_write.as_ref().map(|_| self.unwritten.lock().counts())
     }
 
     /// Forwards the values that this server receives from sites, if remote write is configured.
     pub(crate) async fn forward_values(&self) {
-        let Some(settings) = &self.settings.remote_write else { return };
-        let mut next_warning = self.env.now();
+        let Some(settings) = &self.context.settings.remote_write else { return };
+        let mut next_warning = self.context.env.now();
         let mut warn = |problem: String| {
-            if self.env.now() >= next_warning {
-                next_warning = self.env.now() + WARNING_INTERVAL;
+            if self.context.env.now() >= next_warning {
+                next_warning = self.context.env.now() + WARNING_INTERVAL;
                 tracing::warn!("{problem}");
             }
         };
         loop {
-            let request = self.values.unwritten.lock().take_request();
+            let request = self.unwritten.lock().take_request();
             let Some(request) = request else {
-                self.values.queued.notified().await;
+                self.queued.notified().await;
                 sleep(BATCH_DELAY).await;
                 continue;
             };
             let is_accepted = Box::pin(self.send_remote_write_with_retries(settings, &request, &mut warn)).await;
-            let sites = self.values.unwritten.lock().finish_request(&request, is_accepted);
-            sites.into_iter().for_each(|site| self.values.notify_siblings_of_values(&site.into()));
+            let sites = self.unwritten.lock().finish_request(&request, is_accepted);
+            sites.into_iter().for_each(|site| self.notify_siblings_of_values(&site.into()));
         }
     }
 
@@ -171,7 +171,7 @@ impl Fleet {
         let (mut headers, mut redactor) = (protocol_headers(), Redactor::default());
         redactor.add_url_with_secret_path(&settings.url.0);
         headers.extend(settings.authorization_header(&mut redactor).await?.map(|value| (AUTHORIZATION, value)));
-        let response = client.post(&self.env, &url, headers, body).await.map_err(|error| error.cause)?;
+        let response = client.post(&self.context.env, &url, headers, body).await.map_err(|error| error.cause)?;
         let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         let mut explanation = String::new();
         if response.status() == StatusCode::BAD_REQUEST {

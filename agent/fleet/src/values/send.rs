@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
@@ -22,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 
-use crate::Fleet;
+use crate::context::Context;
 use crate::quota::with_transfer_timeout;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
@@ -42,26 +43,10 @@ struct ValueQueue {
 
 /// The metric values that a site's leader has collected from its nodes, to be sent to the hub. They are kept when the
 /// connection to the hub is lost.
-#[derive(Default)]
-pub(crate) struct ValueOutbox {
+pub struct ValueOutbox {
+    context: Arc<Context>,
     queue: Mutex<ValueQueue>,
     changed: watch::Sender<()>,
-}
-
-impl ValueOutbox {
-    fn has_delivered_values_to(&self, hub: &str) -> bool {
-        let queue = self.queue.lock();
-        queue.hub == hub && queue.backlog.has_values_to_resend()
-    }
-
-    /// Queues the latest values again for a hub that has lost them.
-    fn requeue_values_lost_by_hub(&self, hub: &str) {
-        let mut queue = self.queue.lock();
-        if queue.hub == hub && queue.backlog.has_values_to_resend() {
-            queue.backlog.requeue_for_resend();
-            queue.pacer.restart_schedule();
-        }
-    }
 }
 
 /// A stream that the hub has accepted.
@@ -78,25 +63,47 @@ enum SendError {
     Io(#[from] io::Error),
 }
 
-impl Fleet {
+impl ValueOutbox {
+    pub(crate) fn new(context: &Arc<Context>) -> Arc<Self> {
+        Arc::new(ValueOutbox {
+            context: Arc::clone(context),
+            queue: Mutex::default(),
+            changed: watch::Sender::default(),
+        })
+    }
+
+    fn has_delivered_values_to(&self, hub: &str) -> bool {
+        let queue = self.queue.lock();
+        queue.hub == hub && queue.backlog.has_values_to_resend()
+    }
+
+    /// Queues the latest values again for a hub that has lost them.
+    fn requeue_values_lost_by_hub(&self, hub: &str) {
+        let mut queue = self.queue.lock();
+        if queue.hub == hub && queue.backlog.has_values_to_resend() {
+            queue.backlog.requeue_for_resend();
+            queue.pacer.restart_schedule();
+        }
+    }
+
     /// Queues the values of a node for the hub. Returns false unless this server is the leader.
     pub fn queue_node_values(&self, values: NodeValues) -> bool {
-        if !self.deps.consensus.leadership().is_self {
+        if !self.context.consensus.leadership().is_self {
             return false;
         }
         let (applied, selection) =
-            self.deps.store.read(|state| (state.applied_bundle_record(), state.applied_value_rules()));
+            self.context.store.read(|state| (state.applied_bundle_record(), state.applied_value_rules()));
         let hub = applied.map(|applied| applied.hub).unwrap_or_default();
-        let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
-        let mut queue = self.outbox.queue.lock();
+        let policy = self.context.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
+        let mut queue = self.queue.lock();
         if queue.hub != hub {
             queue.backlog.clear();
             queue.hub = hub;
         }
         if !queue.hub.is_empty() {
             queue.pacer.configure(&selection);
-            queue.backlog.push(values, policy.as_ref(), self.env.now());
-            self.outbox.changed.send_replace(());
+            queue.backlog.push(values, policy.as_ref(), self.context.env.now());
+            self.changed.send_replace(());
         }
         true
     }
@@ -106,7 +113,7 @@ impl Fleet {
         let (mut open, mut backoff) = (None, RETRY_BACKOFF);
         // The hub may have restarted and lost the values that this server sent earlier. So if any were sent, open a
         // stream at once. The hub's response says whether to resend the latest values.
-        let mut must_open = self.outbox.has_delivered_values_to(hub);
+        let mut must_open = self.has_delivered_values_to(hub);
         loop {
             let result = if must_open {
                 Box::pin(self.open_value_stream(hub, uplink)).await
@@ -118,8 +125,8 @@ impl Fleet {
                 Ok(stream) => {
                     must_open = false;
                     backoff.reset();
-                    open =
-                        Some(stream).filter(|_| !self.deps.store.read(|state| state.applied_value_rules().is_empty()));
+                    open = Some(stream)
+                        .filter(|_| !self.context.store.read(|state| state.applied_value_rules().is_empty()));
                 }
                 Err(SendError::Unsupported) => {
                     tracing::warn!(hub, "the hub server cannot receive the selected values: upgrade it to lictor 0.8");
@@ -127,17 +134,17 @@ impl Fleet {
                 }
                 Err(SendError::Io(error)) => {
                     tracing::debug!(hub, %error, "could not send values to the hub; retrying");
-                    sleep(with_jitter(backoff.next_delay(), self.env.random.u64())).await;
+                    sleep(with_jitter(backoff.next_delay(), self.context.env.random.u64())).await;
                 }
             }
         }
     }
 
     async fn wait_until_batch_is_due(&self, hub: &str) {
-        let mut changed = self.outbox.changed.subscribe();
+        let mut changed = self.changed.subscribe();
         loop {
             let due = {
-                let queue = self.outbox.queue.lock();
+                let queue = self.queue.lock();
                 queue
                     .backlog
                     .oldest_received_at()
@@ -147,14 +154,16 @@ impl Fleet {
             tokio::select! {
                 biased;
                 _ = changed.changed() => {}
-                () = sleep_until(self.env.to_tokio_instant(due.unwrap_or_default())), if due.is_some() => return,
+                () = sleep_until(self.context.env.to_tokio_instant(due.unwrap_or_default())),
+                    if due.is_some() => return,
             }
         }
     }
 
     async fn open_value_stream(&self, hub: &str, uplink: &Uplink) -> Result<ValueStream, SendError> {
-        let acknowledged_sequence = self.outbox.queue.lock().backlog.acknowledged_sequence();
-        let request = trailer::encode(&ValueStreamRequest { values_instance: self.instance, acknowledged_sequence });
+        let acknowledged_sequence = self.queue.lock().backlog.acknowledged_sequence();
+        let request =
+            trailer::encode(&ValueStreamRequest { values_instance: self.context.instance, acknowledged_sequence });
         let exchange = async {
             let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
             write_message(&mut stream, &SiteRequest::Ping, &request).await?;
@@ -166,7 +175,7 @@ impl Fleet {
         let ValueStreamResponse { has_no_values } =
             trailer::decode(&response).map_err(io::Error::other)?.ok_or(SendError::Unsupported)?;
         if has_no_values {
-            self.outbox.requeue_values_lost_by_hub(hub);
+            self.requeue_values_lost_by_hub(hub);
         }
         Ok(ValueStream { stream, encoder: BatchEncoder::default() })
     }
@@ -182,9 +191,9 @@ impl Fleet {
             Some(open) => open,
             None => self.open_value_stream(hub, uplink).await?,
         };
-        let now = self.env.now();
+        let now = self.context.env.now();
         let (batch, is_whole_backlog) = {
-            let mut queue = self.outbox.queue.lock();
+            let mut queue = self.queue.lock();
             if queue.hub != hub {
                 return Ok(open);
             }
@@ -194,14 +203,14 @@ impl Fleet {
             queue.backlog.peek_batch(now)
         };
         let (is_compressed, payload) = compress_if_smaller(open.encoder.encode(&batch))?;
-        let pause = self.outbox.queue.lock().pacer.record_sent_batch(payload.len(), is_whole_backlog, now);
+        let pause = self.queue.lock().pacer.record_sent_batch(payload.len(), is_whole_backlog, now);
         let head = BatchHead { is_compressed, pause_s: u32::try_from(pause.as_secs()).unwrap_or(u32::MAX) };
         let exchange = async {
             write_message(&mut open.stream, &head, &payload).await?;
             read_message_up_to(&mut open.stream, RESPONSE_BYTES_MAX).await
         };
         with_transfer_timeout(payload.len(), exchange).await?;
-        self.outbox.queue.lock().backlog.acknowledge(&batch);
+        self.queue.lock().backlog.acknowledge(&batch);
         Ok(open)
     }
 }

@@ -152,7 +152,7 @@ impl SitesWithSameLimits {
 mod tests {
     use super::*;
     use crate::acl::rules::{RuleSyntax, parse};
-    use crate::fleet::report::{Report, ReportDelta, ReportUpdate, SiteReportDetails};
+    use crate::fleet::report::{Report, SiteReportDetails};
 
     fn summary(commands: usize, hub_policy: Option<&str>) -> ReportedLimits {
         ReportedLimits {
@@ -196,14 +196,5 @@ mod tests {
         drop(reports);
         pool.evict_unused();
         assert!(pool.0.is_empty());
-    }
-
-    #[test]
-    fn a_report_update_omits_the_site_limits_if_they_are_unchanged() {
-        let old = report_with(summary(1, None));
-        let new = Report { details: SiteReportDetails { can_revert: true, ..old.details.clone() }, ..old.clone() };
-        let update = ReportUpdate { request: 0, delta: ReportDelta::between(&old, &new) };
-        assert!(!String::from_utf8(update.json_trailer()).unwrap().contains("command"));
-        assert_eq!(update.delta.apply(&old), Ok(new));
     }
 }

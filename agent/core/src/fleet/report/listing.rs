@@ -86,7 +86,7 @@ pub struct SiteOverview {
     /// The last report of the current device.
     pub report: Option<StoredReport>,
     /// Whether the site's labels have changed, but the site still runs the bundle for its old labels. See
-    /// [`super::RelabeledSites`].
+    /// `agent_fleet_rules::report::RelabeledSites`.
     pub has_outdated_items: bool,
 }
 

@@ -134,7 +134,7 @@ pub struct Report {
     /// The number of critical checks, excluding checks in maintenance mode.
     pub checks_critical: u32,
     /// The report fields that were added after version 0.7. The postcard encoding omits them, and they are sent
-    /// separately as JSON: see [`ReportUpdate::json_trailer`].
+    /// separately as JSON: see `ReportUpdate::json_trailer`.
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub details: SiteReportDetails,
 }

@@ -8,7 +8,6 @@
 //! schedule.rs    the weekly opening hours of a window
 //! calendar.rs    whether a site's window is open, and when it opens
 //! exemptions.rs  the changes that do not wait for a window
-//! restarts.rs    which nodes may restart for a release while the window is closed
 //! prefetch.rs    the content that a site downloads ahead of its window
 //! ```
 
@@ -16,14 +15,27 @@ mod calendar;
 mod exemptions;
 pub mod prefetch;
 mod record;
-mod restarts;
 mod schedule;
 #[cfg(test)]
 mod tests;
+
+use serde::{Deserialize, Serialize};
 
 pub use calendar::{SitesAwaitingWindow, WindowCalendar, WindowState, WindowStatus};
 pub use exemptions::{EmergencyLabelChange, WindowExemptions};
 pub use record::{
     Window, WindowError, delete_window_op, last_change_index, list, maintenance_windows_topic, write_window_op,
 };
-pub use restarts::{RestartPermission, RestartRules};
+
+/// Which nodes of a site may restart for a release.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestartPermission {
+    /// All nodes may restart, because the site's window is open or does not apply.
+    #[default]
+    All,
+    /// The rollout was undone. A node may restart to roll back from that rollout's release, but not to install another
+    /// one.
+    UndoOnly,
+    /// No node may restart until the maintenance window opens.
+    Nobody,
+}

@@ -257,7 +257,7 @@ fn set_site_limits(api: &Api, config: &NodeConfig) {
         value_bytes_max: Some(api.limits.kv_value_bytes_max as u64).filter(|max| *max < VALUE_BYTES_MAX as u64),
         ..limit_summary::summarize_fleet_block(&limits)
     };
-    server.fleet.set_site_limits(SiteLimits {
+    server.fleet.receiver.set_site_limits(SiteLimits {
         summary: Arc::new(summary.redact_for_hub(&config.name)),
         hub: limits.hub.clone(),
         permissions: HubPermissions::new(server.fleet.settings().hub_policy.as_deref()),
@@ -267,7 +267,7 @@ fn set_site_limits(api: &Api, config: &NodeConfig) {
         definitions: Arc::new(move |named, permissions| decode::decode(named, &limits, permissions).map(drop)),
     });
     let (listed, agent_ports) = (config.limits.forward.clone(), config.agent_ports.clone());
-    server.fleet.set_forward_policy(ForwardPolicy { listed, agent_ports });
+    server.fleet.forwards.set_forward_policy(ForwardPolicy { listed, agent_ports });
 }
 
 /// Returns the TCP ports on which an agent listens.

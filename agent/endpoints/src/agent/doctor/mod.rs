@@ -113,8 +113,14 @@ fn federation_facts(api: &Api) -> FederationFacts {
         unreachable,
         replication: replication.chain(diverging).collect(),
         is_site: !server.fleet.hubs().is_empty(),
-        offline_sites: server.fleet.sites().into_iter().filter(|site| !server.fleet.is_connected(site)).collect(),
-        pending_devices: server.fleet.pending_device_count(),
+        offline_sites: server
+            .fleet
+            .registry
+            .sites()
+            .into_iter()
+            .filter(|site| !server.fleet.connections.is_connected(site))
+            .collect(),
+        pending_devices: server.fleet.registry.pending_device_count(),
         pending_clients: server.store.read(State::pending_site_client_names),
         is_delivery_on_hold: server.store.read(|state| state.delivery_hold().is_some()),
     }

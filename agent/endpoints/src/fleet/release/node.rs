@@ -78,7 +78,7 @@ pub async fn contact_hub(
     opens_connection: bool,
 ) -> Option<ConnectionTestResponse> {
     if let Api::Server(server) = &**api {
-        return server.fleet.contact_hub(revision, opens_connection).await;
+        return server.fleet.releases.contact_hub(revision, opens_connection).await;
     }
     let path = format!("/v1/internal/hub-contact/{}?revision={revision}", escape_path(&api.identity.node_name));
     let own_api = InProcessApi::new(Arc::clone(api));
@@ -114,7 +114,7 @@ pub async fn download(api: &Arc<Api>, blob: BlobRef) -> Result<PathBuf, Download
 
 async fn fetch_remaining_chunks(api: &Arc<Api>, blob: BlobRef) -> Result<(), DownloadError> {
     let Api::Server(server) = &**api else { return copy_file_from_servers(api, blob).await };
-    while !server.fleet.fetch_release_file(blob).await? {}
+    while !server.fleet.releases.fetch_release_file(blob).await? {}
     Ok(())
 }
 

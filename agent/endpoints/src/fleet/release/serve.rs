@@ -14,7 +14,7 @@ use crate::ServerApi;
 pub(super) async fn read_chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Node(request.path_after_route()))?;
     let chunk = parse_chunk_request(request, request.parameter("digest").unwrap_or_default())?;
-    match api.fleet.read_release_chunk(chunk).await {
+    match api.fleet.releases.read_release_chunk(chunk).await {
         Ok(Some(data)) => {
             let mut response = Response::text(StatusCode::OK, data);
             response.set_header("content-type", "application/octet-stream");
@@ -35,7 +35,7 @@ pub(super) async fn query_revision_stability(api: &ServerApi, request: &Request)
     request.require(Access::Write, Resource::Node(request.path_after_route()))?;
     let revision = request.parameter("revision").unwrap_or("0").parse::<u64>();
     let revision = revision.map_err(|_| ApiError::bad_request("the ?revision= parameter must be a number"))?;
-    let contact = api.fleet.contact_hub(revision, false).await;
+    let contact = api.fleet.releases.contact_hub(revision, false).await;
     let stability =
         contact.map(|contact| RevisionQueryResponse { is_stable: contact.is_stable, restarts: contact.restarts });
     Ok(Response::json(request, api.limits.pretty, &stability))

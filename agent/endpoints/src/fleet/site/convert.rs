@@ -57,7 +57,7 @@ fn conflict_error(message: impl std::fmt::Display) -> ApiError {
 pub(super) async fn convert_datacenter_to_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     let name = request.path_after_route();
-    if api.fleet.site(name).is_some() {
+    if api.fleet.registry.site(name).is_some() {
         return site_response(api, request);
     }
     let member = api.wan.members().into_iter().find(|(server, _)| *server.datacenter == *name);

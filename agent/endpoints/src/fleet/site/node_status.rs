@@ -238,7 +238,7 @@ async fn send_status_as_long_poll(
     let leadership = api.consensus.leadership();
     if leadership.is_self {
         let message = postcard::from_bytes(&payload).map_err(|_| StatusError::Malformed)?;
-        return api.fleet.handle_node_status(node, message).await.then_some(()).ok_or(StatusError::NoLeader);
+        return api.fleet.statuses.handle_node_status(node, message).await.then_some(()).ok_or(StatusError::NoLeader);
     }
     let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;
     let head = RequestHead::CatalogAs(token, CatalogRequestHead::Status { node: node.to_owned(), is_forwarded: true });

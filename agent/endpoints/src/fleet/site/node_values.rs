@@ -137,7 +137,7 @@ async fn queue_values_at_leader(
     let leadership = api.consensus.leadership();
     if leadership.is_self {
         let values = postcard::from_bytes::<NodeValues>(&payload).ok().filter(|values| values.is_valid_for(node));
-        let is_queued = api.fleet.queue_node_values(values.ok_or(StatusError::Malformed)?);
+        let is_queued = api.fleet.outbox.queue_node_values(values.ok_or(StatusError::Malformed)?);
         return is_queued.then_some(()).ok_or(StatusError::NoLeader);
     }
     let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;

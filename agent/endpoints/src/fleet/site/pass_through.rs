@@ -42,7 +42,7 @@ pub(super) async fn forward_to_site(
             diagnostics::ENDPOINTS.join(", ")
         )));
     }
-    api.fleet.site(site).ok_or_else(|| super::api_error(SiteChangeError::Unknown(site.to_owned())))?;
+    api.fleet.registry.site(site).ok_or_else(|| super::api_error(SiteChangeError::Unknown(site.to_owned())))?;
     let mut query = request.query.clone();
     query.retain(|(name, _)| FORWARDED_PARAMETERS.contains(&name.as_str()));
     let wants_prometheus = endpoint == "metrics" && request.wants_prometheus();

@@ -38,7 +38,7 @@ async fn run_blocking_query<T: PartialEq>(
     query: impl Fn() -> T,
 ) -> Result<ReadResult<T>, ApiError> {
     let deadline = Instant::now() + options.wait;
-    let mut sites = api.fleet.site_changes();
+    let mut sites = api.fleet.connections.site_changes();
     let mut records = api.store.watch(&[Topic::documents(Collection::Site), Topic::documents(Collection::Rollout)]);
     let evaluate = || -> (Index, T) { (api.fleet.blocking_query_index(options.index), query()) };
     if options.index > 0 {
@@ -122,7 +122,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     })?;
     let after = request.parameter("after").unwrap_or_default();
     let page = || {
-        let mut sites = api.fleet.site_overviews();
+        let mut sites = api.fleet.reports.site_overviews();
         sites.retain(|site| query.matches(site));
         let total = sites.len();
         let page = sites.into_iter().skip_while(|site| site.name.as_str() <= after).take(limit.unwrap_or(usize::MAX));
@@ -140,7 +140,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Read, Resource::Operator)?;
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, || {
-        api.fleet.site_overview(request.path_after_route())
+        api.fleet.reports.site_overview(request.path_after_route())
     })
     .await?;
     let site = found
@@ -151,13 +151,13 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 pub(super) async fn show_fleet_summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let current = || summarize(&api.fleet.site_overviews(), api.store.read(State::is_hub));
+    let current = || summarize(&api.fleet.reports.site_overviews(), api.store.read(State::is_hub));
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
     Ok(found.json(api, request, &found.value))
 }
 
 pub(super) async fn list_site_limits(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let current = || SitesWithSameLimits::group_sites(&api.fleet.site_overviews());
+    let current = || SitesWithSameLimits::group_sites(&api.fleet.reports.site_overviews());
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
     Ok(found.json(api, request, &found.value))
 }

@@ -93,7 +93,7 @@ pub(crate) fn require_route_open_to_site(api: &ServerApi, request: &Request, rou
 /// selects that version, so the hub may not write that key.
 pub(crate) fn authorize_plugin_version_change(api: &ServerApi, request: &Request, key: &str) -> Result<(), ApiError> {
     match key.strip_prefix(plugin::KEY_PREFIX).filter(|_| is_delegated_token(request.authorizer.token())) {
-        Some(name) if !api.fleet.hub_may_replace_plugin(name) => {
+        Some(name) if !api.fleet.receiver.hub_may_replace_plugin(name) => {
             let message = format!(
                 "{PERMISSION_DENIED_MESSAGE}: the hub may not replace the plugin {name:?} of datacenter {}: assign the plugin in the \
                  fleet directory, or add it to fleet.replaceable_plugins on the site's servers",

@@ -9,7 +9,7 @@ use crate::ServerApi;
 /// Returns the current values of all sites in the Prometheus text format. Needs no leader.
 pub(super) async fn serve_prometheus_values(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let selector = super::query::parse_label_selector(request)?;
-    let mut response = Response::text(StatusCode::OK, api.fleet.values_for_prometheus(&selector).await);
+    let mut response = Response::text(StatusCode::OK, api.fleet.values.values_for_prometheus(&selector).await);
     response.set_header("content-type", "text/plain; version=0.0.4; charset=utf-8");
     Ok(response)
 }
@@ -17,6 +17,6 @@ pub(super) async fn serve_prometheus_values(api: &ServerApi, request: &Request) 
 pub(super) async fn show_recent(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let site = request.path_after_route();
     let values =
-        api.fleet.recent_values(site).ok_or_else(|| super::api_error(SiteChangeError::Unknown(site.into())))?;
+        api.fleet.values.recent_values(site).ok_or_else(|| super::api_error(SiteChangeError::Unknown(site.into())))?;
     Ok(Response::json(request, api.limits.pretty, &values))
 }

@@ -4,10 +4,9 @@ use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, are_acls_unenforced_since_upgrade};
 use crate::ca::enrollment::{lift_revocation_op, revoke_node_op, store_initial_ca_op, trust_datacenter_ca_op};
 use crate::ca::rotation::{remove_former_ca, rotate};
-use crate::level::{RAFT_RECOVERY_LEVEL, raise_level_command};
-use crate::state::tables::{DocumentOp, RestoreChunk};
+use crate::level::raise_level_command;
+use crate::state::tables::DocumentOp;
 use crate::state::test_harness::{StateHarness, ca, cluster_with_documents, restore, write};
-use crate::state::{Command, Reply, snapshot};
 
 #[test]
 fn a_replacement_cluster_adopts_the_ca_of_the_backup_and_keeps_all_revocations() {

@@ -28,23 +28,23 @@ async fn send_report_delta(stream: &mut Box<dyn Stream>, request: u64, old: &Rep
 async fn a_hub_sanitizes_site_reports_and_limits_their_rate_and_size() {
     let ((hub, invitation), empty) = (start_hub(false).await, Report::default());
     let (site, fleet) = (CompromisedSite::join(&hub, &invitation, "shop").await, &hub.api().fleet);
-    let (mut stream, mut changes) = (open_report_stream(&site).await, fleet.site_changes());
+    let (mut stream, mut changes) = (open_report_stream(&site).await, fleet.connections.site_changes());
     let started = tokio::time::Instant::now();
     for applied in 1..=31 {
         send_report_delta(&mut stream, applied, &empty, &Report { applied, ..report_with_failing_check("a\x1b[2J") })
             .await;
     }
-    changes.wait_for(|_| fleet.report("shop").is_some_and(|stored| stored.report.applied == 31)).await.unwrap();
+    changes.wait_for(|_| fleet.reports.report("shop").is_some_and(|stored| stored.report.applied == 31)).await.unwrap();
     assert!(started.elapsed() >= Duration::from_secs(4), "a burst of 30, then one in 5 seconds");
     let expected = Report { applied: 31, problem_count: 1, ..report_with_failing_check("a [2J") };
-    assert_eq!(*fleet.report("shop").unwrap().report, expected);
+    assert_eq!(*fleet.reports.report("shop").unwrap().report, expected);
 
     let respond = async {
         let request = split_message(&read_message(&mut stream).await.unwrap()).unwrap().0;
         send_report_delta(&mut stream, request, &expected, &empty).await;
     };
-    assert_eq!(tokio::join!(fleet.refresh_report("shop"), respond).0, Ok(Arc::new(empty.clone())));
-    assert_eq!(fleet.refresh_report("nowhere").await, Err(RefreshError::Offline));
+    assert_eq!(tokio::join!(fleet.reports.refresh_report("shop"), respond).0, Ok(Arc::new(empty.clone())));
+    assert_eq!(fleet.reports.refresh_report("nowhere").await, Err(RefreshError::Offline));
 
     for (name, old, new) in [
         ("a", &empty, &report_with_failing_check(&"x".repeat(5_000))),
@@ -55,7 +55,7 @@ async fn a_hub_sanitizes_site_reports_and_limits_their_rate_and_size() {
         let mut stream = open_report_stream(&site).await;
         send_report_delta(&mut stream, 0, old, new).await;
         assert!(site.uplink.closed().await.contains("the site's report"), "{name}");
-        assert_eq!(fleet.report(name), None);
+        assert_eq!(fleet.reports.report(name), None);
     }
 }
 

@@ -60,7 +60,7 @@ impl ForwardSession {
         let request = ForwardRequest { accessor, target, requested_time_limit: time_limit };
         let record = AuditedPortForward::new(&api, ConnectionSide::AtHub { site: &site, client }, &request);
         let opened = match require_forward_permission(&token) {
-            Ok(()) => api.fleet.open_port_forward(&site, &request).await,
+            Ok(()) => api.fleet.forwards.open_port_forward(&site, &request).await,
             Err(refusal) => Err(refusal),
         };
         let (remote, slot) = opened.inspect_err(|refusal| record.record_refusal(*refusal))?;

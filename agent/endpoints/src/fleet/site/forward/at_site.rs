@@ -36,7 +36,7 @@ pub(crate) async fn forward_port_for_hub(
     };
     write_reply(&mut remote, Ok(())).await;
     let revoked = async {
-        let mut policy = api.fleet.watch_forward_policy();
+        let mut policy = api.fleet.forwards.watch_forward_policy();
         // Ignore the result. An error means that the agent is stopping, which also ends the connection.
         drop(policy.wait_for(|policy| !policy.lists_target(&request.target) || !is_managed_by(&api, &hub)).await);
     };
@@ -44,7 +44,7 @@ pub(crate) async fn forward_port_for_hub(
 }
 
 fn is_managed_by(api: &ServerApi, hub: &str) -> bool {
-    api.fleet.managing_hub().as_deref() == Some(hub)
+    api.fleet.receiver.managing_hub().as_deref() == Some(hub)
 }
 
 /// Authorizes a request, and returns the addresses of its target.
@@ -53,7 +53,7 @@ fn authorize(api: &ServerApi, hub: &str, request: &ForwardRequest) -> Result<Vec
     if !is_managed_by(api, hub) {
         return Err(Refusal::OtherHub);
     }
-    let policy = api.fleet.watch_forward_policy().borrow().clone();
+    let policy = api.fleet.forwards.watch_forward_policy().borrow().clone();
     policy.resolve_target(&request.target, &api.identity.node_name, &api.gossip.roster().members, is_local)
 }
 
@@ -62,7 +62,7 @@ async fn connect(
     hub: &str,
     request: &ForwardRequest,
 ) -> Result<(Box<dyn Stream>, PortForwardSlot), Refusal> {
-    let (addresses, slot) = (authorize(api, hub, request)?, api.fleet.admit_port_forward()?);
+    let (addresses, slot) = (authorize(api, hub, request)?, api.fleet.forwards.admit_port_forward()?);
     let mut refusal = Refusal::Unreachable;
     for address in addresses {
         match timeout(CONNECT_TIMEOUT, api.env.network.connect(address)).await {

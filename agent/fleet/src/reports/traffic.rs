@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_uplink::Uplink;
 use tokio::time::sleep;
 
-use crate::Fleet;
+use super::Reports;
 
 const TRAFFIC_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -16,9 +16,9 @@ const TRAFFIC_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// hours.
 const TRAFFIC_UPDATE_THRESHOLD_BYTES: u64 = 100_000;
 
-impl Fleet {
+impl Reports {
     /// Counts the traffic of a site's connection for as long as the future is polled.
-    pub(super) async fn count_traffic_periodically(&self, site: &str, uplink: &Uplink) -> Infallible {
+    pub(crate) async fn count_traffic_periodically(&self, site: &str, uplink: &Uplink) -> Infallible {
         loop {
             sleep(TRAFFIC_CHECK_INTERVAL).await;
             if uplink.uncounted_bytes() >= TRAFFIC_UPDATE_THRESHOLD_BYTES {

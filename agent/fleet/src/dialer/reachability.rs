@@ -14,14 +14,14 @@ use agent_core::fleet::wire::{SiteRequest, UPLINK_TEST_CLOSE_REASON};
 use agent_uplink::{DialOptions, Dialer, Transport, Uplink};
 use tokio::time::timeout;
 
-use crate::Fleet;
+use super::HubDialer;
 
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_RESPONSE_BYTES_MAX: usize = 16;
 
-impl Fleet {
+impl HubDialer {
     /// Tests the uplink to the hub `name`.
-    pub(super) async fn test_uplink(&self, name: &str) -> UplinkTestResult {
+    pub(crate) async fn test_uplink(&self, name: &str) -> UplinkTestResult {
         if self.can_open_connection(name).await {
             return UplinkTestResult::NewConnection;
         }
@@ -33,12 +33,13 @@ impl Fleet {
     }
 
     /// Whether a new connection to any address of the hub works.
-    pub(super) async fn can_open_connection(&self, name: &str) -> bool {
+    pub(crate) async fn can_open_connection(&self, name: &str) -> bool {
         let Some((dialer, _)) = self.endpoint.borrow().clone() else { return false };
         // Dial from a new UDP port, so that firewalls see a new flow. If no port can be bound, use the existing one: a
         // lack of file descriptors must not count as an uplink failure.
         let dialer = dialer.with_new_port().unwrap_or(dialer);
-        let hub = self.deps.store.read(|state| state.hub(name)).map(|record| record.content.known).unwrap_or_default();
+        let hub =
+            self.context.store.read(|state| state.hub(name)).map(|record| record.content.known).unwrap_or_default();
         let open = self.connections.local_route(name).map(|route| route.uplink);
         let prefer = open.as_ref().map_or(Transport::Quic, Uplink::transport);
         let (mut addresses, current) = (self.hub_addresses(name, &hub), open.map(|open| open.address().to_string()));
@@ -53,16 +54,16 @@ impl Fleet {
 
     /// Opens a test connection to one address of the hub `name`, and returns the transport that works. If the first
     /// transport stalls after the handshake, tries the other transport, as a real connection attempt does.
-    pub(super) async fn test_connection_to_address(
+    pub(crate) async fn test_connection_to_address(
         &self,
         dialer: &Dialer,
         name: &str,
         address: &str,
         prefer: Transport,
     ) -> Option<Transport> {
-        let hub = self.deps.store.read(|state| state.hub(name))?.content.known;
+        let hub = self.context.store.read(|state| state.hub(name))?.content.known;
         for prefer in [prefer, prefer.other()] {
-            let (keep_alive, proxy) = (self.settings.keep_alive, self.settings.proxy.clone());
+            let (keep_alive, proxy) = (self.context.settings.keep_alive, self.context.settings.proxy.clone());
             let dialed = Box::pin(dialer.dial_hub(address, &DialOptions { keep_alive, prefer, proxy })).await;
             let log = |error: &dyn Display| tracing::debug!(hub = name, address, %error, "a test connection failed");
             let uplink = dialed.inspect_err(|error| log(error)).ok()?;

@@ -6,37 +6,23 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use crate::fleet::desired::{Items, Revision, RevisionId};
-use crate::fleet::registry::Site;
-use crate::fleet::release::transfer::release_part_for_bundle_item;
-use crate::fleet::report::Report;
-use crate::fleet::rollout::{Phase, Rollout};
-use crate::state::State;
-use crate::state::tables::UnixMs;
+use agent_core::fleet::desired::{Items, Revision, RevisionId};
+use agent_core::fleet::registry::Site;
+use agent_core::fleet::release::transfer::release_part_for_bundle_item;
+use agent_core::fleet::report::Report;
+use agent_core::fleet::rollout::{Phase, Rollout};
+use agent_core::fleet::window::RestartPermission;
+use agent_core::state::State;
+use agent_core::state::tables::UnixMs;
 
 /// A new site's first revision may include a release, and nodes must restart to install it. For this long after the
 /// site was admitted, they may do so without waiting for the maintenance window.
 const NEW_SITE_GRACE_PERIOD_MS: u64 = 3_600_000;
 
-/// Which nodes of a site may restart for a release.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RestartPermission {
-    /// All nodes may restart, because the site's window is open or does not apply.
-    #[default]
-    All,
-    /// The rollout was undone. A node may restart to roll back from that rollout's release, but not to install another
-    /// one.
-    UndoOnly,
-    /// No node may restart until the maintenance window opens.
-    Nobody,
-}
-
 /// The rules for restarting a site's nodes while its maintenance window is closed.
 ///
 /// The rules depend on the latest rollout and the delivery hold, like the sites' target revisions. Callers can
-/// therefore cache them until [`crate::fleet::rollout::TargetRevisions::last_change_index`] changes.
+/// therefore cache them until [`agent_core::fleet::rollout::TargetRevisions::last_change_index`] changes.
 #[derive(Debug, Default)]
 pub struct RestartRules {
     /// The latest rollout.
@@ -161,19 +147,19 @@ fn releases_for_site(revision: Option<&Revision>, name: &str, site: &Site) -> Op
 
 #[cfg(test)]
 mod tests {
-    use agent_fleet_rules::rollout::Sites;
+    use agent_core::fleet::Labels;
+    use agent_core::fleet::blob::BlobRef;
+    use agent_core::fleet::desired::{Assignment, Item, ItemKind, RevisionHeader};
+    use agent_core::fleet::release::ReleasePart;
+    use agent_core::fleet::rollout::Policy;
+    use agent_core::fleet::window::EmergencyLabelChange;
+    use agent_core::fleet::window::RestartPermission::{All, Nobody, UndoOnly};
+    use agent_core::state::tables::{Document, DocumentOp};
+    use agent_core::state::{Command, Proposal, Reply, apply};
 
-    use super::RestartPermission::{All, Nobody, UndoOnly};
     use super::*;
-    use crate::fleet::Labels;
-    use crate::fleet::blob::BlobRef;
-    use crate::fleet::desired::{Assignment, Item, ItemKind, RevisionHeader};
-    use crate::fleet::release::ReleasePart;
-    use crate::fleet::rollout::Policy;
-    use crate::fleet::rollout::operations::{Action, StartRequest, change_latest_rollout, start};
-    use crate::fleet::window::EmergencyLabelChange;
-    use crate::state::tables::{Document, DocumentOp};
-    use crate::state::{Command, Proposal, Reply, apply};
+    use crate::rollout::Sites;
+    use crate::rollout::operations::{Action, StartRequest, change_latest_rollout, start};
 
     #[derive(Default)]
     struct Hub {

@@ -10,23 +10,23 @@ use agent_runtime::env::Stream;
 use agent_uplink::{Transport, Uplink};
 use tokio::time::sleep;
 
-use crate::Fleet;
+use super::HubDialer;
 
 /// The close reason that a site sends when it closes its QUIC connection to move to TCP.
-pub(super) const MOVE_TO_TCP_REASON: &str = "the site reconnects over TCP, which is cheaper behind its NAT";
+pub(crate) const MOVE_TO_TCP_REASON: &str = "the site reconnects over TCP, which is cheaper behind its NAT";
 
 /// A site's connection to a hub.
 #[derive(Clone, Copy)]
-pub(super) struct HubConnectionRef<'a> {
+pub(crate) struct HubConnectionRef<'a> {
     pub hub: &'a str,
     /// The address that the site has dialed.
     pub address: &'a str,
     pub uplink: &'a Uplink,
 }
 
-impl Fleet {
+impl HubDialer {
     /// Records a connection's keepalive interval for the site's report.
-    pub(super) fn set_keep_alive_interval(&self, hub: &str, interval: Duration) {
+    pub(crate) fn set_keep_alive_interval(&self, hub: &str, interval: Duration) {
         self.keep_alive_intervals.send_if_modified(|all| all.insert(hub.to_owned(), interval) != Some(interval));
     }
 
@@ -34,9 +34,9 @@ impl Fleet {
     ///
     /// Returns only when the site should move to TCP. In that case, closes the connection with [`MOVE_TO_TCP_REASON`],
     /// and returns the close reason.
-    pub(super) async fn adapt_keep_alive(&self, path: HubConnectionRef<'_>, tcp: TcpFallback) -> String {
+    pub(crate) async fn adapt_keep_alive(&self, path: HubConnectionRef<'_>, tcp: TcpFallback) -> String {
         let (HubConnectionRef { hub, uplink, .. }, limit) =
-            (path, tcp.next_keep_alive_interval(self.settings.keep_alive));
+            (path, tcp.next_keep_alive_interval(self.context.settings.keep_alive));
         if uplink.transport() == Transport::Tcp {
             return std::future::pending().await;
         }
@@ -44,8 +44,9 @@ impl Fleet {
         sleep(FIRST_PROBE_DELAY).await;
         loop {
             let (interval, settled) = (search.interval(), search.settled_interval());
-            let is_shortened =
-                keep_alive::run_one_interval(&self.env, uplink, &SiteRequest::Ping, &mut search).await.is_shortened;
+            let is_shortened = keep_alive::run_one_interval(&self.context.env, uplink, &SiteRequest::Ping, &mut search)
+                .await
+                .is_shortened;
             if search.settled_interval() < settled {
                 tracing::warn!(
                     hub,
@@ -54,7 +55,7 @@ impl Fleet {
                     search.interval()
                 );
             }
-            if is_shortened && search.is_tcp_cheaper_than_quic() && tcp.is_allowed(self.env.now()) {
+            if is_shortened && search.is_tcp_cheaper_than_quic() && tcp.is_allowed(self.context.env.now()) {
                 let is_tcp_open = tokio::select! {
                     biased;
                     is_open = self.can_connect_over_tcp(path) => is_open,
@@ -80,7 +81,7 @@ impl Fleet {
 }
 
 /// Answers a site's ping. If `ping_trailer` contains a `NatProbe`, first waits for the delay that the probe requests.
-pub(super) async fn answer_ping(uplink: &Uplink, ping_trailer: &[u8], stream: Box<dyn Stream>) -> io::Result<()> {
+pub(crate) async fn answer_ping(uplink: &Uplink, ping_trailer: &[u8], stream: Box<dyn Stream>) -> io::Result<()> {
     let Some(probe) = keep_alive::answer_ping(ping_trailer, stream).await? else { return Ok(()) };
     let received = uplink.traffic_counters().bytes_received;
     // QUIC's idle timer started when the probe arrived, but sending the reply has just restarted it. QUIC would

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::Fleet;
+use super::Reports;
 use crate::changed_sites::ChangedSites;
 
 /// The minimum time between two Raft writes that add the sites' rejections and reverts to the history.
@@ -32,7 +32,7 @@ const SITES_PER_WRITE_MAX: usize = 500;
 /// The rejections and reverts that sites have reported. Every hub server collects them, so that a new leader can record
 /// those that its predecessor missed.
 #[derive(Default)]
-pub(super) struct ReportedFailures {
+pub(crate) struct ReportedFailures {
     /// The last failure of each site, with an `is_pending` flag. A failure is pending until the leader has made sure
     /// that the history contains it.
     by_site: Mutex<BTreeMap<String, (Change, bool)>>,
@@ -41,7 +41,7 @@ pub(super) struct ReportedFailures {
 
 impl ReportedFailures {
     /// Stores the failure that `report` contains, unless it equals the site's last failure.
-    pub(super) fn observe_report(&self, site: &str, report: &Report) {
+    pub(crate) fn observe_report(&self, site: &str, report: &Report) {
         let Some(failure) = Change::from_reported_failure(site, report) else { return };
         let mut by_site = self.by_site.lock();
         if by_site.get(site).is_none_or(|(known, _)| *known != failure) {
@@ -77,30 +77,22 @@ struct RecordedLateFailures {
     sites: BTreeSet<String>,
 }
 
-impl Fleet {
-    /// Returns `ops` together with the history events that describe them. Use this for changes that the hub itself
-    /// makes.
-    pub(super) fn with_history_events(&self, ops: Vec<DocumentOp>) -> Vec<DocumentOp> {
-        self.deps
-            .store
-            .read(|state| history::add_history_events(state, ops, &ChangeOrigin::hub(self.env.clock.wall_ms())))
-    }
-
+impl Reports {
     /// Records reported failures while this server is the leader.
-    pub(super) async fn record_reported_failures(&self, leader: Leader) {
+    pub(crate) async fn record_reported_failures(&self, leader: Leader) {
         loop {
-            let batch = self.reported_failures.next_batch();
+            let batch = self.failures.next_batch();
             if batch.is_empty() {
-                self.reported_failures.added.notified().await;
+                self.failures.added.notified().await;
                 continue;
             }
-            let ops = self.deps.store.read(|state| {
-                ops_to_record_reported_failures(state, &batch, &ChangeOrigin::hub(self.env.clock.wall_ms()))
+            let ops = self.context.store.read(|state| {
+                ops_to_record_reported_failures(state, &batch, &ChangeOrigin::hub(self.context.env.clock.wall_ms()))
             });
             // If the write fails, the batch stays pending and is retried. The error is not logged, because other tasks
             // report why the hub cannot write.
             if ops.is_empty() || matches!(leader.write_documents(ops).await, Ok(true)) {
-                self.reported_failures.mark_recorded(&batch);
+                self.failures.mark_recorded(&batch);
             }
             sleep(WRITE_INTERVAL).await;
         }
@@ -108,17 +100,20 @@ impl Fleet {
 
     /// Adds a history event for each site that fails after a rollout is complete. Does so only while this server is the
     /// leader.
-    pub(super) async fn record_post_rollout_failures(&self) {
+    pub(crate) async fn record_post_rollout_failures(&self) {
         let mut recorded = RecordedLateFailures::default();
         loop {
-            self.leader_scope().run_for_one_term(|leader| self.record_late_failures(leader, &mut recorded)).await;
+            self.context
+                .leader_scope()
+                .run_for_one_term(|leader| self.record_late_failures(leader, &mut recorded))
+                .await;
         }
     }
 
     async fn record_late_failures(&self, leader: Leader, recorded: &mut RecordedLateFailures) {
         let mut records =
-            self.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
-        let (mut sites, mut changed) = (self.site_changes(), self.changed_sites());
+            self.context.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
+        let (mut sites, mut changed) = (self.connections.site_changes(), self.connections.changed_sites());
         loop {
             sites.mark_unchanged();
             let may_have_more = self.record_late_failures_batch(&leader, recorded, &mut changed).await;
@@ -144,13 +139,13 @@ impl Fleet {
         recorded: &mut RecordedLateFailures,
         changed: &mut ChangedSites,
     ) -> bool {
-        let latest = self.deps.store.read(State::rollout_head).map(|head| head.rollout);
+        let latest = self.context.store.read(State::rollout_head).map(|head| head.rollout);
         let Some(rollout) = latest.filter(|rollout| rollout.phase == Phase::Complete) else { return false };
         if recorded.rollout != rollout.id {
             *recorded = RecordedLateFailures { rollout: rollout.id, sites: BTreeSet::new() };
             changed.mark_all_changed();
         }
-        let visit = self.deps.store.read(|state| changed.take_changes(state));
+        let visit = self.context.store.read(|state| changed.take_changes(state));
         let (names, failures): (Vec<String>, Vec<Change>) =
             failures_after_rollout(&rollout, &self.overviews_of_selected_sites(&visit))
                 .into_iter()
@@ -165,8 +160,8 @@ impl Fleet {
         if names.is_empty() {
             return false;
         }
-        let origin = ChangeOrigin::hub(self.env.clock.wall_ms());
-        let ops = self.deps.store.read(|state| {
+        let origin = ChangeOrigin::hub(self.context.env.clock.wall_ms());
+        let ops = self.context.store.read(|state| {
             history::append_history_ops(
                 state,
                 Vec::new(),
