@@ -189,7 +189,10 @@ impl MainLoop {
                 tracing::info!("the servers have a new CA: restarting the agent with its new certificate");
                 Some(ExitReason::Restart)
             }
-            Event::OtherRelease => Some(ExitReason::Restart),
+            Event::OtherRelease => {
+                agent.hub.record_planned_restart().await;
+                Some(ExitReason::Restart)
+            }
             Event::RaftStopped(reason) => {
                 tracing::error!(error = %reason, "Raft has stopped because of an error; shutting down the agent");
                 crash_log::set_fatal_error(format!("Raft stopped because of an error: {reason}"));

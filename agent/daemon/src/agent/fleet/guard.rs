@@ -43,6 +43,9 @@ const FALLBACK_FILES_TOTAL_BYTES_MAX: u64 = 1 << 20;
 
 const API_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a restart waits until it is recorded as planned. Otherwise it counts like any other restart.
+const PLANNED_RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
+
 /// Loads the `DefinitionSafeguard`, which tracks whether new definitions harm this node, and counts this start in it on
 /// disk.
 ///
@@ -57,6 +60,19 @@ pub(super) async fn load_safeguard_and_count_start(
     let guard = read.await.ok()??.count_restart(stored, Instant::START);
     save_safeguard_file(data_dir, guard.as_ref()).await;
     guard
+}
+
+impl HubDefinitions {
+    /// Keeps the next start from counting as a crash of the hub's definitions.
+    pub(in crate::agent) async fn record_planned_restart(&self) {
+        let record = async {
+            if let Some(guard) = &mut self.inputs.lock().await.guard {
+                guard.is_restart_planned = true;
+                save_safeguard_file(self.data_dir.as_deref(), Some(guard)).await;
+            }
+        };
+        let _ = timeout(PLANNED_RESTART_DELAY_MAX, record).await;
+    }
 }
 
 /// Updates and saves the `DefinitionSafeguard` when the node receives new definitions. Call this before those

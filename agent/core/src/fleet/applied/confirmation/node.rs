@@ -70,6 +70,9 @@ pub struct DefinitionSafeguard {
     items: String,
     timeout: ConfirmationTimeout,
     restarts: u32,
+    /// Whether the agent is restarting to run another release, which says nothing about its definitions.
+    #[serde(default)]
+    pub is_restart_planned: bool,
     /// The number of times that the node has suspended the new definitions and run `fallback` instead.
     suspensions: u32,
     suspension: Option<FallbackCause>,
@@ -103,6 +106,7 @@ impl DefinitionSafeguard {
             items: new.items.clone(),
             timeout: new.unconfirmed.unwrap_or_default(),
             restarts: 0,
+            is_restart_planned: false,
             suspensions: 0,
             suspension: None,
             timers: SafeguardTimers::new(now),
@@ -115,7 +119,8 @@ impl DefinitionSafeguard {
     /// Returns `None` if `self` was created for other definitions than `stored`. That can happen because the agent
     /// saves `self` before it saves the new definitions, and may stop between the two writes.
     pub fn count_restart(mut self, stored: &NodeDefinitions, now: Instant) -> Option<DefinitionSafeguard> {
-        (self.restarts, self.timers) = (self.restarts.saturating_add(1), SafeguardTimers::new(now));
+        let is_counted = !std::mem::take(&mut self.is_restart_planned);
+        (self.restarts, self.timers) = (self.restarts.saturating_add(is_counted.into()), SafeguardTimers::new(now));
         if self.restarts > RESTARTS_MAX && self.suspension.is_none() {
             self.suspend_new_definitions(FallbackCause::Restarts, now);
         }

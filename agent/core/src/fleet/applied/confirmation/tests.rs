@@ -390,6 +390,16 @@ fn a_node_falls_back_to_its_previous_definitions_at_the_fourth_restart() {
 }
 
 #[test]
+fn restarts_into_another_release_do_not_count_against_new_definitions() {
+    let (_, new, mut guard) = definitions_and_safeguard();
+    for crashes in 1..=4 {
+        guard.is_restart_planned = true;
+        guard = restart(restart(guard, &new), &new);
+        assert_eq!(guard.active_fallback(&new).is_some(), crashes == 4);
+    }
+}
+
+#[test]
 fn the_leader_reverts_a_revision_only_if_a_node_reports_a_failure_with_that_revision() {
     let (_, new, guard) = definitions_and_safeguard();
     let guard = (0..4).fold(guard, |guard, _| restart(guard, &new));
