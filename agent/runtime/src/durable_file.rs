@@ -24,34 +24,29 @@ pub fn add_file_name_to_error(path: &Path, error: &io::Error) -> io::Error {
 
 /// Replaces a file atomically. Only the file's owner can read the new file.
 pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
-    let folder = path.parent().expect("a stored record has a parent directory");
-    fs::create_dir_all(folder)?;
-    let beside = path.with_extension("tmp");
     // The file is private because services and checks are stored with their tokens.
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-    file.write_all(bytes)?;
-    if durability == Durability::Synced {
-        file.sync_all()?;
-    }
-    fs::rename(&beside, path)?;
-    if durability == Durability::Synced {
-        fs::File::open(folder)?.sync_all()?;
-    }
-    Ok(())
+    write_and_rename(&path.with_extension("tmp"), path, bytes, durability)
 }
 
 /// Atomically replaces a file that only its owner may read, and creates its directory if necessary.
 pub fn replace_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    write_and_rename(&path.with_added_extension("tmp"), path, bytes, Durability::Synced)
+}
+
+fn write_and_rename(beside: &Path, path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
     // A bare file name has an empty parent, so use the working directory in that case.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::create_dir_all(folder)?;
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".tmp");
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
+    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(beside)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&beside, path)?;
-    fs::File::open(folder)?.sync_all()
+    if durability == Durability::Synced {
+        file.sync_all()?;
+    }
+    fs::rename(beside, path)?;
+    if durability == Durability::Synced {
+        fs::File::open(folder)?.sync_all()?;
+    }
+    Ok(())
 }
 
 /// The CRC-32 of `bytes`.

@@ -4,16 +4,15 @@
 //! readable only by the agent. Files are replaced atomically. A file that does not match its digest is removed, and the
 //! least recently used files are evicted. Everything can be downloaded again.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use agent_core::digest::Digest;
 use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_core::state::tables::UnixMs;
-use agent_runtime::durable_file::add_file_name_to_error;
+use agent_runtime::durable_file::{Durability, add_file_name_to_error, replace};
 use agent_runtime::mirrored;
 use agent_runtime::task::spawn_blocking;
 use bytes::Bytes;
@@ -59,7 +58,7 @@ impl PluginDiskCache {
     pub(crate) async fn store_file(&self, digest: Digest, bytes: Bytes, now_ms: UnixMs) -> io::Result<()> {
         let path = self.path(&digest);
         run_blocking(move || {
-            write(&path, &bytes)?;
+            replace(&path, &bytes, Durability::Synced).map_err(|error| add_file_name_to_error(&path, &error))?;
             touch(&path, now_ms)?;
             evict_least_recently_used(path.parent().expect("a cached plugin file has a parent directory"), &path)
         })
@@ -124,21 +123,6 @@ fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
-}
-
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folder = path.parent().expect("a cached plugin file has a parent directory");
-    let replace = || {
-        fs::create_dir_all(folder)?;
-        let beside = path.with_extension("tmp");
-        let mut options = OpenOptions::new();
-        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&beside, path)?;
-        File::open(folder)?.sync_all()
-    };
-    replace().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
 /// Sets a cached file's modification time to record when the file was last used.
