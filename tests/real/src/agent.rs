@@ -214,11 +214,28 @@ impl Agent {
 
     /// Runs a `lictor` command against this agent. Returns whether it succeeded, and its output.
     pub fn run_cli(&self, words: &[&str]) -> (bool, String) {
+        let (code, output) = self.run_cli_for_code(words);
+        (code == Some(0), output)
+    }
+
+    /// Runs a command against this agent. Returns its exit code, and its standard output followed by standard error.
+    pub fn run_cli_for_code(&self, words: &[&str]) -> (Option<i32>, String) {
         let address = format!("http://{}:8500", self.address);
         let ran = Command::new(Binary::Lictor.path()).args(words).env("CONSUL_HTTP_ADDR", address).output();
         let ran = ran.expect("the binary can be started");
-        let said = [ran.stdout, ran.stderr].concat();
-        (ran.status.success(), String::from_utf8_lossy(&said).into_owned())
+        (ran.status.code(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
+    }
+
+    /// Runs a command that must succeed, and returns its output.
+    pub fn run_cli_ok(&self, words: &[&str]) -> String {
+        let (succeeded, output) = self.run_cli(words);
+        assert!(succeeded, "{words:?}: {output}");
+        output
+    }
+
+    /// Runs `invite`, and returns the invitation without the notes that follow it.
+    pub fn invite(&self, flags: &[&str]) -> String {
+        self.run_cli_ok(&[&["invite"], flags].concat()).lines().next().expect("an invitation").to_owned()
     }
 
     /// The process id.

@@ -13,6 +13,7 @@ pub mod command_case;
 pub mod devices;
 pub mod guests;
 pub mod http;
+mod hub;
 pub mod long_faults;
 pub mod machines;
 pub mod namespaces;

@@ -59,9 +59,7 @@ impl DataDirectories {
 
 /// Runs a command with the management token, and returns its output.
 fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.run_cli(&[words, &["-token", ROOT_TOKEN]].concat());
-    assert!(succeeded, "{words:?}: {output}");
-    output
+    agent.run_cli_ok(&[words, &["-token", ROOT_TOKEN]].concat())
 }
 
 fn invite(hub: &Agent, more: &[&str]) -> String {

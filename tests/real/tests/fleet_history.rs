@@ -1,9 +1,5 @@
 //! Tests the event history of a hub with real sites. The default ACL policy is `deny`.
 
-use std::fs;
-use std::path::{Path, PathBuf};
-
-use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{Connection, get, request};
 use real::pool::poll_until;
@@ -17,18 +13,12 @@ struct Hub {
     accessor: String,
 }
 
-fn start_server(root: &Path, name: &str, more: &[&str]) -> Agent {
-    let arguments = [&["-server", "-bootstrap", "-datacenter", name], more].concat();
-    Agent::start_member(root, name, unique_address(), &[], &arguments)
-}
-
 impl Hub {
     fn start() -> Hub {
         let root = tempfile::tempdir().expect("a temporary directory");
         let tokens = format!(r#"initial_management = "{TOKEN}" agent = "{TOKEN}""#);
         let acl = format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#);
-        let mut agent = start_server(root.path(), "hub", &[&acl]);
-        agent.wait_for_leadership();
+        let agent = Agent::start_datacenter(root.path(), "hub", &[&acl]);
         let mut hub = Hub { root, agent, accessor: String::new() };
         let token = hub.json("acl token read", &["-self"]);
         hub.accessor = token["AccessorID"].as_str().expect("an accessor ID").to_owned();
@@ -52,7 +42,11 @@ impl Hub {
 
     fn start_site(&self, name: &str, invitation_flags: &[&str]) -> Agent {
         let invitation = self.run("invite", &[&["-site"], invitation_flags].concat());
-        start_server(self.root.path(), name, &["-retry-join-wan", invitation.lines().next().expect("an invitation")])
+        Agent::start_datacenter(
+            self.root.path(),
+            name,
+            &["-retry-join-wan", invitation.lines().next().expect("an invitation")],
+        )
     }
 
     fn wait_until_sites_run_revision(&self, count: usize, revision: u64) {
@@ -69,10 +63,11 @@ impl Hub {
     /// Applies an assignment for all sites. Ignores the command's result, because the tests read the outcome from the
     /// history.
     fn apply(&self, items: &str, flags: &[&str]) {
-        let directory: PathBuf = self.root.path().join("fleet");
-        fs::create_dir_all(&directory).expect("a writable directory");
-        fs::write(directory.join("fleet.hcl"), format!("assignment \"all\" {{\n{items}\n}}")).expect("a writable file");
-        self.try_run("fleet apply", &[flags, &[directory.to_str().expect("a UTF-8 path")]].concat());
+        self.agent.apply_fleet(
+            self.root.path(),
+            &format!("assignment \"all\" {{\n{items}\n}}"),
+            &[&["-token", TOKEN], flags].concat(),
+        );
     }
 
     /// One line for each event, oldest first: the actor, the kind and the details.

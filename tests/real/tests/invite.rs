@@ -26,14 +26,6 @@ fn start_server(folder: &Path) -> Agent {
     server
 }
 
-fn invite(server: &Agent, words: &[&str]) -> String {
-    let (succeeded, said) = server.run_cli(&[&["invite"], words].concat());
-    assert!(succeeded, "{said}");
-    // Take only the first line, which is the invitation. The command also prints a note, because these servers listen
-    // on loopback.
-    said.lines().next().expect("it says something").to_owned()
-}
-
 /// Starts an agent that is configured with only an invitation.
 fn join(folder: &Path, name: &str, invitation: &str) -> Agent {
     start_invited_agent_with_settings(folder, name, invitation, "")
@@ -49,7 +41,7 @@ fn start_invited_agent_with_settings(folder: &Path, name: &str, invitation: &str
 fn an_unconfigured_machine_joins_with_an_invitation() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let server = start_server(folder.path());
-    let invitation = invite(&server, &[]);
+    let invitation = server.invite(&[]);
 
     let mut second = join(folder.path(), "second", &invitation);
     second.wait_for_line("agent running!");
@@ -85,7 +77,7 @@ fn invited_servers_and_clients_start_with_all_tls_verification_enabled() {
             "server = {} verify_incoming = true verify_outgoing = true verify_server_hostname = true",
             !words.is_empty()
         );
-        let mut agent = start_invited_agent_with_settings(folder.path(), name, &invite(&server, words), &settings);
+        let mut agent = start_invited_agent_with_settings(folder.path(), name, &server.invite(words), &settings);
         agent.wait_for_line("agent running!");
         poll_until(AGENT_TIMEOUT, "successful write", || {
             (request(agent.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
@@ -103,10 +95,9 @@ fn a_client_keeps_working_after_a_server_is_revoked_but_not_after_its_own_revoca
         output
     };
     let settings = "server = true verify_incoming = true verify_outgoing = true";
-    let mut second =
-        start_invited_agent_with_settings(folder.path(), "second", &invite(&server, &["-server"]), settings);
+    let mut second = start_invited_agent_with_settings(folder.path(), "second", &server.invite(&["-server"]), settings);
     second.wait_for_line("agent running!");
-    let mut client = join(folder.path(), "client", &invite(&server, &[]));
+    let mut client = join(folder.path(), "client", &server.invite(&[]));
     client.wait_for_line("agent running!");
     let can_write = || request(client.address, "PUT", "/v1/kv/a", b"1").status == 200;
     let wait_for_current_ca = |nodes: &[&str]| {
@@ -137,7 +128,7 @@ fn a_client_keeps_working_after_a_server_is_revoked_but_not_after_its_own_revoca
 fn invalid_invitations_are_rejected_with_the_reason() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let server = start_server(folder.path());
-    let for_a_server = invite(&server, &["-server", "-ttl=10m"]);
+    let for_a_server = server.invite(&["-server", "-ttl=10m"]);
     let (code, said) = join(folder.path(), "other", &for_a_server).wait();
     assert_eq!(code, 1);
     assert!(said.contains("the invitation is for a server: start the agent with -server"), "{said}");
@@ -193,13 +184,13 @@ fn a_client_needs_an_unused_invitation_to_move_to_a_new_cluster() {
         assert_eq!(request(server.address, "GET", &path, b"").status, 200);
     };
     let old = start_server(folder.path());
-    let used = invite(&old, &[]);
+    let used = old.invite(&[]);
     wait_for_write(&mut join(folder.path(), "client", &used), &old, "before");
 
     let other_key = r#"-hcl=encrypt = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=""#;
     let mut new = Agent::start(Binary::Lictor, &["-dev", "-node=first", "-datacenter=plant-7", other_key]);
     new.wait_for_leadership();
-    let mut client = join(folder.path(), "client", &invite(&new, &[]));
+    let mut client = join(folder.path(), "client", &new.invite(&[]));
     client.wait_for_line("the servers have a new CA");
     wait_for_write(&mut client, &new, "moved");
     client.kill();
@@ -221,7 +212,7 @@ fn a_revoked_node_does_not_get_the_next_gossip_key() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let server = start_server(folder.path());
     let [client, stolen] = ["client", "stolen"].map(|name| {
-        let mut agent = join(folder.path(), name, &invite(&server, &[]));
+        let mut agent = join(folder.path(), name, &server.invite(&[]));
         agent.wait_for_line("agent running!");
         agent
     });

@@ -40,9 +40,7 @@ fn export_services(agent: &Agent, services: &[&str], peer: &str) {
 
 /// Runs a command that must succeed, and returns its output.
 fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, said) = agent.run_cli(words);
-    assert!(succeeded, "{words:?}: {said}");
-    said.trim().to_owned()
+    agent.run_cli_ok(words).trim().to_owned()
 }
 
 /// Establishes a peering in which `east` dials `west`, and returns the peering token.

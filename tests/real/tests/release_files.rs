@@ -40,7 +40,7 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_assigned_si
         (hub.run_cli(&["operator", "raft", "list-peers"]).1.matches("true").count() == 3).then_some(())
     });
     let [shop, other] = ["shop", "other"].map(|name| {
-        let invitation = run_cli_ok(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
+        let invitation = hub.invite(&["-site"]);
         let config = format!(
             "datacenter = {name:?} bootstrap = true retry_join_wan = [{invitation:?}] \
              limits {{ kv_max_value_size = 4096 }}"
@@ -52,7 +52,7 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_assigned_si
     let [blob] = write_release(&fleet.join("releases/r1"), [&content[..]]);
     let apply = |text: &str| {
         fs::write(fleet.join("fleet.hcl"), text).unwrap();
-        run_cli_ok(&hub, &["fleet", "apply", "-detach", &fleet.display().to_string()])
+        hub.run_cli_ok(&["fleet", "apply", "-detach", &fleet.display().to_string()])
     };
     let copies = [0, 1, 2].map(|it| disk.path().join(format!("hub{it}/releases/files/{}", blob.digest.hex())));
 
@@ -102,12 +102,12 @@ fn a_site_waits_for_an_unresponsive_server_only_once_when_downloading_several_fi
     let servers = [0, 1, 2]
         .map(|it| Agent::start_member(disk.path(), &format!("box{it}"), addresses[it], &addresses, &arguments));
     hub.wait_for_leadership();
-    let invitation = run_cli_ok(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
+    let invitation = hub.invite(&["-site"]);
     poll_until(WAIT_TIMEOUT, "the admission", || servers[0].run_cli(&["join", "-wan", &invitation]).0.then_some(()));
     let fleet = disk.path().join("fleet");
     let [first, second] = write_release(&fleet.join("r1"), [&b"first"[..], &b"second"[..]]);
     fs::write(fleet.join("fleet.hcl"), r#"assignment "all" { release = "r1" }"#).unwrap();
-    run_cli_ok(&hub, &["fleet", "apply", "-detach", &fleet.display().to_string()]);
+    hub.run_cli_ok(&["fleet", "apply", "-detach", &fleet.display().to_string()]);
     wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
     let leader = poll_until(WAIT_TIMEOUT, "a leader", || {
         let leader = request(addresses[0], "GET", "/v1/status/leader", b"").text();
@@ -135,12 +135,6 @@ fn write_release<const N: usize>(directory: &Path, contents: [&[u8]; N]) -> [Blo
         fs::write(directory.join("files").join(blob.digest.hex()), content).expect("a writable file");
     }
     blobs
-}
-
-fn run_cli_ok(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.run_cli(words);
-    assert!(succeeded, "{words:?}: {output}");
-    output
 }
 
 /// Reads a file chunk by chunk, as a client agent does. If a response contains no chunk, returns that response's body

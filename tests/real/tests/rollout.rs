@@ -5,7 +5,6 @@ mod pipeline;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use real::address::unique_address;
@@ -36,8 +35,7 @@ impl Fleet {
         let root = tempfile::tempdir().expect("a temporary directory");
         let mut hub = start_server(root.path(), "hub", unique_address(), &[]);
         hub.wait_for_leadership();
-        let (_, invitation) = hub.run_cli(&["invite", "-site", &format!("-uses={sites}")]);
-        Fleet { root, hub, invitation: invitation.lines().next().expect("an invitation").to_owned() }
+        Fleet { root, invitation: hub.invite(&["-site", &format!("-uses={sites}")]), hub }
     }
 
     /// Starts a site. All sites share a file system, so each site has its own template directory.
@@ -81,21 +79,11 @@ impl Fleet {
                 "site \"shop-{site}\" {{ template {{ contents = \"{{{{ key `config/version` }}}}\" destination = {destination:?} }} }}\n"
             );
         }
-        fs::write(directory.join("fleet.hcl"), text).expect("a writable directory");
-        let output = Command::new(Binary::Lictor.path())
-            .args(["fleet", "apply", "-stages=ring=0,30%", "-wait=1s"])
-            .arg(directory)
-            .env("CONSUL_HTTP_ADDR", format!("{}:8500", self.hub.address))
-            .output()
-            .expect("the binary starts");
-        (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+        self.hub.apply_fleet(self.root.path(), &text, &["-stages=ring=0,30%", "-wait=1s"])
     }
 
     fn wait_for_matching_sites(&self, count: usize, what: &str, condition: impl Fn(&Value) -> bool) {
-        poll_until(WAIT_TIMEOUT, what, || {
-            let sites = get(self.hub.address, "/v1/sites");
-            (sites.as_array()?.iter().filter(|site| condition(site)).count() == count).then_some(())
-        });
+        self.hub.wait_for_sites(WAIT_TIMEOUT, count, what, condition);
     }
 
     fn wait_until_sites_run_revision(&self, count: usize, revision: u64) {

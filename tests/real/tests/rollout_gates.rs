@@ -1,7 +1,6 @@
 //! Tests when the stages of a rollout pass or fail. Covers nodes that are shut down or unplugged, sites that are
 //! removed, and sites at which the stable revision is already failing.
 
-use std::fs;
 use std::time::Duration;
 
 use real::address::unique_address;
@@ -27,15 +26,10 @@ struct Fleet {
 impl Fleet {
     fn start(shops: usize) -> Fleet {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let start_server = |name: &str, more: &[&str]| {
-            let arguments = [&["-server", "-bootstrap", "-datacenter", name], more].concat();
-            Agent::start_member(root.path(), name, unique_address(), &[], &arguments)
-        };
-        let mut hub = start_server("hub", &[]);
-        hub.wait_for_leadership();
-        let (_, output) = hub.run_cli(&["invite", "-site", &format!("-uses={shops}")]);
-        let invitation = output.lines().next().expect("an invitation");
-        let start_shop = |number| start_server(&format!("shop-{number}"), &["-retry-join-wan", invitation]);
+        let hub = Agent::start_datacenter(root.path(), "hub", &[]);
+        let invitation = hub.invite(&["-site", &format!("-uses={shops}")]);
+        let start_shop =
+            |number| Agent::start_datacenter(root.path(), &format!("shop-{number}"), &["-retry-join-wan", &invitation]);
         let shops = (0..shops).map(start_shop).collect();
         let fleet = Fleet { root, hub, shops };
         fleet.wait_for_reports("all sites to connect", |report| report["Converged"] == true);
@@ -67,12 +61,8 @@ impl Fleet {
     }
 
     fn apply(&self, items: &str, flags: &[&str]) {
-        let directory = self.root.path().join("fleet");
-        fs::create_dir_all(&directory).expect("a writable directory");
-        fs::write(directory.join("fleet.hcl"), format!("assignment \"all\" {{\n{items}\n}}")).expect("a writable file");
-        let path = directory.to_str().expect("a path in UTF-8");
-        let (succeeded, output) = self.hub.run_cli(&[&["fleet", "apply", "-detach"], flags, &[path]].concat());
-        assert!(succeeded, "{output}");
+        let text = format!("assignment \"all\" {{\n{items}\n}}");
+        self.hub.apply_fleet_ok(self.root.path(), &text, &[&["-detach"], flags].concat());
     }
 
     fn mark_site_as_ready(&self, shop: usize) {

@@ -32,8 +32,7 @@ impl Fleet {
         let root = tempfile::tempdir().expect("a temporary directory");
         let mut hub = start_server(&root, "hub", unique_address(), &[]);
         hub.wait_for_leadership();
-        let (_, invitation) = hub.run_cli(&["invite", "-site", "-uses=2", "-label=tz=UTC"]);
-        let invitation = invitation.lines().next().expect("an invitation").to_owned();
+        let invitation = hub.invite(&["-site", "-uses=2", "-label=tz=UTC"]);
         let site = start_server(&root, "shop", unique_address(), &["-retry-join-wan", &invitation]);
         let fleet = Fleet { hub, site, invitation, root };
         fleet.apply_price_key("1", &[]);
@@ -42,16 +41,12 @@ impl Fleet {
     }
 
     fn run(&self, words: &[&str]) -> String {
-        let (succeeded, output) = self.hub.run_cli(words);
-        assert!(succeeded, "{words:?}: {output}");
-        output
+        self.hub.run_cli_ok(words)
     }
 
     /// Applies a fleet directory that sets the key `config/price` to `price`. Sites with the label `sale=yes` get the
     /// value `0` instead.
     fn apply_price_key(&self, price: &str, flags: &[&str]) -> String {
-        let directory = self.root.path().join("fleet");
-        fs::create_dir_all(&directory).expect("a writable directory");
         let text = format!(
             r#"assignment "all" {{ keys "config/" {{ values = {{ price = "{price}" }} }} }}
             assignment "sale" {{
@@ -60,8 +55,7 @@ impl Fleet {
               keys "config/" {{ values = {{ price = "0" }} }}
             }}"#
         );
-        fs::write(directory.join("fleet.hcl"), text).expect("a writable directory");
-        self.run(&[&["fleet", "apply"], flags, &[directory.to_str().expect("a UTF-8 path")]].concat())
+        self.hub.apply_fleet_ok(self.root.path(), &text, flags)
     }
 
     /// Defines a maintenance window that stays closed for the next several hours.

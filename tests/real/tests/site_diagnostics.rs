@@ -22,10 +22,7 @@ fn start_server(directory: &Path, name: &str, more: &[&str]) -> Agent {
     let acl = format!(
         r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT_TOKEN}" }} }}"#
     );
-    let arguments = [&["-server", "-bootstrap", "-datacenter", name, acl.as_str()], more].concat();
-    let mut agent = Agent::start_member(directory, name, unique_address(), &[], &arguments);
-    agent.wait_for_leadership();
-    agent
+    Agent::start_datacenter(directory, name, &[&[acl.as_str()], more].concat())
 }
 
 /// Runs a command with a token. Returns its exit code and its output.

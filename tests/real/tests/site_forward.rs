@@ -34,9 +34,7 @@ fn default_allow_acl_flag() -> String {
 }
 
 fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.run_cli(&[words, &["-token", ROOT_TOKEN]].concat());
-    assert!(succeeded, "{words:?}: {output}");
-    output
+    agent.run_cli_ok(&[words, &["-token", ROOT_TOKEN]].concat())
 }
 
 fn assert_forward_fails(agent: &Agent, token: &str, site: &str, target: &str) -> String {

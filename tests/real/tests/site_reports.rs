@@ -18,24 +18,15 @@ fn default_deny_acl_flag() -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT_TOKEN}" }} }}"#)
 }
 
-fn start_server(directory: &Path, name: &str, more: &[&str]) -> Agent {
-    let arguments = [&["-server", "-bootstrap", "-datacenter", name], more].concat();
-    let mut agent = Agent::start_member(directory, name, unique_address(), &[], &arguments);
-    agent.wait_for_leadership();
-    agent
-}
-
 fn start_site(directory: &Path, hub: &Agent, name: &str, more: &[&str]) -> Agent {
     let invitation = invite(hub, &["-site", &format!("-label=ring={}", name.len())]);
-    let mut site = start_server(directory, name, &[&["-retry-join-wan", &invitation], more].concat());
+    let mut site = Agent::start_datacenter(directory, name, &[&["-retry-join-wan", &invitation], more].concat());
     site.wait_for_line("site connection established");
     site
 }
 
 fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.run_cli(&[words, &["-token", ROOT_TOKEN]].concat());
-    assert!(succeeded, "{words:?}: {output}");
-    output
+    agent.run_cli_ok(&[words, &["-token", ROOT_TOKEN]].concat())
 }
 
 fn invite(agent: &Agent, more: &[&str]) -> String {
@@ -82,7 +73,7 @@ fn send_get_without_waiting(agent: &Agent, path: &str) -> Connection {
 #[test]
 fn the_hub_answers_fleet_queries_using_the_status_reports_of_its_sites() {
     let directory = tempfile::tempdir().unwrap();
-    let hub = start_server(directory.path(), "hub", &[]);
+    let hub = Agent::start_datacenter(directory.path(), "hub", &[]);
     let [depot, shop] = ["depot", "shop"].map(|name| start_site(directory.path(), &hub, name, &[]));
     ["depot", "shop"].iter().for_each(|name| drop(wait_for_report(&hub, name, |report| report["Converged"] == true)));
     let index = get(&hub, "/v1/sites").header("X-Consul-Index").unwrap().to_owned();
@@ -131,7 +122,7 @@ fn the_hub_answers_fleet_queries_using_the_status_reports_of_its_sites() {
 #[test]
 fn template_failures_on_a_client_agent_reach_the_hub_despite_default_deny_acls() {
     let directory = tempfile::tempdir().unwrap();
-    let hub = start_server(directory.path(), "hub", &[]);
+    let hub = Agent::start_datacenter(directory.path(), "hub", &[]);
     let mutual_tls = "-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true";
     let shop = start_site(directory.path(), &hub, "shop", &[&default_deny_acl_flag(), mutual_tls]);
     let file = directory.path().join("till.conf");
@@ -160,7 +151,7 @@ fn template_failures_on_a_client_agent_reach_the_hub_despite_default_deny_acls()
 #[test]
 fn the_hub_proxies_only_authorized_reads_to_the_agent_api_of_a_site() {
     let directory = tempfile::tempdir().unwrap();
-    let hub = start_server(directory.path(), "hub", &[&default_deny_acl_flag()]);
+    let hub = Agent::start_datacenter(directory.path(), "hub", &[&default_deny_acl_flag()]);
     let shop = start_site(
         directory.path(),
         &hub,

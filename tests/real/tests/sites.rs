@@ -28,9 +28,7 @@ fn start_datacenter(datacenter: &str, more: &[&str]) -> Agent {
 
 /// Creates a WAN invitation.
 fn invite(agent: &Agent) -> String {
-    let (succeeded, line) = agent.run_cli(&["invite", "-wan"]);
-    assert!(succeeded, "{line}");
-    line.lines().next().expect("it prints the invitation").to_owned()
+    agent.invite(&["-wan"])
 }
 
 fn datacenters(agent: &Agent) -> Vec<String> {

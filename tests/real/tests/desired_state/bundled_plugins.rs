@@ -56,7 +56,7 @@ fn each_assignment_has_its_own_grants_for_one_loaded_plugin() {
     lab.apply(&hub, &(both + narrowed));
     wait_for_reach(&server, &["/c", "/c"]);
 
-    run_cli_ok(&hub, &["rollout", "undo"]);
+    hub.run_cli_ok(&["rollout", "undo"]);
     wait_for_reach(&server, &["/a", "/b"]);
     wait_for_json(&hub, "/v1/site/shop", |site| {
         site["Report"]["Converged"] == true && site["Report"]["ProblemCount"] == 0

@@ -14,7 +14,7 @@ use real::tools::installed_tool_command;
 use serde_json::{Value, json};
 
 use super::relay::Relay;
-use super::{Lab, WAIT_TIMEOUT, get_json, run_cli_ok, site_config, wait_for_json};
+use super::{Lab, WAIT_TIMEOUT, get_json, site_config, wait_for_json};
 
 const ALLOW_MEASURE_COMMAND_HCL: &str = r#"fleet { commands = { measure = ["cat", "$LAB/reading"] } }"#;
 const FREEZER_CHECK_BLOCK: &str = r#"check { id = "freezer" args = ["measure"] interval = "1s" }"#;
@@ -31,7 +31,7 @@ fn start_site_with_measurements(lab: &Lab, hub: &Agent, config: &str) -> Agent {
         &format!("{}{ALLOW_MEASURE_COMMAND_HCL}\n{config}", site_config(&[hub], 1)),
     );
     wait_for_json(hub, "/v1/site/shop", |site| site["Report"].is_object());
-    run_cli_ok(hub, &["site", "label", "shop", r#"city-name=St. "Gallen""#]);
+    hub.run_cli_ok(&["site", "label", "shop", r#"city-name=St. "Gallen""#]);
     lab.apply(hub, &format!("assignment \"all\" {{\n{FREEZER_CHECK_BLOCK}\n{VALUES_BLOCK}\n}}"));
     site
 }
@@ -115,7 +115,7 @@ fn only_one_hub_server_sends_a_sites_check_metrics_to_prometheus() {
     let labels = wait_for_series(prometheus.address, &[("box", "-18.5")]);
     assert_eq!([&labels[0]["site"], &labels[0]["site_city_name"]], ["shop", r#"St. "Gallen""#]);
 
-    let invitation = run_cli_ok(&hub, &["invite", "-server"]);
+    let invitation = hub.run_cli_ok(&["invite", "-server"]);
     let join = format!("retry_join = [{:?}]", invitation.lines().next().expect("an invitation"));
     let second =
         lab.start("second", unique_address(), &[], &format!("server = true datacenter = \"hub\" {join} {config}"));
@@ -160,7 +160,7 @@ fn no_sample_is_dropped_when_a_site_switches_servers_while_samples_are_queued() 
     let first = lab.start_hub("hub", &config("first-token"));
     relay.forward_to(first.address);
     let site = start_site_with_measurements(&lab, &first, "");
-    let invitation = run_cli_ok(&first, &["invite", "-server"]);
+    let invitation = first.run_cli_ok(&["invite", "-server"]);
     let join = format!("retry_join = [{:?}]", invitation.lines().next().expect("an invitation"));
     let second_config = format!("server = true datacenter = \"hub\" {join} {}", config("second-token"));
     let second = lab.start("second", unique_address(), &[], &second_config);

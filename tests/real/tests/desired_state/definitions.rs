@@ -90,7 +90,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
     assert_eq!(fs::read_to_string(lab.path("out/till.conf")).expect("it is rendered"), "CHF");
     lab.wait_for_file_content("commands", "ran\n");
-    run_cli_ok(&client, &["reload", "-token", ROOT_TOKEN]);
+    client.run_cli_ok(&["reload", "-token", ROOT_TOKEN]);
     assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
 
     [hub, server, client].into_iter().for_each(Agent::kill);
@@ -107,7 +107,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let anonymous = request(server.address, "GET", "/v1/internal/hub-definitions/client?token=anonymous", b"");
     assert_eq!(anonymous.status, 403);
 
-    run_cli_ok(&server, &["site", "remove", "-token", ROOT_TOKEN, "hub"]);
+    server.run_cli_ok(&["site", "remove", "-token", ROOT_TOKEN, "hub"]);
     wait_for_json(&client, "/v1/agent/services", |services| *services == json!({}));
     assert_eq!(read_key(&server, "config/currency", AGENT_TOKEN), "CHF");
 }
@@ -125,8 +125,8 @@ fn a_client_agent_without_an_agent_token_logs_the_command_to_create_the_token() 
     let line = client.wait_for_line("set acl.tokens.agent to a token from");
     let command = line.split('`').nth(1).expect("a command");
     let words: Vec<&str> = command.split(' ').skip(1).chain(["-secret", AGENT_TOKEN, "-token", ROOT_TOKEN]).collect();
-    run_cli_ok(&server, &words);
-    run_cli_ok(&client, &["acl", "set-agent-token", "-token", ROOT_TOKEN, "agent", AGENT_TOKEN]);
+    server.run_cli_ok(&words);
+    client.run_cli_ok(&["acl", "set-agent-token", "-token", ROOT_TOKEN, "agent", AGENT_TOKEN]);
     wait_until_converged(&hub, 1);
 }
 
@@ -139,7 +139,7 @@ fn a_client_agent_keeps_hub_definitions_across_a_restart_while_no_server_is_reac
     let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
     lab.apply(&hub, r#"assignment "all" { service { name = "till" check { ttl = "1h" } } }"#);
     wait_for_json(&client, "/v1/agent/services", |services| services["till"].is_object());
-    run_cli_ok(&client, &["maint", "-enable", "-service=till"]);
+    client.run_cli_ok(&["maint", "-enable", "-service=till"]);
 
     [hub, server, client].into_iter().for_each(Agent::kill);
     let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
@@ -162,7 +162,7 @@ fn a_site_rejects_a_whole_revision_that_exceeds_its_limits() {
     );
 
     lab.write("site.hcl", &format!("{config} {FLEET_LIMITS_CONFIG}"));
-    run_cli_ok(&site, &["reload"]);
+    site.run_cli_ok(&["reload"]);
     let report = wait_until_converged(&hub, 1);
     assert_eq!((&report["Rejected"], &report["ProblemCount"]), (&Value::Null, &json!(0)), "{report}");
     lab.wait_for_file_content("out/till.conf", "EUR");
@@ -170,7 +170,7 @@ fn a_site_rejects_a_whole_revision_that_exceeds_its_limits() {
     fs::create_dir(lab.path("private")).expect("the directory is writable");
     symlink(lab.path("private"), lab.path("out/link")).expect("the directory is writable");
     lab.write("site.hcl", &format!("{config} {FLEET_LIMITS_CONFIG} service {{ name = \"till\" port = 81 }}"));
-    run_cli_ok(&site, &["reload"]);
+    site.run_cli_ok(&["reload"]);
     lab.apply(&hub, &assignment_with_currency_key("CHF").replace("out/till.conf", "out/link/till.conf"));
     let problems = problem_details(&wait_until_converged(&hub, 2));
     assert!(problems.contains("leads out of") && problems.contains("its own definition"), "{problems}");

@@ -48,7 +48,7 @@ fn an_interrupted_transfer_resumes_instead_of_starting_over() {
     lab.apply(&hub, &assignment_with_kv_value("small"));
     wait_until_converged(&hub, 2);
     let before = relay.relayed_bytes();
-    run_cli_ok(&hub, &["rollout", "undo"]);
+    hub.run_cli_ok(&["rollout", "undo"]);
     wait_for_key_value(&servers[0], "config/a", "", "big");
     wait_until_converged(&hub, 1);
     assert!(relay.relayed_bytes() - before < 100_000, "the undo took {} bytes", relay.relayed_bytes() - before);
@@ -89,7 +89,7 @@ fn a_site_downloads_only_the_difference_from_its_current_revision() {
         [read_key(&site, "config/a", ""), read_key(&site, "others/key1", ""), read_key(&site, "ring/a", "")],
         ["last", "", ""]
     );
-    run_cli_ok(&hub, &["site", "label", "shop", "ring=2"]);
+    hub.run_cli_ok(&["site", "label", "shop", "ring=2"]);
     wait_for_key_value(&site, "ring/a", "", "2");
 }
 
@@ -105,17 +105,17 @@ fn a_site_with_two_hubs_accepts_revisions_from_only_one_of_them() {
     assert!(site.wait_for_line("applied the desired state").contains("west"));
 
     let backup = lab.path("backup.snap").display().to_string();
-    run_cli_ok(&first, &["snapshot", "save", &backup]);
+    first.run_cli_ok(&["snapshot", "save", &backup]);
     lab.apply(&first, &assignment_with_kv_value("west 2"));
     wait_for_key_value(&site, "config/a", "", "west 2");
-    run_cli_ok(&first, &["snapshot", "restore", &backup]);
-    run_cli_ok(&first, &["rollout", "confirm", "1"]);
+    first.run_cli_ok(&["snapshot", "restore", &backup]);
+    first.run_cli_ok(&["rollout", "confirm", "1"]);
     wait_for_key_value(&site, "config/a", "", "west 1");
     lab.apply(&first, &assignment_with_kv_value("west 2 again"));
     wait_for_key_value(&site, "config/a", "", "west 2 again");
 
     lab.write("site.hcl", &format!("{config} fleet {{ hub = \"east\" }}"));
-    run_cli_ok(&site, &["reload"]);
+    site.run_cli_ok(&["reload"]);
     wait_for_key_value(&site, "config/a", "", "east");
     wait_until_converged(&second, 1);
 }

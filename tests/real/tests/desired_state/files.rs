@@ -64,7 +64,7 @@ fn a_node_restores_its_original_files_if_a_rollout_was_undone_during_its_downtim
     shop.lab.wait_for_file_content("reloads", "conf.d main hub\n");
     till.kill();
 
-    run_cli_ok(&shop.hub, &["rollout", "undo"]);
+    shop.hub.run_cli_ok(&["rollout", "undo"]);
     wait_for_json(&server, "/v1/internal/hub-definitions/till", |definitions| definitions["Revision"] == 0);
     let _till = shop.start_client();
     poll_until(WAIT_TIMEOUT, "a reload without the files", || shop.read("reloads").contains("local").then_some(()));
@@ -84,7 +84,7 @@ fn the_reload_command_runs_once_when_a_revision_renames_a_rendered_file() {
     }
     assert_eq!(shop.read("reloads"), "old\nnew\n");
 
-    run_cli_ok(&server, &["site", "remove", "hub"]);
+    server.run_cli_ok(&["site", "remove", "hub"]);
     wait_for_json(&server, "/v1/agent/templates", |all| all.as_array().is_some_and(Vec::is_empty));
     assert_eq!((shop.read("out/new"), shop.read("reloads")), ("hub".into(), "old\nnew\n".into()));
 }
@@ -141,7 +141,7 @@ fn a_rollout_completes_even_if_a_locally_edited_file_has_to_be_restored() {
         &format!("assignment \"all\" {{ {}\n{check} }}", template_block("server", "a", "2")),
     );
     let directory = shop.lab.path("staged");
-    run_cli_ok(&shop.hub, &["fleet", "apply", "-detach", "-stages=1", "-wait=1s", directory.to_str().expect("UTF-8")]);
+    shop.hub.run_cli_ok(&["fleet", "apply", "-detach", "-stages=1", "-wait=1s", directory.to_str().expect("UTF-8")]);
     shop.lab.wait_for_file_content("out/a", "2");
     shop.lab.write("out/a", "edited");
     shop.wait_for_problem("has been restored");
@@ -160,7 +160,7 @@ fn undoing_a_rollout_keeps_a_locally_edited_file_and_reports_a_problem() {
     // `rollout undo` finds the edited file.
     shop.wait_for_problem("has been restored");
     shop.lab.wait_for_file_content("out/a", "local\n");
-    run_cli_ok(&shop.hub, &["rollout", "undo"]);
+    shop.hub.run_cli_ok(&["rollout", "undo"]);
     shop.wait_for_problem("no longer assigns the file");
 }
 

@@ -32,7 +32,7 @@ fn a_check_from_the_hub_can_call_the_agent_api_only_if_the_site_allows_it() {
     until_output("leader", "200 OK");
 
     lab.write("site.hcl", &(config + "fleet { allow_agent_api = true }"));
-    run_cli_ok(&site, &["reload"]);
+    site.run_cli_ok(&["reload"]);
     until_output("own", "Output: 4711");
 }
 
@@ -49,7 +49,7 @@ fn the_hub_can_replace_only_plugins_that_the_site_marks_as_replaceable() {
     assert!(push("listed").0);
     let (succeeded, output) = push("own");
     assert!(!succeeded && output.contains("fleet.replaceable_plugins"), "{output}");
-    run_cli_ok(&site, &["plugin", "push", "-name=own", &file]);
+    site.run_cli_ok(&["plugin", "push", "-name=own", &file]);
     assert_eq!(request(hub.address, "DELETE", "/v1/kv/lictor/?recurse&dc=shop", b"").status, 403);
     let transaction = br#"[{"KV": {"Verb": "set", "Key": "lictor/plugins/own", "Value": "eA=="}}]"#;
     for (path, body) in [("kv/lictor/plugins/own", &b"x"[..]), ("txn", transaction)] {
@@ -75,7 +75,7 @@ fn acl_bootstrap_is_disabled_at_a_site_once_the_hub_creates_a_token_there() {
     wait_for_json(&hub, "/v1/site/shop", |site| site["Report"].is_object() && !is_reported(site));
     let index = output.split("reset index: ").nth(1).and_then(|rest| rest.split(')').next()).expect("an index");
     lab.write("site/acl-bootstrap-reset", index);
-    run_cli_ok(&site, &["acl", "bootstrap"]);
+    site.run_cli_ok(&["acl", "bootstrap"]);
     assert!(!site.run_cli(&["acl", "bootstrap"]).0);
 }
 
@@ -96,11 +96,11 @@ fn the_cli_escapes_control_characters_in_names_from_a_site() {
     poll_until(WAIT_TIMEOUT, "the site", || hub.run_cli(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
 
     for command in ["catalog services", "catalog services -tags", "catalog nodes", "kv get -keys"] {
-        let output = run_cli_ok(&hub, &[&command.split(' ').collect::<Vec<_>>()[..], &["-datacenter=shop"]].concat());
+        let output = hub.run_cli_ok(&[&command.split(' ').collect::<Vec<_>>()[..], &["-datacenter=shop"]].concat());
         assert!(
             output.contains(r"x\u001b[2J\u009b") && !output.contains(['\u{1b}', '\u{9b}']),
             "{command}: {output:?}"
         );
     }
-    assert_eq!(run_cli_ok(&hub, &["kv", "get", "-datacenter=shop", "plain"]), "\u{1b}[2J\n");
+    assert_eq!(hub.run_cli_ok(&["kv", "get", "-datacenter=shop", "plain"]), "\u{1b}[2J\n");
 }

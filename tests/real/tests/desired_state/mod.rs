@@ -75,7 +75,7 @@ impl Lab {
     /// Applies a fleet directory whose `fleet.hcl` is `text`, without rollout stages.
     fn apply(&self, hub: &Agent, text: &str) {
         self.write("fleet/fleet.hcl", text);
-        run_cli_ok(hub, &["fleet", "apply", "-detach", "-allow-empty", &self.path("fleet").display().to_string()]);
+        hub.run_cli_ok(&["fleet", "apply", "-detach", "-allow-empty", &self.path("fleet").display().to_string()]);
     }
 
     fn wait_for_file_content(&self, name: &str, expected: &str) {
@@ -83,15 +83,9 @@ impl Lab {
     }
 }
 
-fn run_cli_ok(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.run_cli(words);
-    assert!(succeeded, "{words:?}: {output}");
-    output
-}
-
 /// The configuration of a server of the site `shop`.
 fn site_config(hubs: &[&Agent], servers: usize) -> String {
-    let invite = |hub: &&Agent| run_cli_ok(hub, &["invite", "-site"]).lines().next().expect("an invitation").to_owned();
+    let invite = |hub: &&Agent| hub.invite(&["-site"]);
     let invitations: Vec<String> = hubs.iter().map(invite).collect();
     format!(
         "server = true bootstrap_expect = {servers} datacenter = \"shop\" retry_join_wan = {invitations:?}\n\

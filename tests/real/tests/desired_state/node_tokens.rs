@@ -150,7 +150,7 @@ fn a_token_rendered_by_a_template_is_revoked_when_the_template_is_removed() {
 
     let token = get_json(&shop.server, &format!("/v1/acl/token/self?token={first}"));
     let accessor = token["AccessorID"].as_str().expect("an accessor ID");
-    run_cli_ok(&shop.server, &["acl", "token", "delete", "-id", accessor, "-token", ROOT_TOKEN]);
+    shop.server.run_cli_ok(&["acl", "token", "delete", "-id", accessor, "-token", ROOT_TOKEN]);
     let second = poll_until(WAIT_TIMEOUT, "a new token", || Some(shop.rendered_token()).filter(|new| *new != first));
     assert_eq!([&first, &second].map(|token| shop.status_of_write("sales/1", token)), [403, 200]);
 
@@ -159,7 +159,7 @@ fn a_token_rendered_by_a_template_is_revoked_when_the_template_is_removed() {
     // its server is paused.
     let inode = || fs::metadata(shop.lab.path("out/pos.token")).expect("the file exists").ino();
     let before = inode();
-    run_cli_ok(&till, &["leave", "-token", RECOVERY_TOKEN]);
+    till.run_cli_ok(&["leave", "-token", RECOVERY_TOKEN]);
     till.wait();
     shop.server.signal(Signal::STOP);
     let mut till = shop.start_client();

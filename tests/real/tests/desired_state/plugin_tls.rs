@@ -68,7 +68,7 @@ fn a_check_from_the_hub_can_take_its_certificate_pin_from_a_site_label() {
           name = "ups" plugin = "http" interval = "1s" config = {{ url = {url:?} }} tls_pins = ["${{label.ups-pin}}"]
         }}"#
     ));
-    let set_label = |pin: &str| run_cli_ok(&hub, &["site", "label", "shop", &format!("ups-pin={pin}")]);
+    let set_label = |pin: &str| hub.run_cli_ok(&["site", "label", "shop", &format!("ups-pin={pin}")]);
 
     set_label("abcd");
     lab.write("fleet/fleet.hcl", &assignment);

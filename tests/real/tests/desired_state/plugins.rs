@@ -16,7 +16,7 @@ fn broken_component() -> Vec<u8> {
 /// Generates a signing key, and returns the key file and the setting that trusts the key.
 fn generate_signing_key(lab: &Lab, hub: &Agent) -> (String, String) {
     let file = lab.path("release.key").display().to_string();
-    let output = run_cli_ok(hub, &["plugin", "keygen", "-out", &file]);
+    let output = hub.run_cli_ok(&["plugin", "keygen", "-out", &file]);
     (file, format!("plugin_trust = [{:?}]\n", output.lines().next().expect("the public key")))
 }
 
@@ -43,7 +43,7 @@ fn a_site_reports_check_results_from_the_active_version_of_a_delivered_plugin() 
     assert_eq!((wait_until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
 
     // `rollout undo` activates the first plugin version even though that version is broken and would fail a trial run.
-    run_cli_ok(&hub, &["rollout", "undo"]);
+    hub.run_cli_ok(&["rollout", "undo"]);
     assert_eq!((wait_until_converged(&hub, 1)["ChecksCritical"].take(), active()), (1.into(), first.into()));
 
     apply(&guest_component("trivial"));
@@ -57,7 +57,7 @@ fn a_site_reports_check_results_from_the_active_version_of_a_delivered_plugin() 
     let own = r#"plugin "trivial" { path = "$LAB/missing.wasm" allow { system = true } }"#;
     let config = fs::read_to_string(lab.path("site.hcl")).expect("it was written");
     lab.write("site.hcl", &(config + own));
-    run_cli_ok(&site, &["reload"]);
+    site.run_cli_ok(&["reload"]);
     assert_eq!(active(), Value::Null);
     wait_for_json(&hub, "/v1/site/shop", |site| {
         site["Report"]["Problems"].to_string().contains("fleet.usable_plugins")
@@ -76,8 +76,8 @@ fn a_signed_plugin_from_a_revision_or_from_kv_replication_runs_without_a_compile
     lab.apply(&hub, FLEET_ASSIGNMENT);
     wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"].to_string().contains("not signed"));
 
-    run_cli_ok(&hub, &["plugin", "sign", &file, "-key", &key, "-release", "-target=portable"]);
-    run_cli_ok(&hub, &["plugin", "push", &file, "-name=pushed"]);
+    hub.run_cli_ok(&["plugin", "sign", &file, "-key", &key, "-release", "-target=portable"]);
+    hub.run_cli_ok(&["plugin", "push", &file, "-name=pushed"]);
     lab.apply(&hub, FLEET_ASSIGNMENT);
     let own = r#"plugin "pushed" {} check { id = "pushed" plugin = "pushed" interval = "1s" }"#;
     let config = format!("datacenter = \"shop\" plugin_compile = false {trust} {own}");
@@ -85,7 +85,7 @@ fn a_signed_plugin_from_a_revision_or_from_kv_replication_runs_without_a_compile
     let is_passing = |checks: &Value| ["pushed", "service:till"].iter().all(|id| checks[id]["Status"] == "passing");
     wait_for_json(&client, "/v1/agent/checks", is_passing);
 
-    run_cli_ok(&hub, &["plugin", "remove", "pushed"]);
+    hub.run_cli_ok(&["plugin", "remove", "pushed"]);
     let names = |all: &Value| all.as_array().into_iter().flatten().map(|one| one["Name"].clone()).collect::<Vec<_>>();
     wait_for_json(&server, "/v1/plugins", |all| names(all) == ["trivial--hub", "trivial--hub--release"]);
 }

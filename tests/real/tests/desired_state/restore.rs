@@ -13,7 +13,7 @@ fn price_and_currency_assignments(standard: &str) -> String {
 
 fn save_backup(lab: &Lab, hub: &Agent) -> String {
     let backup = lab.path("backup.snap").display().to_string();
-    run_cli_ok(hub, &["snapshot", "save", &backup]);
+    hub.run_cli_ok(&["snapshot", "save", &backup]);
     backup
 }
 
@@ -35,18 +35,18 @@ fn a_restored_hub_does_not_resend_an_undone_revision_or_reuse_a_revision_number(
     wait_until_converged(&hub, 1);
     lab.write("fleet/fleet.hcl", &price_and_currency_assignments("0.10"));
     let directory = lab.path("fleet").display().to_string();
-    run_cli_ok(&hub, &["fleet", "apply", "-stages=1", "-wait=1h", "-detach", &directory]);
+    hub.run_cli_ok(&["fleet", "apply", "-stages=1", "-wait=1h", "-detach", &directory]);
     wait_until_converged(&hub, 2);
     let backup = save_backup(&lab, &hub);
-    run_cli_ok(&hub, &["rollout", "undo"]);
+    hub.run_cli_ok(&["rollout", "undo"]);
     wait_until_converged(&hub, 1);
     lab.apply(&hub, &price_and_currency_assignments("11.00"));
     wait_until_converged(&hub, 3);
 
-    let said = run_cli_ok(&hub, &["snapshot", "restore", &backup]);
+    let said = hub.run_cli_ok(&["snapshot", "restore", &backup]);
     assert!(said.contains("on hold") && said.contains("lictor rollout confirm 1"), "{said}");
     wait_for_predicted_site_effect(&hub, "changes");
-    let status = run_cli_ok(&hub, &["rollout", "status"]);
+    let status = hub.run_cli_ok(&["rollout", "status"]);
     assert!(status.contains("canceled the rollout of revision 2") && status.contains("shop"), "{status}");
     assert!(hub.run_cli(&["doctor"]).1.contains("on hold"));
     for words in [&["rollout", "resume"][..], &["fleet", "apply", "-stages=1", &directory]] {
@@ -71,7 +71,7 @@ fn a_site_keeps_its_labels_and_data_when_it_is_missing_from_the_restored_backup(
     let backup = save_backup(&lab, &hub);
     let mut site = lab.start("site", unique_address(), &[], &config);
     wait_until_converged(&hub, 1);
-    run_cli_ok(&hub, &["site", "label", "shop", "country=ch"]);
+    hub.run_cli_ok(&["site", "label", "shop", "country=ch"]);
     site.wait_for_line("stored the hub's record of this site's labels");
     lab.apply(&hub, &price_and_currency_assignments("11.00"));
     wait_until_converged(&hub, 2);
@@ -81,14 +81,14 @@ fn a_site_keeps_its_labels_and_data_when_it_is_missing_from_the_restored_backup(
 
     let mut hub = lab.start("replacement", address, &[], r#"server = true bootstrap = true datacenter = "hub""#);
     poll_until(WAIT_TIMEOUT, "hub leader", || hub.run_cli(&["kv", "put", "ready"]).0.then_some(()));
-    assert!(run_cli_ok(&hub, &["snapshot", "restore", &backup]).contains("on hold"));
+    assert!(hub.run_cli_ok(&["snapshot", "restore", &backup]).contains("on hold"));
     hub.wait_for_line("waiting for approval");
     assert_eq!(get_json(&hub, "/v1/site/shop")["Labels"]["country"], "ch");
-    run_cli_ok(&hub, &["site", "approve", "shop"]);
+    hub.run_cli_ok(&["site", "approve", "shop"]);
     wait_for_predicted_site_effect(&hub, "changes");
     assert_eq!(read_key(&site, "config/price", ""), "11.00");
 
-    run_cli_ok(&hub, &["rollout", "confirm", "1"]);
+    hub.run_cli_ok(&["rollout", "confirm", "1"]);
     wait_for_key_value(&site, "config/price", "", "10.00");
     assert_eq!(read_key(&site, "swiss/currency", ""), "CHF");
     lab.apply(&hub, &price_and_currency_assignments("12.00"));
@@ -102,9 +102,9 @@ fn a_restored_hub_reports_pending_changes_for_a_relabeled_site() {
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     lab.apply(&hub, &price_and_currency_assignments("10.00"));
     wait_until_converged(&hub, 1);
-    run_cli_ok(&hub, &["snapshot", "restore", &save_backup(&lab, &hub)]);
+    hub.run_cli_ok(&["snapshot", "restore", &save_backup(&lab, &hub)]);
     wait_for_predicted_site_effect(&hub, "unchanged");
-    run_cli_ok(&hub, &["site", "label", "shop", "country=ch"]);
+    hub.run_cli_ok(&["site", "label", "shop", "country=ch"]);
     wait_for_predicted_site_effect(&hub, "changes");
 
     // The restored hub has put delivery on hold until an operator confirms its stable revision. Apply the same
@@ -121,7 +121,7 @@ fn a_replacement_hub_warns_about_lost_site_labels_only_if_the_labels_are_in_use(
     lab.apply(&hub, &price_and_currency_assignments("10.00"));
     wait_until_converged(&hub, 1);
     let backup = save_backup(&lab, &hub);
-    run_cli_ok(&hub, &["site", "label", "shop", "country=ch", "city=St. Gallen"]);
+    hub.run_cli_ok(&["site", "label", "shop", "country=ch", "city=St. Gallen"]);
     site.wait_for_line("stored the hub's record of this site's labels");
     wait_for_key_value(&site, "swiss/currency", "", "CHF");
     let address = hub.address;
@@ -130,18 +130,18 @@ fn a_replacement_hub_warns_about_lost_site_labels_only_if_the_labels_are_in_use(
 
     let hub = lab.start("replacement", address, &[], r#"server = true bootstrap = true datacenter = "hub""#);
     poll_until(WAIT_TIMEOUT, "hub leader", || hub.run_cli(&["kv", "put", "ready"]).0.then_some(()));
-    run_cli_ok(&hub, &["snapshot", "restore", &backup]);
+    hub.run_cli_ok(&["snapshot", "restore", &backup]);
     wait_for_predicted_site_effect(&hub, "changes");
     let directory = lab.path("fleet").display().to_string();
     lab.write("fleet/fleet.hcl", &price_and_currency_assignments("11.00"));
     let plan = ["fleet", "plan", &directory];
     for words in [&["rollout", "status"][..], &plan, &["fleet", "apply", "-store-only", &directory]] {
-        let output = run_cli_ok(&hub, words);
+        let output = hub.run_cli_ok(words);
         assert!(output.contains("lictor site label shop city='St. Gallen' country=ch"), "{words:?}: {output}");
     }
 
     // Restore only `country`. The warning disappears, because no item depends on the missing label `city`.
-    run_cli_ok(&hub, &["site", "label", "shop", "country=ch"]);
-    let output = run_cli_ok(&hub, &plan);
+    hub.run_cli_ok(&["site", "label", "shop", "country=ch"]);
+    let output = hub.run_cli_ok(&plan);
     assert!(!output.contains("lictor site label"), "{output}");
 }

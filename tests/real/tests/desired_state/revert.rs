@@ -47,7 +47,7 @@ impl HubAndRelayedSite {
             let phase = get_json(&self.hub, "/v1/fleet/rollout")["Rollout"]["Phase"].take();
             // Resume a halted rollout, because a busy machine may exceed the rollout's short timeout.
             if phase == "halted" {
-                run_cli_ok(&self.hub, &["rollout", "resume"]);
+                self.hub.run_cli_ok(&["rollout", "resume"]);
             }
             (phase == "complete").then_some(())
         });
@@ -59,7 +59,7 @@ impl HubAndRelayedSite {
         self.lab.write("fleet/fleet.hcl", text);
         let directory = self.lab.path("fleet").display().to_string();
         let flags = ["-detach", "-stages=1", wait, "-timeout=10s", "-on-failure=halt"];
-        run_cli_ok(&self.hub, &[&["fleet", "apply"][..], &flags, &[&directory]].concat());
+        self.hub.run_cli_ok(&[&["fleet", "apply"][..], &flags, &[&directory]].concat());
     }
 
     /// Defines a maintenance window that stays closed for the next several hours.
@@ -67,7 +67,7 @@ impl HubAndRelayedSite {
         let since = get_json(&self.hub, "/v1/site/shop")["Since"].take();
         let hour = (since.as_str().expect("a time")[11..13].parse::<u32>().expect("an hour") + 12) % 24;
         let (start, end) = (format!("-start={hour}:00"), format!("-end={hour}:30"));
-        run_cli_ok(&self.hub, &["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]);
+        self.hub.run_cli_ok(&["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]);
     }
 
     /// Starts the site's agent again, after its process has ended.
@@ -103,12 +103,12 @@ fn a_revision_is_reverted_after_breaking_the_uplink_even_if_the_agent_is_killed(
     scene.lab.wait_for_file_content("out/firewall", "accept");
     scene.relay.restore_uplink();
     wait_for_json(&scene.hub, "/v1/site/shop", has_reverted);
-    let details = run_cli_ok(&scene.hub, &["site", "read", "shop"]);
+    let details = scene.hub.run_cli_ok(&["site", "read", "shop"]);
     assert!(details.contains("revision 2: reverted because the site could not open a connection"), "{details}");
 
-    run_cli_ok(&scene.hub, &["rollout", "undo"]);
+    scene.hub.run_cli_ok(&["rollout", "undo"]);
     wait_for_json(&scene.hub, "/v1/site/shop", |site| site["Health"] == "passing");
-    let list = run_cli_ok(&scene.hub, &["site", "list"]);
+    let list = scene.hub.run_cli_ok(&["site", "list"]);
     assert!(list.contains("reverted revision 2") && !list.contains("rejected"), "{list}");
 }
 
@@ -177,10 +177,10 @@ fn a_site_retries_a_reverted_revision_only_in_its_maintenance_window() {
     //
     // The site applies any revision that the hub offers before it restores a key. So the restored value shows which
     // revision the site has. "accept" is the value in the old revision.
-    run_cli_ok(&scene.site, &["kv", "put", "config/rule", "edited"]);
+    scene.site.run_cli_ok(&["kv", "put", "config/rule", "edited"]);
     let read_rule = || Some(read_key(&scene.site, "config/rule", "")).filter(|rule| rule != "edited");
     assert_eq!(poll_until(WAIT_TIMEOUT, "repair of the key", read_rule), "accept");
-    run_cli_ok(&scene.hub, &["site", "window", "delete", "nights"]);
+    scene.hub.run_cli_ok(&["site", "window", "delete", "nights"]);
     scene.lab.wait_for_file_content("out/firewall", "established only");
 }
 
@@ -207,7 +207,7 @@ fn a_site_marks_an_undone_revision_as_a_last_resort_fallback() {
     let mut scene = HubAndRelayedSite::start();
     scene.roll_out(&firewall_assignment("wrong"), "-wait=1h");
     scene.site.wait_for_line("confirmed the revision");
-    run_cli_ok(&scene.hub, &["rollout", "undo"]);
+    scene.hub.run_cli_ok(&["rollout", "undo"]);
     let definitions = wait_for_json(&scene.site, "/v1/internal/hub-definitions/site", |it| it["Revision"] == 1);
     assert_eq!(definitions["Unconfirmed"]["IsLastResort"], true, "{definitions}");
 }

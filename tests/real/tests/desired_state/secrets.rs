@@ -125,7 +125,7 @@ fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
         lab.write(name, &format!("{FAKE_SECRET_PREFIX}{name}\n"));
     }
     let mut hub = lab.start_hub("hub", "log_level = \"trace\"");
-    let invitation = run_cli_ok(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
+    let invitation = hub.invite(&["-site"]);
     let rules = ["key", "node", "service", "agent"]
         .map(|kind| format!("{kind}_prefix \"\" {{ policy = \"write\" }}"))
         .join(" ");
@@ -163,10 +163,10 @@ fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
         places.insert(route.to_owned(), responses.map(|response| response.text()).concat());
     }
     let (debug, snapshot) = (lab.path("debug"), lab.path("site.snap"));
-    run_cli_ok(&site, &["debug", "-duration=2s", "-interval=1s", "-output", debug.to_str().unwrap()]);
+    site.run_cli_ok(&["debug", "-duration=2s", "-interval=1s", "-output", debug.to_str().unwrap()]);
     places.insert("debug archive".to_owned(), unpack_archive(&debug.with_extension("tar.gz")));
     places.insert("doctor".to_owned(), site.run_cli(&["doctor"]).1);
-    places.insert("site read".to_owned(), run_cli_ok(&hub, &["site", "read", "shop"]));
+    places.insert("site read".to_owned(), hub.run_cli_ok(&["site", "read", "shop"]));
     places.insert("logs".to_owned(), site.output_lines().join("\n") + &hub.output_lines().join("\n"));
     for (place, text) in &places {
         let lines: Vec<&str> = text.lines().filter(|line| line.contains(FAKE_SECRET_PREFIX)).take(3).collect();
@@ -176,7 +176,7 @@ fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
 
     // Saving a snapshot requires `acl = "write"`, so the snapshot is allowed to contain the tokens and the desired
     // state. It must contain no secret from the node's files.
-    run_cli_ok(&site, &["snapshot", "save", snapshot.to_str().unwrap()]);
+    site.run_cli_ok(&["snapshot", "save", snapshot.to_str().unwrap()]);
     let found = find_fake_secret_names(&unpack_archive(&snapshot));
     // Compare only the start of each name. The snapshot is binary, so unrelated bytes can look like more letters of a
     // name: `root` may be found as `rootx`.

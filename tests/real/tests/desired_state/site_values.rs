@@ -6,7 +6,7 @@ use real::address::unique_address;
 use real::agent::Agent;
 use real::pool::poll_until;
 
-use super::{Lab, WAIT_TIMEOUT, get_json, read_key, run_cli_ok, site_config, wait_for_json, wait_for_key_value};
+use super::{Lab, WAIT_TIMEOUT, get_json, read_key, site_config, wait_for_json, wait_for_key_value};
 
 /// Starts a hub and the site `shop`, and waits for the site's first report.
 fn start_hub_and_site(lab: &Lab, config: &str) -> (Agent, Agent) {
@@ -33,7 +33,7 @@ fn site_names_and_labels_are_substituted_literally_and_never_run_as_template_cod
     let lab = Lab::new();
     let (hub, site) = start_hub_and_site(&lab, r#"fleet { template_directories = ["$LAB/out"] }"#);
     let city = r#"{{ "Bern" }} [[ 1 ]] \ ${site}"#;
-    run_cli_ok(&hub, &["site", "label", "shop", &format!("city={city}"), "ip=10.0.0.7"]);
+    hub.run_cli_ok(&["site", "label", "shop", &format!("city={city}"), "ip=10.0.0.7"]);
     let padding = "x".repeat(150_000);
     lab.write("fleet/files/large", &format!("{padding}${{site}}"));
     lab.write("fleet/braces.tpl", r#"{${label.city}|{{ "${label.city}" }}|{{ print ${label.city} }}"#);
@@ -58,9 +58,9 @@ fn site_names_and_labels_are_substituted_literally_and_never_run_as_template_cod
     wait_for_json(&site, "/v1/agent/service/till", |till| {
         till["Meta"]["city"] == city && till["Address"] == "10.0.0.7"
     });
-    assert_contains(&run_cli_ok(&hub, &["fleet", "show", "shop"]), &["150004"]);
+    assert_contains(&hub.run_cli_ok(&["fleet", "show", "shop"]), &["150004"]);
 
-    run_cli_ok(&hub, &["site", "label", "shop", "city=Basel"]);
+    hub.run_cli_ok(&["site", "label", "shop", "city=Basel"]);
     wait_for_key_value(&site, "c/city", "", "Basel");
     lab.wait_for_file_content("out/brackets", "{{ Basel");
 }
@@ -77,19 +77,19 @@ fn the_hub_withholds_a_revision_from_a_site_that_lacks_a_required_label() {
     assert!(!succeeded, "{output}");
     assert_contains(&output, &["fleet.hcl:1: 1 site (shop) cannot get", reason]);
 
-    run_cli_ok(&hub, &["site", "label", "shop", "city=Bern"]);
+    hub.run_cli_ok(&["site", "label", "shop", "city=Bern"]);
     lab.apply(&hub, &directory("${label.city}"));
     wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
     assert_contains(&run_fleet_plan(&lab, &hub, &directory("Bern")).1, &["at 0 of 1 site"]);
     assert_contains(&run_fleet_plan(&lab, &hub, &directory("in ${label.city}")).1, &["    - Bern\n    + in Bern\n"]);
 
-    run_cli_ok(&hub, &["site", "label", "shop", "city="]);
-    assert_contains(&run_cli_ok(&hub, &["site", "read", "shop"]), &["withheld by the hub", reason]);
-    assert_contains(&run_cli_ok(&hub, &["site", "list", "-failing"]), &["shop"]);
+    hub.run_cli_ok(&["site", "label", "shop", "city="]);
+    assert_contains(&hub.run_cli_ok(&["site", "read", "shop"]), &["withheld by the hub", reason]);
+    assert_contains(&hub.run_cli_ok(&["site", "list", "-failing"]), &["shop"]);
     assert_contains(&hub.run_cli(&["fleet", "show", "shop"]).1, &[reason]);
     assert_eq!(read_key(&site, "c/city", ""), "Bern");
 
-    run_cli_ok(&hub, &["site", "label", "shop", "city=Basel"]);
+    hub.run_cli_ok(&["site", "label", "shop", "city=Basel"]);
     wait_for_key_value(&site, "c/city", "", "Basel");
     assert!(get_json(&hub, "/v1/site/shop")["Report"]["Rejected"].is_null());
 }

@@ -12,18 +12,18 @@ fn rollout_undo_lists_sites_that_cannot_roll_back() {
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     wait_for_json(&hub, "/v1/site/shop", |site| site["Status"] == "online");
-    run_cli_ok(&hub, &["site", "label", "shop", "price=1"]);
+    hub.run_cli_ok(&["site", "label", "shop", "price=1"]);
     lab.apply(&hub, &assignment_with_kv_value("${label.price}"));
     lab.apply(&hub, &assignment_with_kv_value("wrong"));
     wait_until_converged(&hub, 2);
-    run_cli_ok(&hub, &["site", "label", "shop", "price="]);
+    hub.run_cli_ok(&["site", "label", "shop", "price="]);
 
     for command in ["undo", "status"] {
-        let output = run_cli_ok(&hub, &["rollout", command]);
+        let output = hub.run_cli_ok(&["rollout", command]);
         let texts = ["cannot return to revision 1, and still run revision 2", "  shop: ", "`lictor site label`"];
         assert!(texts.iter().all(|text| output.contains(text)), "{output}");
     }
-    run_cli_ok(&hub, &["site", "label", "shop", "price=1"]);
+    hub.run_cli_ok(&["site", "label", "shop", "price=1"]);
     wait_for_key_value(&site, "config/price", "", "1");
     assert_eq!(get_json(&hub, "/v1/fleet/rollout")["Rollout"]["UndoFailureCount"], 0);
 }
@@ -36,10 +36,10 @@ fn undoing_the_first_revision_prints_how_to_roll_it_out_again() {
     lab.apply(&hub, &assignment_with_kv_value("1"));
     wait_until_converged(&hub, 1);
 
-    let output = run_cli_ok(&hub, &["rollout", "undo"]);
+    let output = hub.run_cli_ok(&["rollout", "undo"]);
     assert!(output.contains("removes every item") && output.contains("`lictor rollout start 1`"), "{output}");
     wait_until_converged(&hub, 0);
-    run_cli_ok(&hub, &["rollout", "start", "1"]);
+    hub.run_cli_ok(&["rollout", "start", "1"]);
     wait_for_key_value(&site, "config/price", "", "1");
 }
 
@@ -51,8 +51,8 @@ fn a_second_undo_changes_nothing_and_prints_a_hint() {
     for value in ["good", "bad", "worse"] {
         lab.apply(&hub, &assignment_with_kv_value(value));
     }
-    assert!(run_cli_ok(&hub, &["rollout", "undo"]).contains("Revision 3 was undone"));
-    let output = run_cli_ok(&hub, &["rollout", "undo"]);
+    assert!(hub.run_cli_ok(&["rollout", "undo"]).contains("Revision 3 was undone"));
+    let output = hub.run_cli_ok(&["rollout", "undo"]);
     assert!(output.contains("Nothing changed") && output.contains("`lictor rollout start REVISION`"), "{output}");
     assert_eq!(get_json(&hub, "/v1/fleet/rollout")["Stable"], 2);
 }

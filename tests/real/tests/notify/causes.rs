@@ -1,7 +1,6 @@
 //! What a hub reports in three cases: another check fails at a site that is already unhealthy, a revision fails after
 //! its rollout has completed, or a new label changes a site's desired state.
 
-use std::fs;
 use std::net::Ipv4Addr;
 
 use real::address::unique_address;
@@ -30,8 +29,7 @@ impl Hub {
             }}"#
         );
         let server = Server::start(&format!("{}{notify}", plugin_block("webhook", &format!("urls = [{url:?}]"))), &[]);
-        let (_, invitation) = server.agent.run_cli(&["invite", "-site"]);
-        Hub { server, receiver, invitation: invitation.lines().next().expect("an invitation").to_owned() }
+        Hub { invitation: server.agent.invite(&["-site"]), server, receiver }
     }
 
     /// Starts a node of the site `shop`, which keeps its data across restarts.
@@ -57,16 +55,11 @@ impl Hub {
     }
 
     fn run(&self, words: &[&str]) -> String {
-        let (is_ok, output) = self.server.agent.run_cli(words);
-        assert!(is_ok, "{words:?}: {output}");
-        output
+        self.server.agent.run_cli_ok(words)
     }
 
     fn apply_fleet_config(&self, text: &str) {
-        let directory = self.server.directory.path().join("fleet");
-        fs::create_dir_all(&directory).expect("a writable directory");
-        fs::write(directory.join("fleet.hcl"), text).expect("a writable directory");
-        self.run(&["fleet", "apply", directory.to_str().expect("a UTF-8 path")]);
+        self.server.agent.apply_fleet_ok(self.server.directory.path(), text, &[]);
     }
 
     fn wait_for_site(&self, what: &str, condition: impl Fn(&Value) -> bool) {

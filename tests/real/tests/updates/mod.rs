@@ -9,7 +9,6 @@ mod node;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use real::address::unique_address;
@@ -53,11 +52,8 @@ struct Node {
 impl Hub {
     fn start() -> Hub {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let arguments = ["-server", "-bootstrap", "-datacenter=hub"];
-        let mut agent = Agent::start_member(root.path(), "hub", unique_address(), &[], &arguments);
-        agent.wait_for_leadership();
-        let (_, printed) = agent.run_cli(&["invite", "-site", "-uses=100"]);
-        let invitation = printed.lines().next().expect("an invitation").to_owned();
+        let agent = Agent::start_datacenter(root.path(), "hub", &[]);
+        let invitation = agent.invite(&["-site", "-uses=100"]);
         fs::create_dir(root.path().join("fleet")).expect("a writable directory");
         Hub { root, agent, invitation, publisher: Publisher::generate() }
     }
@@ -103,26 +99,17 @@ impl Hub {
     }
 
     fn apply_text(&self, text: &str, flags: &[&str]) -> (Option<i32>, String) {
-        let directory = self.root.path().join("fleet");
-        fs::write(directory.join("fleet.hcl"), text).expect("a writable directory");
-        let mut command = Command::new(Binary::Lictor.path());
-        command.args(["fleet", "apply"]).args(flags).arg(directory);
-        let output = command.env("CONSUL_HTTP_ADDR", format!("{}:8500", self.agent.address)).output();
-        let output = output.expect("the binary starts");
-        (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+        self.agent.apply_fleet(self.root.path(), text, flags)
     }
 
     /// Waits until this many sites run the stable revision without a problem.
     fn wait_until_healthy(&self, count: usize) {
-        poll_until(WAIT_TIMEOUT, &format!("{count} healthy sites"), || {
-            let is_healthy = |site: &&Value| {
-                let report = &site["Report"];
-                site["Status"] == "online"
-                    && site["Health"] == "passing"
-                    && report["Converged"] == true
-                    && report["AppliedRevision"].as_u64() == site["DesiredRevision"].as_u64().or(Some(0))
-            };
-            (get(self.agent.address, "/v1/sites").as_array()?.iter().filter(is_healthy).count() == count).then_some(())
+        self.agent.wait_for_sites(WAIT_TIMEOUT, count, &format!("{count} healthy sites"), |site| {
+            let report = &site["Report"];
+            site["Status"] == "online"
+                && site["Health"] == "passing"
+                && report["Converged"] == true
+                && report["AppliedRevision"].as_u64() == site["DesiredRevision"].as_u64().or(Some(0))
         });
     }
 

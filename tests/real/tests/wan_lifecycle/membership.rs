@@ -7,7 +7,7 @@ fn datacenters_that_joined_once_reach_each_other_after_a_restart_without_their_i
     let hosts = ["hub", "east", "west"].map(Host::new);
     let [hub, east, west] = hosts.each_ref().map(|host| host.start(&[]));
     for agent in [&east, &west] {
-        run(agent, &["join", "-wan", &invite(&hub, &["-wan"])]);
+        agent.run_cli_ok(&["join", "-wan", &hub.invite(&["-wan"])]);
     }
     wait_for_status(&east, "west", "direct");
     wait_for_text(&east, "operator/datacenters", &west.address.to_string());
@@ -27,12 +27,12 @@ fn a_removal_reaches_a_member_that_was_offline() {
     wait_for_status(&west, "east", "direct");
     west.kill();
 
-    run(&hub, &["operator", "datacenter", "remove", "east"]);
+    hub.run_cli_ok(&["operator", "datacenter", "remove", "east"]);
     let west = hosts[2].start(&[]);
 
     wait_for_status(&west, "east", "removed");
     wait_for_status(&east, "west", "unreachable");
-    assert!(run(&hub, &["operator", "datacenter", "list"]).contains("removed"));
+    assert!(hub.run_cli_ok(&["operator", "datacenter", "list"]).contains("removed"));
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn a_member_that_removes_its_inviter_gets_no_requests_from_it_through_a_relay() 
     let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
     wait_for_status(&west, "east", "direct");
 
-    assert!(run(&east, &["operator", "datacenter", "remove", "hub"]).contains("remain members: west"));
+    assert!(east.run_cli_ok(&["operator", "datacenter", "remove", "hub"]).contains("remain members: west"));
 
     wait_for_text(&hub, "catalog/nodes?dc=east", "could not forward the request");
     wait_until_reachable(&west, "hub");
@@ -53,10 +53,10 @@ fn a_member_that_removes_its_inviter_gets_no_requests_from_it_through_a_relay() 
 fn sites_and_federated_datacenters_are_never_confused() {
     let hosts = ["hub", "east", "shop", "shop"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (east, _site) = (hosts[1].join(&hub), hosts[2].start(&["-retry-join-wan", &invite(&hub, &["-site"])]));
+    let (east, _site) = (hosts[1].join(&hub), hosts[2].start(&["-retry-join-wan", &hub.invite(&["-site"])]));
     wait_until_reachable(&hub, "shop");
 
-    assert_fails(&hosts[3].start(&[]), &["join", "-wan", &invite(&east, &["-wan"])], "a site of datacenter hub");
+    assert_fails(&hosts[3].start(&[]), &["join", "-wan", &east.invite(&["-wan"])], "a site of datacenter hub");
     assert_fails(&hub, &["site", "remove", "east"], "lictor operator datacenter remove east");
     assert_fails(&hub, &["operator", "datacenter", "remove", "shop"], "no federated datacenter");
 }
@@ -65,11 +65,11 @@ fn sites_and_federated_datacenters_are_never_confused() {
 fn a_peering_survives_the_rotation_of_both_cas() {
     let hosts = ["hub", "east"].map(Host::new);
     let [hub, east] = hosts.each_ref().map(|host| host.start(&[]));
-    let token = run(&hub, &["peering", "generate-token", "-name=east"]);
-    run(&east, &["peering", "establish", "-name=hub", "-peering-token", token.lines().next().unwrap()]);
+    let token = hub.run_cli_ok(&["peering", "generate-token", "-name=east"]);
+    east.run_cli_ok(&["peering", "establish", "-name=hub", "-peering-token", token.lines().next().unwrap()]);
     let mut agents = [hub, east];
     for (rotating, other) in [(0, 1), (1, 0)] {
-        run(&agents[rotating], &["operator", "ca", "rotate", "-compromised"]);
+        agents[rotating].run_cli_ok(&["operator", "ca", "rotate", "-compromised"]);
         agents[other].wait_for_line("stored the new CA of a peer");
         wait_for_text(&agents[other], &format!("catalog/service/web?peer={}", hosts[rotating].datacenter), "[]");
     }
@@ -101,7 +101,7 @@ fn keyring_says_that_it_changes_one_datacenter() {
     let hub = hosts[0].start(&["-encrypt", KEY]);
     let _east = hosts[1].join(&hub);
 
-    assert!(run(&hub, &["keyring", "-use", KEY]).contains("Only this datacenter's keyring"));
+    assert!(hub.run_cli_ok(&["keyring", "-use", KEY]).contains("Only this datacenter's keyring"));
     assert_eq!(
         request(hub.address, "PUT", "/v1/operator/keyring?dc=east", format!(r#"{{"Key": "{KEY}"}}"#).as_bytes()).status,
         400
@@ -115,10 +115,8 @@ fn a_federation_is_upgraded_one_datacenter_at_a_time() {
         let mut hosts = ["hub", "east", "west"].map(|name| Host { binary: Binary::Peer, ..Host::new(name) });
         let (mut agents, mut flags) = (Vec::<Agent>::new(), Vec::new());
         for host in &hosts {
-            let join = agents
-                .first()
-                .map(|hub| format!("retry_join_wan = [{:?}]", invite(hub, &["-wan"])))
-                .unwrap_or_default();
+            let join =
+                agents.first().map(|hub| format!("retry_join_wan = [{:?}]", hub.invite(&["-wan"]))).unwrap_or_default();
             flags.push(format!(r#"-hcl=primary_datacenter = "hub" connect {{ enabled = true }} {join}"#));
             agents.push(host.start(&[flags.last().unwrap()]));
             wait_until_reachable(&agents[0], host.datacenter);

@@ -52,26 +52,16 @@ impl Host {
     }
 
     fn join(&self, hub: &Agent) -> Agent {
-        let agent = self.start(&["-retry-join-wan", &invite(hub, &["-wan"])]);
+        let agent = self.start(&["-retry-join-wan", &hub.invite(&["-wan"])]);
         wait_until_reachable(hub, self.datacenter);
         wait_until_reachable(&agent, "hub");
         agent
     }
 }
 
-fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.run_cli(words);
-    assert!(succeeded, "{words:?}: {output}");
-    output
-}
-
 fn assert_fails(agent: &Agent, words: &[&str], expected: &str) {
     let (succeeded, output) = agent.run_cli(words);
     assert!(!succeeded && output.contains(expected), "{words:?}: {output}");
-}
-
-fn invite(agent: &Agent, flags: &[&str]) -> String {
-    run(agent, &[&["invite"], flags].concat()).lines().next().expect("an invitation").to_owned()
 }
 
 fn get(agent: &Agent, path: &str) -> String {
@@ -133,7 +123,7 @@ fn a_removed_datacenter_cannot_rejoin_until_it_is_invited_again() {
         assert_eq!(dns_response_code(agent, "box.node.east.consul"), "NXDOMAIN");
     };
 
-    run(&hub, &["site", "remove", "east"]);
+    hub.run_cli_ok(&["site", "remove", "east"]);
     assert_unknown(&hub);
     assert_unknown(&west);
     east.wait_for_line("could not open a WAN connection: datacenter east was removed");
@@ -152,17 +142,17 @@ fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed
     let hosts = ["hub", "east", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let (_first, second) = (hosts[1].join(&hub), hosts[2].start(&[]));
-    let join = ["join", "-wan", &invite(&hub, &["-wan"])];
+    let join = ["join", "-wan", &hub.invite(&["-wan"])];
     assert_fails(&second, &join, "lictor operator datacenter remove east");
     let is_served_by = |host: &Host| get(&hub, "catalog/nodes?dc=east").contains(&format!("\"{}\"", host.address));
     assert!(is_served_by(&hosts[1]));
 
-    run(&hub, &["site", "remove", "east"]);
+    hub.run_cli_ok(&["site", "remove", "east"]);
     wait_until_datacenter_unlisted(&hub, "east");
-    run(&second, &join);
+    second.run_cli_ok(&join);
     poll_until(AGENT_TIMEOUT, "the second datacenter", || is_served_by(&hosts[2]).then_some(()));
     // Joining again is not an error, even if the servers are already connected.
-    run(&second, &join);
+    second.run_cli_ok(&join);
 }
 
 #[test]
@@ -181,7 +171,7 @@ fn the_wan_rejects_a_duplicate_datacenter_with_a_trusted_certificate() {
     // Setting the port is enough to make a server with certificate files listen.
     let hub = hosts[0].start(&[&tls("hub"), "-serf-wan-port=8302"]);
     poll_until(AGENT_TIMEOUT, "the WAN port", || std::net::TcpStream::connect((hub.address, 8302)).ok());
-    let mut east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &invite(&hub, &["-wan"])]);
+    let mut east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &hub.invite(&["-wan"])]);
     wait_until_reachable(&hub, "east");
     let second = hosts[2].start(&[&tls("east"), "-node=other"]);
     poll_until(AGENT_TIMEOUT, "the rejection of the second cluster", || {
@@ -190,10 +180,10 @@ fn the_wan_rejects_a_duplicate_datacenter_with_a_trusted_certificate() {
         output.contains("two different clusters").then_some(())
     });
 
-    run(&hub, &["site", "remove", "east"]);
+    hub.run_cli_ok(&["site", "remove", "east"]);
     east.wait_for_line("could not open a WAN connection: datacenter east was removed");
     east.kill();
-    let _east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &invite(&hub, &["-wan"])]);
+    let _east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &hub.invite(&["-wan"])]);
     wait_until_reachable(&hub, "east");
 }
 
@@ -204,13 +194,13 @@ fn converting_a_datacenter_to_a_site_removes_it_from_the_wan_pool() {
     let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
     wait_until_reachable(&east, "west");
     wait_until_reachable(&west, "east");
-    run(&hub, &["site", "convert", "east"]);
+    hub.run_cli_ok(&["site", "convert", "east"]);
     wait_until_datacenter_unlisted(&west, "east");
     wait_until_datacenter_unlisted(&east, "west");
     wait_until_reachable(&hub, "east");
     wait_until_reachable(&hub, "west");
     assert_eq!(dns_response_code(&east, "box.node.nowhere.consul"), "NXDOMAIN");
-    assert_fails(&hosts[3].start(&[]), &["join", "-wan", &invite(&hub, &["-wan"])], "registered as a site");
+    assert_fails(&hosts[3].start(&[]), &["join", "-wan", &hub.invite(&["-wan"])], "registered as a site");
 
     // The responses that the hub has cached from a site also survive a restart of the hub.
     assert_eq!(dns_response_code(&hub, "box.node.east.consul"), "NOERROR");
@@ -222,7 +212,7 @@ fn converting_a_datacenter_to_a_site_removes_it_from_the_wan_pool() {
     });
     assert!(get(&hub, "catalog/nodes?dc=east&stale").contains("\"box\""));
     assert_eq!(dns_response_code(&hub, "other.node.east.consul"), "SERVFAIL");
-    run(&hub, &["site", "remove", "east"]);
+    hub.run_cli_ok(&["site", "remove", "east"]);
     assert_eq!(get(&hub, "catalog/nodes?dc=east&stale"), "No path to datacenter");
 }
 
@@ -233,21 +223,21 @@ fn force_leave_of_a_wan_server_takes_effect_in_all_datacenters() {
     let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
     east.kill();
     assert_fails(&hub, &["force-leave", "-wan", "box"], "No node found");
-    run(&hub, &["force-leave", "-wan", "box.east"]);
+    hub.run_cli_ok(&["force-leave", "-wan", "box.east"]);
     let has_left = || west.run_cli(&["members", "-wan", "-status=left"]).1.contains("box.east");
     poll_until(AGENT_TIMEOUT, "the status left", || has_left().then_some(()));
-    run(&hub, &["force-leave", "-wan", "-prune", "box.east"]);
+    hub.run_cli_ok(&["force-leave", "-wan", "-prune", "box.east"]);
     wait_until_datacenter_unlisted(&west, "east");
-    assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\nwest\n");
+    assert_eq!(hub.run_cli_ok(&["catalog", "datacenters"]), "hub\nwest\n");
 }
 
 #[test]
 fn an_invited_datacenter_finds_its_inviter_at_a_new_address() {
     let [mut hub_host, east_host] = ["hub", "east"].map(Host::new);
     let hub = hub_host.start(&["-advertise-wan", &unique_address().to_string()]);
-    let invitation = invite(&hub, &["-wan", "-address", &hub.address.to_string()]);
+    let invitation = hub.invite(&["-wan", "-address", &hub.address.to_string()]);
     let mut east = east_host.start(&[]);
-    run(&east, &["join", "-wan", &invitation]);
+    east.run_cli_ok(&["join", "-wan", &invitation]);
     east.wait_for_line("stored the CA certificate of the datacenter that issued the WAN invitation");
     drop((hub, east));
     hub_host.address = unique_address();
@@ -266,7 +256,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
     request(west.address, "POST", "/v1/query", query.as_bytes());
     assert!(get(&east, "query?dc=west").contains(TOKEN));
     assert_eq!(dns_response_code(&east, "box.node.west.consul"), "NOERROR");
-    run(&west, &["kv", "put", "price", "twelve"]);
+    west.run_cli_ok(&["kv", "put", "price", "twelve"]);
     let path = format!("kv/price?dc=west&raw&stale&token={TOKEN}");
     assert_eq!(get(&east, &path), "twelve");
 
@@ -282,7 +272,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
     let response = request(east.address, "GET", &format!("/v1/{path}"), b"");
     assert!(response.text() == "twelve" && response.header("age").is_some(), "{}", response.text());
     assert!(get(&east, "kv/price?dc=west&raw&stale").starts_with("rpc error"), "the response belongs to its token");
-    assert_eq!(run(&east, &["catalog", "datacenters"]), "east\nhub\nwest\n");
+    assert_eq!(east.run_cli_ok(&["catalog", "datacenters"]), "east\nhub\nwest\n");
     let mut client = hosts[3].spawn(&["-node=client", "-retry-join", &east.address.to_string()]);
     client.wait_for_line("Adding server");
     for agent in [&east, &client] {
@@ -303,7 +293,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
 #[test]
 fn dns_returns_servfail_for_a_configured_datacenter_that_was_never_reached() {
     let hosts = ["hub", "east"].map(Host::new);
-    let invitation = invite(&hosts[0].start(&[]), &["-wan"]);
+    let invitation = hosts[0].start(&[]).invite(&["-wan"]);
     let config = r#"-hcl=primary_datacenter = "main" replicate { datacenter = "source" source = "app/" }"#;
     let east = hosts[1].start(&["-retry-join-wan", &invitation, config]);
     poll_until(AGENT_TIMEOUT, "a usable catalog", || {
@@ -335,11 +325,10 @@ fn an_agent_that_boots_in_1970_connects_to_the_hub_once_its_clock_is_set() {
             &[&["-datacenter", host.datacenter, &host.data_dir()], words].concat(),
         )
     };
-    let mut east =
-        boot(&hosts[1], &["-server", "-bootstrap", "-node=box", "-retry-join-wan", &invite(&hub, &["-wan"])]);
+    let mut east = boot(&hosts[1], &["-server", "-bootstrap", "-node=box", "-retry-join-wan", &hub.invite(&["-wan"])]);
     east.wait_for_line("could not open a WAN connection");
     let waiting_client = || {
-        let mut client = boot(&hosts[2], &["-node=device", "-retry-join", &invite(&hub, &[])]);
+        let mut client = boot(&hosts[2], &["-node=device", "-retry-join", &hub.invite(&[])]);
         client.wait_for_line("waiting for the system clock");
         client
     };
@@ -355,7 +344,7 @@ fn an_agent_that_boots_in_1970_connects_to_the_hub_once_its_clock_is_set() {
 fn a_server_that_already_has_a_cluster_rejects_an_invitation_to_another_cluster() {
     let hosts = ["dc1"; 3].map(Host::new);
     let first = hosts[0].start(&[]);
-    let invitation = invite(&first, &["-server"]);
+    let invitation = first.invite(&["-server"]);
     assert_fails(&hosts[1].start(&["-node=second"]), &["join", &invitation], "cannot join another cluster");
     let words = ["-server", "-node=second", "-retry-join", &invitation];
     for agent in [hosts[1].spawn(&words), hosts[2].spawn(&[&words[..], &["-bootstrap"]].concat())] {
@@ -370,7 +359,7 @@ fn a_server_that_already_has_a_cluster_rejects_an_invitation_to_another_cluster(
 fn an_invited_agent_refuses_to_start_if_its_datacenter_setting_changes() {
     let [server, mut client] = ["east"; 2].map(Host::new);
     let server = server.start(&[]);
-    client.spawn(&["-node=client", "-retry-join", &invite(&server, &[])]).wait_for_line("agent running!");
+    client.spawn(&["-node=client", "-retry-join", &server.invite(&[])]).wait_for_line("agent running!");
     client.datacenter = "dc1";
     let (code, output) = client.spawn(&["-node=client"]).wait();
     assert!(code == 1 && output.contains("this agent joined datacenter east"), "{output}");
@@ -389,10 +378,10 @@ fn cached_dns_answers_are_not_served_after_the_dns_token_is_deleted() {
     let token = format!(r#"{{"AccessorID": "{ACCESSOR}", "SecretID": "{DNS_TOKEN}"}}"#);
     let create = || request(hub.address, "PUT", &format!("/v1/acl/token?token={ROOT_TOKEN}"), token.as_bytes());
     poll_until(AGENT_TIMEOUT, "the DNS token", || (create().status == 200).then_some(()));
-    let _east = hosts[1].start(&["-retry-join-wan", &invite(&hub, &["-site", "-token", ROOT_TOKEN])]);
+    let _east = hosts[1].start(&["-retry-join-wan", &hub.invite(&["-site", "-token", ROOT_TOKEN])]);
     poll_until(AGENT_TIMEOUT, "an answer", || {
         (dns_response_code(&hub, "box.node.east.consul") == "NOERROR").then_some(())
     });
-    run(&hub, &["acl", "token", "delete", "-token", ROOT_TOKEN, "-id", ACCESSOR]);
+    hub.run_cli_ok(&["acl", "token", "delete", "-token", ROOT_TOKEN, "-id", ACCESSOR]);
     assert_eq!(dns_response_code(&hub, "box.node.east.consul"), "SERVFAIL");
 }

@@ -43,8 +43,8 @@ fn a_failover_query_skips_a_dead_datacenter_and_never_reports_it_as_empty() {
 fn dns_does_not_report_the_services_of_a_dead_peer_as_missing() {
     let hosts = ["hub", "east"].map(Host::new);
     let [hub, east] = hosts.each_ref().map(|host| host.start(&[]));
-    let token = run(&hub, &["peering", "generate-token", "-name=east"]);
-    run(&east, &["peering", "establish", "-name=hub", "-peering-token", token.lines().next().unwrap()]);
+    let token = hub.run_cli_ok(&["peering", "generate-token", "-name=east"]);
+    east.run_cli_ok(&["peering", "establish", "-name=hub", "-peering-token", token.lines().next().unwrap()]);
     assert_eq!(dns_response_code(&east, "db.service.hub.peer.consul"), "NXDOMAIN");
     hub.kill();
     assert_eq!(dns_response_code(&east, "web.service.hub.peer.consul"), "SERVFAIL");
@@ -54,7 +54,7 @@ fn dns_does_not_report_the_services_of_a_dead_peer_as_missing() {
 fn a_write_to_a_dead_site_fails_long_before_the_idle_timeout() {
     let hosts = ["hub", "shop"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let shop = hosts[1].start(&["-retry-join-wan", &invite(&hub, &["-site"])]);
+    let shop = hosts[1].start(&["-retry-join-wan", &hub.invite(&["-site"])]);
     wait_until_reachable(&hub, "shop");
     shop.kill();
 
@@ -81,7 +81,7 @@ fn a_response_that_is_cut_off_fails_at_the_server_and_at_a_client_agent() {
         curl
     });
 
-    run(&hub, &["site", "remove", "east"]);
+    hub.run_cli_ok(&["site", "remove", "east"]);
     wait_for_text(&east, "catalog/nodes?dc=hub", "no route");
 
     assert_eq!(downloads.map(|curl| curl.wait_with_output().unwrap().status.code()), [Some(CURL_PARTIAL_FILE); 2]);

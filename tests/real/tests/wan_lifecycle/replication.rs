@@ -17,7 +17,7 @@ fn start_with_primary(host: &Host, primary: &str) -> Agent {
 
 fn start_federation(hosts: &[Host; 2]) -> [Agent; 2] {
     let [hub, east] = hosts.each_ref().map(|host| start_with_primary(host, "hub"));
-    run(&east, &["join", "-wan", &invite(&hub, &["-wan"])]);
+    east.run_cli_ok(&["join", "-wan", &hub.invite(&["-wan"])]);
     [hub, east]
 }
 
@@ -40,7 +40,7 @@ fn a_former_primary_drops_what_its_successor_has_deleted() {
     drop((hub, east));
 
     let east = start_with_primary(&hosts[1], "east");
-    run(&east, &["acl", "token", "delete", "-id", token["AccessorID"].as_str().unwrap()]);
+    east.run_cli_ok(&["acl", "token", "delete", "-id", token["AccessorID"].as_str().unwrap()]);
     put(&east, "config", r#"{"Kind": "service-defaults", "Name": "web", "Protocol": "http"}"#);
     let hub = start_with_primary(&hosts[0], "east");
 
