@@ -35,6 +35,42 @@
 //!
 //! No command enters the log unless every server can read it. Each command declares the feature level that it needs,
 //! and gossip tags report the level that each agent supports. The datacenter's level is replicated and never decreases.
+//!
+//! # Paths through several crates
+//!
+//! **Node tokens.** Each agent keeps one request open, which a server authorizes by the node name in the caller's
+//! certificate. `core::acl::node_token` derives the node's tokens from the applied revision, and stores them as local
+//! ACL tokens. Only the node's request creates a token. The leader narrows and deletes tokens, also those of absent
+//! nodes.
+//!
+//! **Login.** `cluster::login` verifies a bearer token with an issuer's keys or a Kubernetes API server.
+//! `core::acl::key_cache` decides when keys are fetched, and `core::acl::login` applies the binding rules.
+//!
+//! **Alert.** On the leader, `core::alert` compares successive states of the catalog, and writes each alert together
+//! with its message to a replicated queue. `cluster::notify` delivers the oldest message through a plugin, and then
+//! deletes it. While the queue is empty, it repeats the open alerts for plugins that ask for it, on a schedule in the
+//! leader's memory.
+//!
+//! **CA rotation and revocation.** Every former CA cross-signs the current one (`core::ca::rotation`), and each holder
+//! of a pinned CA replaces it with the successor that it sees. Servers record the key of each node, and accept a
+//! withdrawn CA only for those keys (`core::ca::node_keys`). `cluster::ca::policy` applies this rule after each
+//! handshake and to open connections.
+//!
+//! **Restart without servers.** The agent's `ProxySource` saves each result in `cluster::last_known`, and returns the
+//! saved one if no server answers the first request. `dns::last_known` answers from saved instances and the agent's own
+//! services.
+//!
+//! # Decisions that affect other crates
+//!
+//! - **WAN pool updates travel only between connected servers**, and a server fails when no route reaches it. foca
+//!   therefore probes only once an hour. Two datacenters keep two connections, whatever their size. Both save metered
+//!   traffic.
+//! - **Certificates are checked after the TLS handshake**, because an invited agent or datacenter has no certificate
+//!   yet.
+//! - **The agent CA is created on first use**, so a cluster that does not use the CA stores no CA key. The mesh has a
+//!   separate CA in each datacenter, so the mesh root is independent of the agent CA.
+//! - **A peer's services are not copied into the catalog.** Queries are forwarded, so an idle peering sends no catalog
+//!   data and a withdrawn export disappears at once.
 
 pub mod acl;
 pub mod ca;

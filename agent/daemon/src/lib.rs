@@ -18,6 +18,18 @@
 //! To add a setting, list it in `config/schema.rs`, read it into [`config::Config`], and describe it in
 //! `config/settings.txt`. Tests fail if the setting has no effect, or if its documented default or reloadability is
 //! wrong.
+//!
+//! # Paths through several crates
+//!
+//! **Plugin update.** `daemon::plugin_updates` starts the saved version, and tests each new one against it. A release's
+//! precompiled variants are an ordinary file of the plugin store under a second name (`core::plugin::release`), so
+//! servers of any version store them. Agents report their plugin status to the leader's memory, not to Raft.
+//!
+//! # Decisions that affect other crates
+//!
+//! - **A parent process guards an update, not the service manager.** A release that exits with 0 or hangs before it is
+//!   ready defeats `Restart=on-failure`, and many devices have no watchdog. Both binaries stay on disk, so a power cut
+//!   only has to find a consistent record.
 
 pub mod agent;
 pub mod auto_join;

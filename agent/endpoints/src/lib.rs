@@ -22,6 +22,20 @@
 //! Templates, watches and plugins can also run as CLI commands, so they use the API client. Inside the agent, that
 //! client sends its requests through [`in_process_api`]. Sidecar proxies use the typed [`mesh::AgentProxySource`].
 //! [`agent_requests`] serves the RPCs of other agents.
+//!
+//! # Paths through several crates
+//!
+//! **List.** The state maintains its indexes with each write (`core::state::catalog::indexes`). `endpoints::lists`
+//! encodes a list once for all its waiters, and copies the batches of unchanged records from the previous body.
+//! Encoding, compression and socket writes yield after each slice, so DNS, gossip and Raft keep running.
+//!
+//! **Diagnostics.** A node with `fleet.allow_diagnostics` keeps one request open at its leader, which answers it with a
+//! hub's query (`endpoints::fleet::site::diagnostics`). `runtime::crash_log` keeps the recent log in memory, and its
+//! last lines in a file of fixed size that the next process reads.
+//!
+//! **Audit and history.** `endpoints::audit` records a request where it enters the agent: at the HTTP listener, or at
+//! the RPC handler for forwarded requests. `fleet_rules::history` applies a command to a copy of the state, describes
+//! the difference, and adds those events to the same command.
 
 pub mod acl;
 mod admission;

@@ -37,6 +37,69 @@
 //! ```
 //!
 //! Work for one site never iterates over the other sites. Opening or closing a connection causes no Raft write.
+//!
+//! # Paths through several crates
+//!
+//! **Connections.** A site leaves a silent hub server only for one that responds (`core::fleet::failover`). A hub
+//! server that has lost contact with the leader closes and refuses site connections, and sites then try it last
+//! (`fleet_rules::dial`). The hub's periodic work visits only the sites that have changed (`fleet::changed_sites`).
+//!
+//! **A site's client agent.** The agent signs an application with its device key, and binds it to the certificate of a
+//! server that it found on the LAN. The server relays the application, and issues a certificate if the hub admits the
+//! key. The hub's signature authenticates that server (`core::fleet::clients`). `cluster::ca::reenrollment` applies
+//! again when the servers have another CA.
+//!
+//! **Desired state.** `fleet apply` stores a revision and its content-addressed blobs at the hub.
+//! `fleet_rules::rollout` decides which revision each site gets. The hub sends the site the difference on one stream.
+//! The site's leader stores the blobs, validates the bundle against the site's own limits, and applies it with one
+//! command (`core::fleet::applied`). Each node then runs its definitions (`daemon::agent::fleet`). The hub expands a
+//! site's name and labels when it computes the bundle, and never stores the result. Outside its maintenance window
+//! (`core::fleet::window`), a site gets only a list of blobs to download ahead. If several assignments declare one
+//! plugin, the bundle has a block for each (`core::fleet::desired::plugin_scope`), and a node runs the additional
+//! blocks as aliases of one loaded plugin.
+//!
+//! **Revert.** A new bundle is unconfirmed until a new connection to the hub works. Otherwise the site's leader applies
+//! the previous bundle again, and the last confirmed one if that fails too. A node that crashes repeatedly or reaches
+//! no leader runs its previous definitions, and restores the files that they had rendered from keys
+//! (`core::fleet::applied::confirmation`). A revision that the hub has undone is only a last resort, after hours
+//! without the hub. `template::ledger` records each write and command of a hub's template beforehand, so that the files
+//! of a removed template can be reverted.
+//!
+//! **Reported state.** Nodes send their status to the site's leader, which sends the hub a bounded report when it
+//! changes (`core::fleet::report`). Hub servers share reports in memory, and answer fleet queries without contacting
+//! any site. A site reports whether a running node has tested its revision (`core::fleet::evidence::RevisionCoverage`).
+//! From successive reports, the hub works out which problems started with a revision
+//! (`core::fleet::report::attribution`). If the members of a rollout have tested only a part of the revision, the
+//! controller adds a stage for the rest (`fleet_rules::rollout::revision_parts`).
+//!
+//! **Values.** Each node samples the metrics that its site's `values` blocks select, and sends them to the site's
+//! leader. The leader keeps a backlog, and sends batches within a byte budget on one stream (`fleet_rules::values`). A
+//! batch has ages instead of times. Hub servers share recent values in memory, and only the server that received a
+//! batch forwards it by remote write, after any older samples of that site in another server's queue. A block travels
+//! as a key of the bundle, so version 0.7 accepts it.
+//!
+//! **Release.** A signed manifest travels as a key of the bundle, and each node verifies it (`core::fleet::release`).
+//! Its files travel by digest, outside Raft and snapshots: from a quorum of hub servers to the site's leader, then to
+//! its other servers, and from the servers to client agents (`fleet::releases`). `daemon::release` installs them in the
+//! data directory, and restarts the agent. The installed binary then supervises the release's agent as its child, and
+//! replaces it if it exits or hangs. The agent itself returns if it does not reach the hub. It confirms the release
+//! once the revision is stable. The hub's reply to a node's connection test says whether the site's maintenance window
+//! permits a restart (`fleet_rules::release::RestartRules`).
+//!
+//! **Forwarded port.** An HTTP upgrade at any hub agent becomes a flow-controlled tunnel of the site connection. The
+//! hub authorizes the token for as long as the connection lasts. The site resolves the target through gossip, within
+//! `fleet.forward`, and refuses the ports of agents (`core::fleet::forward`). Both ends audit it and limit its time.
+//!
+//! # Decisions that affect other crates
+//!
+//! - **Sites are not members of the WAN pool.** Gossip costs every member more as the pool grows. An idle site sends
+//!   nothing but keepalives, even while a mesh connection is open: a packet each second would cost over 300 MB a month.
+//! - **The hub enforces maintenance windows, with a compiled-in time zone database.** A site's clock may be wrong, and
+//!   all hub servers must agree, also in a container without zoneinfo files.
+//! - **Mesh tunnels on a site connection have their own flow control.** QUIC has one window size for all streams, which
+//!   is either too small for a download or too large for hundreds of stalled ones (`fleet::tunnel`). Management streams
+//!   are sent first, then the newest transfers of tunnels, and the congestion window shrinks when packets queue on the
+//!   path (`uplink`). Between federated servers and peers, each tunnel adds a whole stream window to its connection.
 
 mod accept;
 mod changed_sites;

@@ -34,6 +34,20 @@
 //!
 //! [`discovery`] runs plugins that find devices, and registers the devices' services in the same way as container
 //! services.
+//!
+//! # Paths through several crates
+//!
+//! **Discovery.** `local::discovery` runs a discoverer plugin, and `core::discovery` validates the results and plans
+//! the registrations.
+//!
+//! **Migration from Consul.** Each agent copies Consul's local state into a subdirectory (`local::persist::adoption`).
+//! `import-consul` writes a snapshot's records through the API. Until it has finished, servers that replace Consul
+//! servers reject all other requests for the state (`core::migration`).
+//!
+//! # Decisions that affect other crates
+//!
+//! - **An HTTP check marks its requests with a header, and other connections are checked by port.** A header also works
+//!   through reverse proxies and at other agents, but the raw TCP of a plugin or proxy cannot carry one.
 
 pub mod checks;
 pub mod container_engine;

@@ -20,6 +20,12 @@
 //! - **Gateways.** A [`Gateway`] puts the same upstream clients or inbound proxies behind listeners of its own.
 //! - **Other datacenters and peers.** Each has its own CA, whose roots authenticate only its own services. With a
 //!   [`RemoteDialer`], connections are tunneled through the servers, which cannot decrypt them.
+//!
+//! # Paths through several crates
+//!
+//! **Gateway.** A server sends the agent one snapshot of a gateway's entries, which `core::mesh::gateway` compiles into
+//! listeners. `proxy::gateway` serves them with the proxy's upstream clients, or with one inbound proxy for each linked
+//! service. The links between gateways and services are derived on each read and never stored.
 
 mod context;
 mod counter;

@@ -38,6 +38,10 @@
 //! redb would overwrite its file header in place. The header is therefore stored in the manifest, a small file that is
 //! kept in two copies. This depends on redb's file layout, so run `just disk-faults` after upgrading redb. See
 //! [`disk`].
+//!
+//! # Decisions that affect other crates
+//!
+//! - **The default Raft timing elects a leader in 2 s instead of 1 s**, which halves idle CPU use.
 
 mod abstention;
 mod admission;

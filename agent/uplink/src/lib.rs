@@ -28,6 +28,12 @@
 //!
 //! Only the dialing side sends keepalives. That side also determines the idle timeout, because QUIC uses the shorter of
 //! the timeouts that the two sides offer. All I/O goes through [`agent_runtime::env::Env`].
+//!
+//! # Decisions that affect other crates
+//!
+//! - **WAN connections are tuned for radio links.** CUBIC congestion control slows down after every lost packet, so
+//!   lictor sets a minimum congestion window. Slow reads are sent again; writes are not. The dialing side sends
+//!   keepalives, which keep NAT mappings open. It probes how long its NAT keeps them (`core::fleet::keep_alive`).
 
 mod acknowledgments;
 mod address;
