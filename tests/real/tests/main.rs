@@ -91,6 +91,7 @@ mod sdk;
 mod secure_example;
 mod server_identity;
 mod session_checks;
+mod settings;
 mod shortages;
 mod site_clients;
 mod site_diagnostics;

@@ -1,8 +1,5 @@
-//! Checks two things: every key that the schema marks as `Used` changes the loaded configuration, and the agent reads
-//! every field of that configuration.
-
-use std::fs;
-use std::path::{Path, PathBuf};
+//! Checks that every key that the schema marks as `Used` changes the loaded configuration, as `settings.txt` describes
+//! it. `tests/real/tests/settings.rs` and the tests of each feature check what the agent then does.
 
 use serde_json::{Value, json};
 
@@ -155,56 +152,4 @@ fn a_reload_applies_exactly_the_reloadable_settings() {
         let needs_restart = changed.any(|(new, ..)| !diff_for_reload(&old, &new).ignored.is_empty());
         assert_eq!(reloadable, if needs_restart { "no" } else { "yes" }, "{name}");
     }
-}
-
-/// Appends all source files under `folder` to `text`, except the files of the `config` module.
-fn read_agent_sources_into(folder: &Path, text: &mut String) {
-    for entry in fs::read_dir(folder).expect("the sources are there") {
-        let path = entry.expect("the sources are there").path();
-        match path.is_dir() {
-            true if path.ends_with("src/config") => {}
-            true => read_agent_sources_into(&path, text),
-            false => text.push_str(&fs::read_to_string(&path).unwrap_or_default()),
-        }
-    }
-}
-
-/// Returns the struct fields in `validated_config.rs` as (struct, field, type).
-fn config_struct_fields() -> Vec<(&'static str, &'static str, &'static str)> {
-    let (mut owner, mut found) = ("", Vec::new());
-    for line in include_str!("validated_config.rs").lines() {
-        if let Some(rest) = line.strip_prefix("pub struct ") {
-            owner = rest.trim_end_matches(" {");
-        } else if let Some(field) = line.strip_prefix("    pub ").and_then(|rest| rest.strip_suffix(',')) {
-            let (name, kind) = field.split_once(": ").expect("a field has a type");
-            found.push((owner, name, kind));
-        }
-    }
-    found
-}
-
-#[test]
-fn every_config_field_is_used_by_the_agent() {
-    let mut sources = String::new();
-    for folder in ["src", "../lictor/src"] {
-        read_agent_sources_into(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(folder), &mut sources);
-    }
-    let fields = config_struct_fields();
-    let is_named = |place: &str| {
-        let goes_on = |rest: &str| rest.starts_with(|next: char| next.is_alphanumeric() || next == '_');
-        sources.match_indices(place).any(|(at, _)| !goes_on(&sources[at + place.len()..]))
-    };
-    let mut unread = Vec::new();
-    for (owner, name, kind) in &fields {
-        // Search the sources for an access to this field. For example, `LogSettings` is stored in a field named `log`,
-        // so the search string for its `level` field is `log.level`. Skip fields that are structs themselves.
-        let called = fields.iter().find(|field| field.2 == *owner).map_or("config", |field| field.1);
-        let is_structure = fields.iter().any(|field| field.0 == *kind);
-        let place = format!("{called}.{name}");
-        if !is_structure && !is_named(&place) {
-            unread.push(place);
-        }
-    }
-    assert!(fields.len() > 50, "only {} fields found", fields.len());
-    assert_eq!(unread, Vec::<String>::new(), "nothing outside of the configuration reads these by such a name");
 }
