@@ -188,6 +188,6 @@ mod tests {
 
     #[test]
     fn the_number_of_values_read_from_performance_data_is_bounded() {
-        assert_eq!(parse(&format!("OK |{}", " a=1".repeat(100)), false).len(), SERIES_MAX);
+        assert_eq!(parse(&format!("OK |{}", " a=1".repeat(SERIES_MAX + 1)), false).len(), SERIES_MAX);
     }
 }

@@ -147,12 +147,16 @@ mod tests {
     fn every_sdk_file_is_embedded() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let templates = ["rust", "c", "go", "python", "js", "shared"].map(|name| format!("sdk/templates/{name}"));
-        for folder in templates.iter().map(String::as_str).chain(["sdk/rust/src"]) {
+        for folder in templates.iter().map(String::as_str).chain(["sdk/rust/src", "sdk/rust/src/http"]) {
             let there = fs::read_dir(root.join(folder)).unwrap();
-            let there: BTreeSet<String> =
+            let mut there: BTreeSet<String> =
                 there.map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display())).collect();
+            there.remove("sdk/rust/src/http");
             let embedded = ALL_FILE_LISTS.iter().copied().flatten().map(|(_, source)| (*source).to_owned());
-            assert_eq!(embedded.filter(|source| source.starts_with(folder)).collect::<BTreeSet<_>>(), there);
+            assert_eq!(
+                embedded.filter(|source| Path::new(source).parent() == Some(folder.as_ref())).collect::<BTreeSet<_>>(),
+                there
+            );
         }
         let wit = fs::read_dir(root.join("wit")).unwrap().map(|entry| entry.unwrap().file_name());
         assert_eq!(wit.filter(|name| name.display().to_string().ends_with(".wit")).count(), WIT_FILES.len());
