@@ -28,6 +28,7 @@ impl Source {
             Dialect::Lictor => body.into(),
             Dialect::Jinja2 | Dialect::Ansible => body.replace("\r\n", "\n").replace('\r', "\n"),
         };
+        let body = tokens::normalize_spaces(body, &syntax);
         let source = Source { body, syntax, dialect, header_lines: split.is_some().into(), final_newlines_min };
         Ok(Source { body: tokens::respell(&source)?, ..source })
     }

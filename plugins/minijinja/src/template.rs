@@ -28,10 +28,23 @@ pub fn render(config: Config, template: &str, agent: Value) -> Result<String, Pr
     }
     let variables = match source.dialect {
         Dialect::Lictor => context! { ..agent, ..vars },
-        Dialect::Jinja2 | Dialect::Ansible => context! { ..vars, ..agent },
+        Dialect::Jinja2 => context! { ..vars, ..without_optional_names(&agent, template) },
+        Dialect::Ansible => {
+            context! { ..vars.clone(), ..context! { vars }, ..without_optional_names(&agent, template) }
+        }
     };
     let environment = build_environment(&program, source.dialect, unexpanded);
     Ok(source.restore_final_newlines(program.run(&environment, variables).map_err(explain)?))
+}
+
+/// In `node | default("a")` or `datacenter is defined`, a foreign template means its own variable, not the agent's.
+fn without_optional_names(agent: &Value, template: &str) -> Value {
+    let value = |name: &str| {
+        let optional = Regex::new(&format!(r"[^.\w]{name}\s*(\|\s*d(efault)?|is\s+(not\s+)?(un)?defined)\b"));
+        let is_optional = template.contains(name) && optional.expect("the pattern is valid").is_match(template);
+        agent.get_attr(name).ok().filter(|_| !is_optional).unwrap_or_default()
+    };
+    context! { node => value("node"), datacenter => value("datacenter") }
 }
 
 /// Finds syntax errors, and unknown filters and tests. Like Jinja2, it accepts unknown names in a conditional branch.

@@ -2,9 +2,24 @@
 
 use lictor_plugin::Problem;
 use minijinja::machinery::{Span, Token, tokenize};
+use minijinja::syntax::SyntaxConfig;
 
 use crate::config::Dialect;
 use crate::source::Source;
+
+/// Replaces Unicode spaces inside tags, such as a no-break space. Only Jinja2 accepts them there.
+pub fn normalize_spaces(mut body: String, syntax: &SyntaxConfig) -> String {
+    let is_special = |character: char| character.is_whitespace() && !character.is_ascii();
+    while body.contains(is_special) {
+        let mut end = 0;
+        let fails = tokenize(&body, false, syntax.clone())
+            .any(|next| next.map(|(_, span)| end = span.end_offset as usize).is_err());
+        let rest = body[end..].trim_ascii_start();
+        let Some(after) = rest.strip_prefix(is_special).filter(|_| fails) else { break };
+        body.replace_range(body.len() - rest.len()..body.len() - after.len(), " ");
+    }
+    body
+}
 
 /// Returns the respelled template, with the same line numbers. Syntax errors are left to the parser.
 pub fn respell(source: &Source) -> Result<String, Problem> {

@@ -21,6 +21,8 @@ def render_with_jinja2(template, variables):
 
 
 def render_with_ansible(template, variables):
+    # A playbook run adds this variable.
+    variables = {**variables, "vars": variables}
     return Templar(DataLoader(), variables).do_template(template, escape_backslashes=False, disable_lookups=True)
 
 

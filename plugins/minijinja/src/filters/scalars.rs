@@ -1,6 +1,7 @@
 //! Ansible's filters for booleans, numbers, strings and paths.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use minijinja::value::ValueKind;
 use minijinja::{State, Value};
 use sha2::Digest;
 
@@ -13,6 +14,7 @@ pub const FILTERS: &[Function] = &[
     ("bool", &[], boolean),
     ("ternary", &["true_val", "false_val", "none_val"], ternary),
     ("mandatory", &["msg"], mandatory),
+    ("type_debug", &[], type_debug),
     ("split", &["sep", "maxsplit"], strings::split),
     ("quote", &[], quote),
     (
@@ -60,6 +62,20 @@ fn mandatory(state: &mut State, call: &Arguments) -> Result {
         return Err(invalid_quoting(format!("a mandatory value is undefined: {message}"), &[message]));
     }
     python::require_defined(state, call.input).map(|()| call.input.clone())
+}
+
+fn type_debug(_: &mut State, call: &Arguments) -> Result {
+    Ok(Value::from(match call.input.kind() {
+        ValueKind::None => "NoneType",
+        ValueKind::Bool => "bool",
+        ValueKind::Number if call.input.is_integer() => "int",
+        ValueKind::Number => "float",
+        ValueKind::String => "str",
+        ValueKind::Seq if call.text()?.starts_with('(') => "tuple",
+        ValueKind::Seq | ValueKind::Iterable => "list",
+        ValueKind::Map => "dict",
+        _ => return Err(call.error("the value is undefined, or has no equivalent in Python")),
+    }))
 }
 
 fn quote(_: &mut State, call: &Arguments) -> Result {
