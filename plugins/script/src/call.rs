@@ -14,6 +14,13 @@ use rquickjs::{ArrayBuffer, Coerced, Ctx, Exception, Function, IntoJs, Object, P
 
 use crate::redact::redact_urls;
 
+/// The prototype of a promise that throws if it is used like its result. Without `await`, `response.json().alarm` would
+/// otherwise be undefined, and the check would pass.
+const AWAIT_GUARD: &str = "new Proxy(Object.create(Promise.prototype), { get(promise, name) {
+    if (name in promise) return promise[name];
+    throw new TypeError('this value is a promise: put await before the call that returns it');
+} })";
+
 /// The default timeout of network operations. It is shorter than the default of `limits.wall`, so that a timeout is
 /// reported as a script error with a line number.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,6 +96,7 @@ impl<'js> Call<'js> {
             Ok(value) => resolve.call::<_, ()>((value,))?,
             Err(reason) => reject.call::<_, ()>((reason,))?,
         }
+        promise.set_prototype(Some(&self.js.eval(AWAIT_GUARD)?))?;
         Ok(promise)
     }
 

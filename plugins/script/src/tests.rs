@@ -217,6 +217,8 @@ fn an_unsupported_option_is_an_error() {
         ("(1.5).toLocaleString('de')", "line 1: toLocaleString(): a locale is not supported"),
         ("'a'.localeCompare('b', undefined, {numeric: true})", "line 1: localeCompare(): the option numeric"),
         ("passing()\nfetch('http://a/', {agent: 1})", "line 2: fetch(): options.agent is unknown"),
+        ("if (!fetch('http://a/', {agent: 1}).status) passing()", "line 1: TypeError: this value is a promise"),
+        ("if (!/ALARM/.test(sleep(0))) passing()", "line 1: TypeError: this value is a promise"),
         ("await fetch('http://a/', {credentials: 'omit'})", "line 1: fetch(): options.credentials must be"),
         ("new TextDecoder().decode([], {stream: true})", "line 1: TypeError: TextDecoder: the option stream"),
         ("serial.open('/dev/a', {baudRate: 1})", "line 1: open(): options.baudRate is unknown"),

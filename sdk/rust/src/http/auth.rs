@@ -15,8 +15,8 @@ use crate::{Context, Result, ensure};
 /// The maximum number of cached challenges. One more evicts the least recently used.
 const CHALLENGES_MAX: usize = 16;
 
-const UNSUPPORTED_DIGEST: &str =
-    "the server's Digest challenge is malformed or not supported: set the server to MD5 or SHA-256, with qop=auth";
+const UNSUPPORTED_DIGEST: &str = "the server's Digest challenge is malformed or not supported: set the server to MD5 or SHA-256, with qop=auth \
+     and a realm in ASCII";
 
 /// How a password is sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
