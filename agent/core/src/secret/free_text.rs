@@ -8,8 +8,8 @@ use super::{HIDDEN, is_credential_name};
 const SECRET_WORD_BYTES_MIN: usize = 4;
 
 /// Words that indicate a credential in addition to those of [`is_credential_name`].
-const CREDENTIAL_WORDS: [&str; 10] =
-    ["basic", "bearer", "btoa", "digest", "dsn", "hmac", "login", "pin", "psk", "webhook"];
+const CREDENTIAL_WORDS: [&str; 12] =
+    ["accounts", "basic", "bearer", "btoa", "digest", "dsn", "hmac", "login", "pin", "psk", "users", "webhook"];
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|character: char| !character.is_alphanumeric()).filter(|word| !word.is_empty())

@@ -79,6 +79,10 @@ fn flatten(path: &str, value: &Value, lines: &mut Vec<DiffLine>) {
         || SECRET_NAME_PARTS.iter().any(|name| lowercase.contains(name)) || in_config.is_some_and(mentions_credential);
     let line = |shown: &str| DiffLine { shown: format!("{path} = {shown}"), concealed: value.to_string() };
     match value {
+        // In `{ name = "DB_PASSWORD", value = "..." }`, one field says what the other is.
+        Value::Object(fields) if in_config.is_some() && fields.iter().any(names_credential) => {
+            lines.push(line(SECRET_PLACEHOLDER))
+        }
         Value::Object(fields) => {
             fields.iter().for_each(|(name, inner)| flatten(&format!("{path}.{name}"), inner, lines))
         }
@@ -100,13 +104,20 @@ fn flatten(path: &str, value: &Value, lines: &mut Vec<DiffLine>) {
     }
 }
 
+fn names_credential((field, value): (&String, &Value)) -> bool {
+    ["name", "key"].iter().any(|name| field.eq_ignore_ascii_case(name))
+        && value.as_str().is_some_and(mentions_credential)
+}
+
 /// Returns the lines of a script. Conceals the strings in each statement that mentions a credential, and any other text
 /// that looks like one.
 fn script_lines(script: &str) -> impl Iterator<Item = DiffLine> {
     let mut continues_credential = false;
     script.split_terminator('\n').map(move |line| {
         let has_credential = continues_credential || mentions_credential(line);
-        continues_credential = has_credential && line.trim_end().ends_with(['=', ':', '(', '[', '+']);
+        // The line after a password prompt answers it.
+        continues_credential =
+            has_credential && (line.trim_end().ends_with(['=', ':', '(', '[', '+']) || line.contains(".read"));
         let shown = map_quoted_parts(line, |part, is_quoted| match (is_quoted, part.split_once("//")) {
             (true, _) if has_credential => SECRET_PLACEHOLDER.to_owned(),
             (true, _) => conceal_if_credential(part),
@@ -209,10 +220,12 @@ mod tests {
         let check = |limit: u32| {
             let source = format!(
                 "const password =\n  'sesame';\nlogin('admin', \"sesame\"); // was sesame\n\
+                 c.readUntil('Password:');\nc.write('sesame');\n\
                  http.get('http://u:sesame@ups/');\nmeasure('volts', {limit});\n"
             );
             let config = json!({
                 "source": source, "limit": limit, "community": "sesame", "id": "sesame1234", "db": "u:sesame@db",
+                "env": [{"name": "DB_PASSWORD", "value": "sesame"}], "users": {"bob": "sesame"},
             });
             json!({"Body": {"config": config}}).to_string().into_bytes()
         };
