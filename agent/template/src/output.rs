@@ -129,7 +129,9 @@ impl<'a> Output<'a> {
         if self.runner.settings.templates[place].error_fatal {
             return Err(reason);
         }
-        (self.runner.report)(Level::Error, &reason);
+        let destination = &self.runner.settings.templates[place].destination;
+        let line = if reason.contains(destination) { reason } else { format!("{reason} (destination {destination})") };
+        (self.runner.report)(Level::Error, &line);
         Ok(())
     }
 

@@ -175,7 +175,7 @@ fn a_map_reaches_the_renderer_in_its_written_order_and_an_error_names_its_line()
 
     lab.wait_for_file_content("out/own", "office,all");
     lab.wait_for_file_content("out/hub", "office,all");
-    for error in [wait_until_converged(&hub, 1)["Problems"].to_string(), site.wait_for_line("line 3")] {
+    for error in [wait_until_converged(&hub, 1)["Problems"].to_string(), site.wait_for_line("(destination /")] {
         assert!(error.contains("line 3: ") && error.contains("does not exist") && !error.contains("sesame"), "{error}");
     }
     lab.write(
