@@ -103,13 +103,8 @@ impl PluginSettings {
     }
 }
 
-/// The plugins of one agent, by name. A name from [`alias_name`] adds other settings for a declared plugin.
+/// The plugins of one agent, by name. An alias, `PLUGIN/SCOPE`, adds other settings for a declared plugin.
 pub type PluginDeclarations = BTreeMap<String, PluginSettings>;
-
-/// Returns the name of an alias, which runs the loaded version of `plugin` with its own grants and limits.
-pub fn alias_name(plugin: &str, scope: &str) -> String {
-    format!("{plugin}/{scope}")
-}
 
 /// Returns the plugin that runs under `name`, which may be an alias.
 pub fn aliased_plugin(name: &str) -> &str {

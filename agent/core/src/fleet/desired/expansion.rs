@@ -159,7 +159,7 @@ impl Revision {
                 if item.kind == ItemKind::Plugin {
                     let rename =
                         |name| ExpandedItem { pattern: item.pattern.clone(), ..ExpandedItem::new(item.kind, name) };
-                    item.scoped = scoped_name(&item.name, name).map(rename).map(Box::new);
+                    item.scoped = Some(Box::new(rename(scoped_name(&item.name, name))));
                 }
             }
         }

@@ -4,6 +4,7 @@
 //! changes to another revision, it also holds two bundles. The bundle limits keep the total within the memory of a 256
 //! MB device.
 
+use super::plugin_scope::declared_plugin;
 use super::{ItemKind, Items};
 use crate::fleet::blob::{BLOB_BYTES_MAX, BlobRef};
 use crate::fleet::is_valid_name;
@@ -153,7 +154,8 @@ pub enum BundleError {
 /// The first rule that the items violate.
 pub fn check_bundle(items: &Items) -> Result<(), BundleError> {
     for ((kind, name), content) in items {
-        check_item(*kind, name, content.size).map_err(|cause| BundleError::Item {
+        let declared = if *kind == ItemKind::Plugin { declared_plugin(name) } else { name };
+        check_item(*kind, declared, content.size).map_err(|cause| BundleError::Item {
             kind: *kind,
             name: name.clone(),
             cause,

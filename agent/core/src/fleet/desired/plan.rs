@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::check::LabelsBySite;
 use super::comparison::{ExpandedItems, expanded_items_by_key, has_same_expanded_content};
 use super::placeholder::PlaceholderValues;
+use super::plugin_scope::declared_plugin;
 use super::revision::ItemOverrides;
 use super::{Assignment, AssignmentTier, ItemKind, Items, Revision};
 use crate::fleet::Labels;
@@ -162,8 +163,9 @@ fn site_block_overrides(revision: &Revision, site: &str, labels: &Labels) -> Ite
     overrides
 }
 
-fn item_key(change: &Change) -> ItemKey {
-    (change.kind, change.name.clone())
+/// The key of the changed item in its assignment.
+fn item_key(Change { kind, name, .. }: &Change) -> ItemKey {
+    (*kind, if *kind == ItemKind::Plugin { declared_plugin(name) } else { name }.to_owned())
 }
 
 fn find_assignment<'a>(revision: &'a Revision, tier: AssignmentTier, name: &str) -> Option<&'a Assignment> {

@@ -1,20 +1,18 @@
 //! Lets several assignments declare one plugin, each with its own grants and limits.
 //!
 //! A bundle has one item for each name, so the block of the last assignment becomes the item `NAME`. Each different
-//! block of the same tier becomes a *scoped* item, `NAME--of-ASSIGNMENT`. A definition uses a scoped block if its
+//! block of the same tier becomes a *scoped* item, `NAME/ASSIGNMENT`. A definition uses a scoped block if its
 //! `plugin_scopes` list that assignment. A higher tier replaces all blocks of the lower tiers.
 //!
 //! Scoped items are derived for each site, and are not in the manifest. A site that gets only one of the blocks has
-//! none, and can therefore run version 0.8.
+//! none, and can therefore run version 0.8. That version rejects a bundle with such a name, and so never gives one
+//! assignment's grants to the checks of another.
 
 use std::collections::BTreeMap;
 
 use super::{Assignment, Item, ItemKind, Revision};
 use crate::digest::Digest;
 use crate::state::plugin::check_name;
-
-/// No declared name contains this text, because a fleet does not accept `--` in the name of a plugin.
-const SEPARATOR: &str = "--of-";
 
 /// The error for blocks that cannot share one loaded version.
 pub const DIFFERENT_PLUGIN_SOURCES_MESSAGE: &str =
@@ -30,26 +28,23 @@ pub struct ScopedPlugin<'a> {
     pub name: String,
 }
 
-/// Returns the item name of a scoped block, or `None` if the plugin's name leaves no room for it.
-pub fn scoped_name(plugin: &str, assignment: &str) -> Option<String> {
-    let name = |scope: &str| Some(format!("{plugin}{SEPARATOR}{scope}")).filter(|name| check_name(name).is_ok());
-    name(assignment).or_else(|| name(&Digest::of(assignment.as_bytes()).hex()[..12]))
-}
-
-/// Splits the name of a scoped item into the plugin and the scope. Returns `None` for other items.
-pub fn split_scoped_name(item: &str) -> Option<(&str, &str)> {
-    item.split_once(SEPARATOR)
+/// Returns the item name of a scoped block, which is also the name of its alias on a node.
+pub fn scoped_name(plugin: &str, assignment: &str) -> String {
+    match check_name(assignment) {
+        Ok(()) => format!("{plugin}/{assignment}"),
+        Err(_) => format!("{plugin}/{}", &Digest::of(assignment.as_bytes()).hex()[..12]),
+    }
 }
 
 /// Returns the plugin that a scoped or ordinary `plugin` item declares.
 pub fn declared_plugin(item: &str) -> &str {
-    split_scoped_name(item).map_or(item, |(plugin, _)| plugin)
+    item.split_once('/').filter(|(_, scope)| check_name(scope).is_ok()).map_or(item, |(plugin, _)| plugin)
 }
 
 /// Whether the block of `earlier` can be scoped. Its grants must not go to a file that only the other block names.
 pub(super) fn can_share(plugin: &str, earlier: &Assignment, later: &Assignment) -> bool {
     let file = |assignment: &Assignment| assignment.content_of(ItemKind::PluginFile, plugin);
-    earlier.tier == later.tier && file(earlier) == file(later) && scoped_name(plugin, &earlier.name).is_some()
+    earlier.tier == later.tier && file(earlier) == file(later)
 }
 
 impl Revision {
@@ -62,7 +57,7 @@ impl Revision {
                 let (last, content) = *last_blocks.entry(&item.name).or_insert((assignment, item.content));
                 if content != item.content && can_share(&item.name, assignment, last) {
                     let name = scoped_name(&item.name, &assignment.name);
-                    scoped.extend(name.map(|name| ScopedPlugin { position, item, name }));
+                    scoped.push(ScopedPlugin { position, item, name });
                 }
             }
         }

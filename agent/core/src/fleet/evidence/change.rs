@@ -152,7 +152,7 @@ fn uses_changed_plugin((kind, name): &ItemName, definition: &Definition, changed
     let is_changed = |plugin: &str| {
         let kinds = [ItemKind::Plugin, ItemKind::PluginFile, ItemKind::PluginSignature];
         let mut names = vec![plugin.to_owned(), storage_name_for_releases(plugin)];
-        names.extend(definition.plugin_scopes.iter().filter_map(|assignment| scoped_name(plugin, assignment)));
+        names.extend(definition.plugin_scopes.iter().map(|assignment| scoped_name(plugin, assignment)));
         kinds.iter().any(|kind| names.iter().any(|name| changed.contains(&(*kind, name.clone()))))
     };
     if *kind == ItemKind::Plugin { is_changed(name) } else { references_plugin(&definition.body, &is_changed) }

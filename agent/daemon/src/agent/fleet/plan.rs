@@ -7,16 +7,14 @@ use std::sync::Arc;
 use agent_cluster::acl::{AccessControl, Secret};
 use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::applied::{NamedDefinition, NodeDefinitions};
-use agent_core::fleet::desired::plugin_scope::{
-    DIFFERENT_PLUGIN_SOURCES_MESSAGE, declared_plugin, scoped_name, split_scoped_name,
-};
+use agent_core::fleet::desired::plugin_scope::{DIFFERENT_PLUGIN_SOURCES_MESSAGE, declared_plugin, scoped_name};
 use agent_core::fleet::desired::{ItemKind, RevisionId};
 use agent_core::fleet::matches_selector;
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::Definitions;
 use agent_core::origin::{self, DefinitionAuthor, OriginPolicy, PrivilegedAction};
 use agent_local::plugin::PluginDeclarations;
-use agent_local::plugin::settings::{Grants, PluginOrigin, PluginSettings, alias_name};
+use agent_local::plugin::settings::{Grants, PluginOrigin, PluginSettings};
 use agent_template::CleanupContext;
 use agent_template::settings::TemplateSettings;
 
@@ -124,10 +122,10 @@ impl NodePlan {
         let plugin_for = |plugin: &str| {
             let is_in_bundle =
                 |item: &String| received.definitions.iter().any(|it| it.kind == ItemKind::Plugin && it.name == *item);
-            let mut scoped = named.definition.plugin_scopes.iter().filter_map(|scope| scoped_name(plugin, scope));
+            let mut scoped = named.definition.plugin_scopes.iter().map(|scope| scoped_name(plugin, scope));
             // The node's own block takes precedence over all blocks of the hub.
             let item = scoped.find(is_in_bundle).filter(|_| !config.plugins.contains_key(plugin));
-            name_on_node(item.as_deref().unwrap_or(plugin))
+            item.unwrap_or_else(|| plugin.to_owned())
         };
         // Pass the default `HubPermissions` instead of those from `wan.hub_policy`. Only the servers know that setting,
         // and the leader has already enforced it.
@@ -191,7 +189,7 @@ impl NodePlan {
 
     /// Declares a scoped block as an alias. The plugin's ordinary block sorts first, but may select other nodes.
     fn add_scoped_plugin(&mut self, config: &NodeConfig, item: &str, settings: PluginSettings) -> Result<(), String> {
-        let (name, alias) = (declared_plugin(item), name_on_node(item));
+        let (name, alias) = (declared_plugin(item), item.to_owned());
         match self.plugins.get(name) {
             None => self.declare_plugin(config, name, PluginSettings { grants: Grants::default(), ..settings.clone() }),
             Some(loaded) if loaded.origin == settings.origin => {}
@@ -235,9 +233,4 @@ impl NodePlan {
             )
         })
     }
-}
-
-/// Returns the name of the plugin or alias that a `plugin` item declares.
-fn name_on_node(item: &str) -> String {
-    split_scoped_name(item).map_or_else(|| item.to_owned(), |(plugin, scope)| alias_name(plugin, scope))
 }

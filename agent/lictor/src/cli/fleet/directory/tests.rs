@@ -372,7 +372,7 @@ fn a_site_gets_a_scoped_block_only_while_it_has_two_blocks_that_no_override_repl
     let replaced = r#"site "shop" { expand = true plugin "script" { allow { urls = ["http://${site}"] } } }"#;
     for (more, devices, expected) in [
         ("", &["camera"][..], json!({"script": "http://camera.lan"})),
-        ("", &["camera", "ups"], json!({"script": "http://ups.lan", "script--of-camera": "http://camera.lan"})),
+        ("", &["camera", "ups"], json!({"script": "http://ups.lan", "script/camera": "http://camera.lan"})),
         (replaced, &["camera", "ups"], json!({"script": "http://shop"})),
     ] {
         let (directory, sites) = (load(&two_devices(more)), shop_with(devices));
