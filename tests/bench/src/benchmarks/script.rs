@@ -20,8 +20,6 @@ use crate::report::{
 
 /// The report label for the JavaScript checks.
 pub const SCRIPT_CHECKS_LABEL: &str = "profile edge: 100 JavaScript checks every 10 s";
-/// The resident memory target of 40 MB, converted to MiB.
-pub const RESIDENT_MIB_MAX: f64 = 40e6 / (1 << 20) as f64;
 
 const CHECKS: u32 = 100;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
