@@ -148,7 +148,7 @@ fn no_request_through_a_client_fails_while_the_servers_restart_one_by_one() {
     let start = |place: usize| start_server(folder.path(), names[place], addresses[place], &addresses, 3);
     let mut servers: Vec<Agent> = (0..3).map(start).collect();
     for server in &mut servers {
-        server.wait_for_line("New leader elected");
+        server.wait_for_line("agent.server: New leader elected");
     }
     let mut client = start_client(folder.path(), "c1", &addresses);
     client.wait_for_line("Adding server");

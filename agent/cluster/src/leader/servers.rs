@@ -85,7 +85,8 @@ async fn announce_and_bootstrap(deps: &Deps) {
         publish_gossip_tags(deps, &mut told).await;
         let (leadership, known) = (deps.consensus.leadership(), deps.gossip.roster());
         if let Some(leader) = leadership.leader.as_ref().filter(|_| logged != Some(leadership.term)) {
-            tracing::info!(payload = %leader.node, "New leader elected");
+            // Log filters expect `agent.server`, as in Consul.
+            tracing::info!(target: "agent_cluster::leader", payload = %leader.node, "New leader elected");
             logged = Some(leadership.term);
         }
         if let Some(agents) = level::agents_if_level_is_requested(deps, &known) {
