@@ -290,9 +290,9 @@ upgrade OLD *OPTIONS:
 soak MINUTES="60" *OPTIONS:
     tests/fleet/soak.py "${LICTOR:-$(cross/binary "$(uname -m)" full)}" {{MINUTES}} {{OPTIONS}}
 
-# Check that agent-core's unit tests detect small changes to FILES, such as 'acl/rights.rs'. Needs cargo-mutants.
+# Check that the rules' unit tests detect small changes to FILES, such as 'acl/rights.rs'. Needs cargo-mutants.
 mutants FILES *ARGS:
-    env -u CARGO_TARGET_DIR cargo mutants -p agent-core -f 'agent/core/src/{{FILES}}' {{ARGS}} \
+    env -u CARGO_TARGET_DIR cargo mutants -p agent-core -p agent-fleet-rules -f 'agent/*/src/{{FILES}}' {{ARGS}} \
         -C --lib -C --config=profile.dev.opt-level=0
 
 # Fuzz every parser for SECONDS each.
