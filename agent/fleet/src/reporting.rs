@@ -202,7 +202,7 @@ impl Fleet {
                 .applied_bundle_record()
                 .filter(|applied| applied.hub == hub)
                 .map_or(0, |applied| applied.revision),
-            rejected: self.receiver.watch_rejected_revision().borrow().clone().filter(|_| is_provider),
+            rejected: self.receiver.final_rejection(&state).filter(|_| is_provider),
             nodes: &nodes,
             has_definitions: &|node| definitions.iter().any(|named| named.matches_node_name(node)),
             hub_policy: policy.as_ref(),

@@ -116,6 +116,17 @@ pub fn ops_to_put_single_chunk_blob(content: &[u8], now_ms: UnixMs) -> Vec<Docum
     chunk.into_iter().chain([put_document_op(&digest.hex(), &CompletionMarker { size, sealed_ms: now_ms })]).collect()
 }
 
+/// Returns the operations that store content which this server already has, as one list for each command.
+pub(super) fn ops_to_put_own_blob(content: &[u8], now_ms: UnixMs) -> Vec<Vec<DocumentOp>> {
+    if content.len() <= CHUNK_BYTES {
+        return vec![ops_to_put_single_chunk_blob(content, now_ms)];
+    }
+    let BlobRef { digest, size } = BlobRef::of(content);
+    let chunks =
+        (0..).zip(content.chunks(CHUNK_BYTES)).map(|(number, data)| ops_to_put_chunk(&digest, number, data).into());
+    chunks.chain([vec![put_document_op(&digest.hex(), &CompletionMarker { size, sealed_ms: now_ms })]]).collect()
+}
+
 /// Verifies the stored chunks, and returns the operation that marks the blob as complete by storing its
 /// `CompletionMarker`. The caller must not write or delete chunks of the blob until that operation has been applied.
 /// This function hashes the whole blob, so do not call it on an async runtime thread.

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::applied::upcoming::ReleaseManifests;
 use super::blob::BlobRef;
 use super::desired::{Bundle, ItemKind, Items, RevisionId};
 use super::trailer::is_default;
@@ -146,6 +147,9 @@ pub struct BundleApplyOptions {
     /// last resort.
     #[serde(skip_serializing_if = "is_default")]
     pub undone: Vec<RevisionId>,
+    /// The releases that the site should download ahead of its maintenance window.
+    #[serde(skip_serializing_if = "is_default")]
+    pub prefetch_releases: ReleaseManifests,
 }
 
 /// One chunk of a blob.

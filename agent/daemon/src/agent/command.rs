@@ -31,20 +31,17 @@ use crate::agent::disks::SystemDisks;
 use crate::config::{self, Config, LoadedConfig};
 use crate::release::handover::{Handover, RESTART_EXIT_CODE};
 use crate::release::supervisor::SupervisorLauncher;
-use crate::release::{UpdaterDependencies, prepare_updater};
+use crate::release::{UpdaterDependencies, prepare_updater, print_error};
 
 /// Runs an agent until it leaves or is stopped. Returns the exit code, which is zero only after a graceful leave.
 /// `program` is the executable's name.
 pub fn run(given: &ParsedFlags, program: &str) -> u8 {
-    let result = load_config(given).and_then(|loaded| match SupervisorLauncher::new_if_needed(&loaded.config) {
-        Some(supervision) => {
-            drop(loaded);
-            supervision.run()
-        }
-        None => run_in_this_process(given, loaded, banner::product_name(program)),
-    });
+    let result = match SupervisorLauncher::new_if_needed(given) {
+        Some(supervision) => supervision.run(),
+        None => load_config(given).and_then(|loaded| run_in_this_process(given, loaded, banner::product_name(program))),
+    };
     result.unwrap_or_else(|error| {
-        eprintln!("==> {error}");
+        print_error(&error);
         1
     })
 }

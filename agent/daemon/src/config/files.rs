@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use agent_compat::{hcl, text};
 
 use super::raw::ConfigDocument;
-use super::{ConfigError, Format, decode};
+use super::{ConfigError, Decoder, Format};
 
 /// The maximum number of files in a config directory.
 const DIRECTORY_FILES_MAX: usize = 10_000;
@@ -24,6 +24,7 @@ pub const LOCAL_CONFIG_PATH_VARIABLE: &str = "LICTOR_LOCAL_CONFIG_PATH";
 pub(super) fn merge_config_files(
     paths: &[PathBuf],
     format: Option<Format>,
+    decode: Decoder,
     document: &mut ConfigDocument,
     warnings: &mut Vec<String>,
 ) -> Result<(), ConfigError> {

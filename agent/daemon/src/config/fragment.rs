@@ -10,7 +10,7 @@ use agent_core::fleet::release::{KEY_PREFIX, ReleasePart};
 
 use super::files::read_config_text;
 use super::raw::ConfigDocument;
-use super::{ConfigError, Format, decode};
+use super::{ConfigError, Decoder, Format, decode};
 
 /// The settings that a release's configuration fragment must not set. Only the node's local configuration may set them.
 const RESERVED_KEYS: [&str; 9] = [
@@ -35,14 +35,14 @@ const RESERVED_KEYS: [&str; 9] = [
 /// The text is malformed, has an unknown key or one of `RESERVED_KEYS`, or would prevent the hub from delivering later
 /// releases.
 pub fn check_config_fragment(source: &str, text: &str) -> Result<(), ConfigError> {
-    decode_config_fragment(source, text).map(drop)
+    decode_config_fragment(source, text, decode).map(drop)
 }
 
-pub(super) fn read_config_fragment(path: &Path) -> Result<ConfigDocument, ConfigError> {
-    decode_config_fragment(&path.display().to_string(), &read_config_text(path)?)
+pub(super) fn read_config_fragment(path: &Path, decode: Decoder) -> Result<ConfigDocument, ConfigError> {
+    decode_config_fragment(&path.display().to_string(), &read_config_text(path)?, decode)
 }
 
-fn decode_config_fragment(source: &str, text: &str) -> Result<ConfigDocument, ConfigError> {
+fn decode_config_fragment(source: &str, text: &str, decode: Decoder) -> Result<ConfigDocument, ConfigError> {
     let document = decode(source, text, Format::Hcl)?;
     let invalid = |reason: &str| Err(ConfigError::new(format!("{source}: the fragment of a release {reason}")));
     match RESERVED_KEYS.into_iter().find(|key| document.has(key)) {

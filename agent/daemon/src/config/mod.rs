@@ -44,6 +44,7 @@ use std::path::PathBuf;
 use agent_compat::go::{error_list, json_error};
 use agent_compat::hcl;
 use agent_core::local::Definitions;
+use agent_local::persist::adoption::own_directory;
 use agent_runtime::env::ListenAddress;
 use agent_runtime::interfaces;
 use serde_json::Value;
@@ -64,12 +65,12 @@ pub use validated_config::{Config, UnixSockets};
 /// The default, reloadability and description of each setting, as a table for the reference manual.
 pub const SETTING_DESCRIPTIONS: &str = include_str!("settings.txt");
 
-use crate::release::handover::Handover;
-
 use agent_api::definition::{self, DecodeError, Defaults, Source};
 use agent_api::watch::Watch;
 use agent_compat::goflag::ParsedFlags;
 use interfaces::Interface;
+
+use crate::release::handover::Handover;
 use raw::ConfigDocument;
 use unknown_keys::SourceText;
 
@@ -157,22 +158,51 @@ pub fn load_for_validation(given: &ParsedFlags) -> Result<LoadedConfig, ConfigEr
 }
 
 fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<LoadedConfig, ConfigError> {
+    let mut warnings = Vec::new();
+    let document = merge_sources(given, decode, &mut warnings)?;
+    build_loaded_config(&document, given.bool("dev"), host, warnings)
+}
+
+/// Returns the data directory if this node accepts releases. The supervisor reads no other setting, because the
+/// configuration may be written for a newer release.
+pub(crate) fn data_dir_for_releases(given: &ParsedFlags) -> Option<PathBuf> {
+    let document = merge_sources(given, decode_known_keys, &mut Vec::new()).ok()?;
+    let data_dir = document.text("data_dir").filter(|path| !path.is_empty())?;
+    (!document.list("fleet.release_keys").is_empty()).then(|| own_directory(data_dir.into()))
+}
+
+/// Parses a source, given its name, its text and its format.
+type Decoder = fn(&str, &str, Format) -> Result<ConfigDocument, ConfigError>;
+
+fn merge_sources(
+    given: &ParsedFlags,
+    decode: Decoder,
+    warnings: &mut Vec<String>,
+) -> Result<ConfigDocument, ConfigError> {
     let format = Format::parse(given.last("config-format").unwrap_or_default())?;
     let mut paths: Vec<PathBuf> = given.all("config-file").iter().map(PathBuf::from).collect();
     paths.extend(given.all("config-dir").iter().map(PathBuf::from));
-    let dev = given.bool("dev");
-    let mut warnings = Vec::new();
-    let mut document = if dev { build::dev_mode_defaults() } else { ConfigDocument::default() };
-    files::merge_config_files(&paths, format, &mut document, &mut warnings)?;
-    if let Some(path) = Handover::current().and_then(Handover::config_fragment_path) {
-        document.merge(fragment::read_config_fragment(&path)?);
+    let mut document = if given.bool("dev") { build::dev_mode_defaults() } else { ConfigDocument::default() };
+    files::merge_config_files(&paths, format, decode, &mut document, warnings)?;
+    if let Some(handover) = Handover::current()
+        && let Some(path) = handover.config_fragment_path()
+    {
+        if !handover.has_intact_config_fragment() {
+            return Err(ConfigError::new(format!("{} does not match its release", path.display())));
+        }
+        document.merge(fragment::read_config_fragment(&path, decode)?);
     }
     document.merge(flags::document_from_flags(given)?);
     for (position, fragment) in given.all("hcl").iter().enumerate() {
-        let source = format!("flags-{position}.hcl");
-        document.merge(decode(&source, fragment, Format::Hcl)?);
+        document.merge(decode(&format!("flags-{position}.hcl"), fragment, Format::Hcl)?);
     }
-    build_loaded_config(&document, dev, host, warnings)
+    Ok(document)
+}
+
+/// Like [`decode`], but skips the keys and values that this version does not know.
+fn decode_known_keys(source: &str, text: &str, _: Format) -> Result<ConfigDocument, ConfigError> {
+    let value = hcl::parse(text).map_err(|error| ConfigError::new(format!("failed to parse {source}: {error}")))?;
+    Ok(ConfigDocument::from_known_keys(value))
 }
 
 /// Returns the address that this agent would advertise if it started now. An agent that has started without a network
@@ -198,7 +228,7 @@ pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
 pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfig, ConfigError> {
     let mut warnings = Vec::new();
     let mut document = ConfigDocument::default();
-    files::merge_config_files(paths, format, &mut document, &mut warnings)?;
+    files::merge_config_files(paths, format, decode, &mut document, &mut warnings)?;
     build_loaded_config(&document, false, &interfaces::all(), warnings)
 }
 
@@ -211,7 +241,7 @@ pub fn read_string_settings<const N: usize>(
     keys: [&str; N],
 ) -> Result<[Option<String>; N], ConfigError> {
     let mut document = ConfigDocument::default();
-    files::merge_config_files(files, None, &mut document, &mut Vec::new())?;
+    files::merge_config_files(files, None, decode, &mut document, &mut Vec::new())?;
     Ok(keys.map(|key| document.text(key).filter(|text| !text.is_empty()).map(str::to_owned)))
 }
 
@@ -225,7 +255,7 @@ pub fn load_with_in_memory_files(unwritten: &[(&str, &str)], files: &[PathBuf]) 
     for (name, text) in unwritten {
         document.merge(decode(name, text, Format::Hcl)?);
     }
-    files::merge_config_files(files, None, &mut document, &mut warnings)?;
+    files::merge_config_files(files, None, decode, &mut document, &mut warnings)?;
     build_loaded_config(&document, false, &interfaces::all(), warnings)
 }
 
@@ -236,7 +266,7 @@ pub fn load_with_in_memory_files(unwritten: &[(&str, &str)], files: &[PathBuf]) 
 pub fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<String>), ConfigError> {
     let mut warnings = Vec::new();
     let mut document = ConfigDocument::default();
-    files::merge_config_files(paths, None, &mut document, &mut warnings)?;
+    files::merge_config_files(paths, None, decode, &mut document, &mut warnings)?;
     warnings.extend(document.spelling_warnings());
     Ok((document.definitions("services"), warnings))
 }

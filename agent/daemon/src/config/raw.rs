@@ -45,6 +45,15 @@ impl ConfigDocument {
         ConfigDocument::decode_with_source_text(SourceText { name: source, text: "" }, value)
     }
 
+    /// Keeps the known keys of `value` that have the right type.
+    pub(super) fn from_known_keys(value: Value) -> ConfigDocument {
+        let Value::Object(members) = value else { return ConfigDocument::default() };
+        ConfigDocument {
+            members: type_check_object("", members, &mut DecodeErrors::default()),
+            unknown_keys: Vec::new(),
+        }
+    }
+
     /// Like [`ConfigDocument::decode`], but `source` includes the text that `value` was parsed from, so errors can
     /// include a line number.
     pub(super) fn decode_with_source_text(source: SourceText<'_>, value: Value) -> Result<ConfigDocument, ConfigError> {

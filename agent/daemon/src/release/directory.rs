@@ -9,16 +9,20 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use agent_core::digest::Digest;
-use agent_core::fleet::release::ReleaseRef;
+use agent_core::fleet::release::{ReleasePart, ReleaseRef};
 use agent_fleet_rules::release::ReleaseRecord;
 use agent_runtime::durable_file;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 /// The file names of the release record and its backup copy.
 ///
 /// The record tells a node which releases are too old to accept. If the node lost it, a hub could make the node install
 /// an old release again. That is why there is a copy.
 const RECORD_FILES: [&str; 2] = ["record.json", "record-copy.json"];
+
+/// The field of the stored record that holds the checksum of all other fields. Version 0.8 omits it.
+const CHECKSUM_FIELD: &str = "Checksum";
 
 /// The directory of a node's releases.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -45,15 +49,20 @@ impl ReleaseDirectory {
         self.0.join(release.id.hex()).join("config.hcl")
     }
 
+    /// The file that lists the digests of one part's files. Version 0.8 wrote none.
+    pub fn digests_path(&self, release: &ReleaseRef, part: ReleasePart) -> PathBuf {
+        self.0.join(release.id.hex()).join(if part == ReleasePart::Agent { "agent.digests" } else { "config.digests" })
+    }
+
     /// Reads the node's release record, or its copy if the record is damaged.
     pub fn load_record(&self) -> ReleaseRecord {
-        let read = |name: &&str| serde_json::from_slice(&durable_file::read_bounded(&self.0.join(name)).ok()?).ok();
+        let read = |name: &&str| decode_record(&durable_file::read_bounded(&self.0.join(name)).ok()?);
         RECORD_FILES.iter().find_map(read).unwrap_or_default()
     }
 
     /// Replaces the record atomically and durably.
     pub fn store_record(&self, record: &ReleaseRecord) -> io::Result<()> {
-        let ([path, copy], json) = (RECORD_FILES.map(|name| self.0.join(name)), serde_json::to_vec(record)?);
+        let ([path, copy], json) = (RECORD_FILES.map(|name| self.0.join(name)), encode_record(record)?);
         create_private_directory(&self.0)?;
         durable_file::replace_secret(&path, &json)
             .map_err(|error| durable_file::add_file_name_to_error(&path, &error))?;
@@ -83,6 +92,19 @@ pub(super) fn create_private_directory(path: &Path) -> io::Result<()> {
     create_private_directory(parent)?;
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     File::open(parent)?.sync_all()
+}
+
+fn encode_record(record: &ReleaseRecord) -> io::Result<Vec<u8>> {
+    let mut fields = serde_json::to_value(record)?;
+    fields[CHECKSUM_FIELD] = durable_file::checksum(fields.to_string().as_bytes()).into();
+    Ok(serde_json::to_vec(&fields)?)
+}
+
+fn decode_record(bytes: &[u8]) -> Option<ReleaseRecord> {
+    let mut fields: Value = serde_json::from_slice(bytes).ok()?;
+    let expected = fields.as_object_mut()?.remove(CHECKSUM_FIELD);
+    let is_intact = expected.is_none_or(|expected| expected == durable_file::checksum(fields.to_string().as_bytes()));
+    serde_json::from_value(fields).ok().filter(|_| is_intact)
 }
 
 #[cfg(test)]

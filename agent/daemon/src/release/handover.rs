@@ -12,6 +12,7 @@ use std::process::ExitStatus;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use agent_core::fleet::release::ReleasePart;
 use agent_fleet_rules::release::LaunchParameters;
 use agent_runtime::notify::ServiceManager;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -70,6 +71,12 @@ impl Handover {
     /// Returns the path of the configuration file (fragment) of the running release, if there is one.
     pub fn config_fragment_path(&self) -> Option<PathBuf> {
         self.launch.selection.config.as_ref().map(|release| self.directory.config_fragment_path(release))
+    }
+
+    /// Verifies the running release's fragment. A reload reads it again, and a supervisor of version 0.8 verifies
+    /// nothing.
+    pub fn has_intact_config_fragment(&self) -> bool {
+        self.directory.verify(&self.launch.selection, ReleasePart::Config)
     }
 
     /// The directory with the plugins of the running release.

@@ -8,7 +8,6 @@ use std::time::Duration;
 use agent_core::digest::Digest;
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_endpoints::Api;
-use agent_endpoints::fleet::release::discard_downloads;
 use agent_fleet_rules::release::{
     AcceptedReleases, LaunchParameters, NodeProperties, ReleaseRecord, StagingError, SupportedDataFormats,
 };
@@ -19,6 +18,7 @@ use tokio::sync::{Mutex, Notify};
 
 use super::directory::ReleaseDirectory;
 use super::handover::Handover;
+use super::source::PackageSource;
 use super::updater::{ReleaseInstaller, UpdaterDependencies};
 use crate::config::Config;
 
@@ -95,9 +95,17 @@ impl ReleaseInstaller for DiskReleaseInstaller {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<(), StagingError>> {
         Box::pin(async move {
-            self.install_files(api, candidate).await?;
+            self.install_files(PackageSource::Site(api), candidate).await?;
             self.run_config_validation(&candidate.selection, timeout).await
         })
+    }
+
+    fn fetch<'a>(
+        &'a self,
+        api: &'a Arc<Api>,
+        releases: &'a AcceptedReleases,
+    ) -> BoxFuture<'a, Result<bool, StagingError>> {
+        Box::pin(self.install_files(PackageSource::Site(api), releases))
     }
 
     fn store(&self, record: ReleaseRecord) -> BoxFuture<'_, io::Result<()>> {
@@ -109,7 +117,9 @@ impl ReleaseInstaller for DiskReleaseInstaller {
             if !self.is_permitted {
                 return;
             }
-            discard_downloads(api).await;
+            if matches!(&**api, Api::Client(_)) {
+                api.release_files.remove(|_| true).await;
+            }
             if let Err(error) = self.run_file_operation(move |directory| directory.keep_only(&releases)).await {
                 tracing::warn!(%error, "release: could not delete the files of an unused release");
             }

@@ -6,6 +6,9 @@
 //! updater.rs       the agent's task, which performs the actions of the rules
 //! installation.rs  the updater's access to the real disk and process
 //! staging.rs       downloads and installs the files of a release, and tries its binary
+//! source.rs        where those files come from
+//! integrity.rs     verifies the installed files at each launch
+//! error_output.rs  keeps the end of what a failed release has printed
 //! directory.rs     the record and the installed files in the data directory
 //! ```
 //!
@@ -13,12 +16,16 @@
 //! supervisor. Without a release, the installed binary runs as the agent.
 
 mod directory;
+mod error_output;
 pub(crate) mod handover;
 mod installation;
+mod integrity;
+mod source;
 mod staging;
 pub(crate) mod supervisor;
 mod updater;
 
+pub(crate) use error_output::print_error;
 pub(crate) use installation::prepare_updater;
 pub(crate) use updater::run_updater;
 pub use updater::{ReleaseInstaller, UpdaterDependencies};

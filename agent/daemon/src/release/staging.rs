@@ -2,32 +2,32 @@
 //! running.
 //!
 //! A file gets its final name only after it has been verified and synced, so staging can be interrupted at any point
-//! and repeated. If the node already has a file's content, staging copies the local file. A local file can also serve
-//! as the base of a delta.
+//! and repeated. If the node already has a file's content, staging links to the local file. A local file can also
+//! serve as the base of a delta.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::duration::format_ms;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{Package, ReleaseFile, SelectedReleases};
-use agent_endpoints::Api;
-use agent_endpoints::fleet::release::{DownloadError, discard_downloads, download, downloaded_byte_count};
+use agent_core::fleet::release::{Package, ReleaseFile, ReleasePart, SelectedReleases};
 use agent_fleet_rules::release::{AcceptedReleases, LaunchParameters, StagingError};
 use agent_runtime::disk_space::available_bytes;
+use agent_runtime::durable_file;
 use agent_runtime::process_group::ProcessGroup;
-use agent_runtime::release_files::compute_blob_ref;
 use rustix::io::Errno;
 use tokio::io::AsyncReadExt;
 
 use super::directory::create_private_directory;
 use super::handover::{Handover, describe_exit, describe_spawn_error};
 use super::installation::DiskReleaseInstaller;
+use super::integrity::has_content;
+use super::source::PackageSource;
 use crate::release_package::unpack;
 
 /// The disk space that an update must leave free for the agent's own data.
@@ -65,21 +65,52 @@ fn to_stage_error(error: io::Error) -> StagingError {
 }
 
 impl DiskReleaseInstaller {
-    pub(super) async fn install_files(&self, api: &Arc<Api>, candidate: &AcceptedReleases) -> Result<(), StagingError> {
-        let wanted = self.list_release_files(candidate);
-        let plugin_directories: Vec<_> =
-            self.handover.plugins_path().into_iter().chain([self.installed_plugins.clone()]).collect();
-        let binaries = [PathBuf::from("/proc/self/exe"), self.handover.installed_binary.clone()];
+    /// Installs the files of `candidate` that are missing or damaged. Returns whether there were any.
+    pub(super) async fn install_files(
+        &self,
+        source: PackageSource<'_>,
+        candidate: &AcceptedReleases,
+    ) -> Result<bool, StagingError> {
+        let parts = ReleasePart::ALL.map(|part| self.list_release_files(candidate, part));
+        let (wanted, handover, installed_plugins) =
+            (parts.concat(), self.handover.clone(), self.installed_plugins.clone());
         let survey = self.run_file_operation(move |directory| {
-            let plugins = plugin_directories.iter().flat_map(fs::read_dir).flatten().flatten();
-            let local: Vec<PathBuf> = binaries.into_iter().chain(plugins.map(|entry| entry.path())).collect();
+            let plugins = handover.plugins_path().into_iter().chain([installed_plugins.clone()]);
+            let plugins = plugins.flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
+            let released = handover.launch.selection.agent.as_ref().map(|release| directory.binary_path(release));
+            let binaries = released.into_iter().chain(["/proc/self/exe".into(), handover.installed_binary]);
             create_private_directory(directory.path())?;
-            Ok((find_missing_files(wanted, &local)?, available_bytes(directory.path())?))
+            let mut missing = find_missing_files(wanted, &binaries.chain(plugins).collect::<Vec<_>>())?;
+            let has_changes = !missing.is_empty();
+            missing.retain(|file| file.link(directory.path(), &installed_plugins).is_err());
+            Ok((missing, has_changes))
         });
-        let (missing, available) = survey.await.map_err(to_stage_error)?;
+        let (missing, has_changes) = survey.await.map_err(to_stage_error)?;
+        if !missing.is_empty() {
+            self.write_files(source, missing, &candidate.selection).await?;
+        }
+        for (part, files) in ReleasePart::ALL.into_iter().zip(parts).filter(|(_, files)| !files.is_empty()) {
+            let Some(release) = candidate.selection.get(part).clone() else { continue };
+            self.run_file_operation(move |directory| directory.protect(&release, part, &files))
+                .await
+                .map_err(to_stage_error)?;
+        }
+        Ok(has_changes)
+    }
+
+    async fn write_files(
+        &self,
+        source: PackageSource<'_>,
+        missing: Vec<FileToInstall>,
+        selection: &SelectedReleases,
+    ) -> Result<(), StagingError> {
+        let packages: Vec<BlobRef> = missing.iter().filter_map(|file| Some(file.package?.blob)).collect();
+        source.delete_stale_downloads(packages.iter().map(|blob| blob.digest).collect()).await;
+        let available =
+            self.run_file_operation(|directory| available_bytes(directory.path())).await.map_err(to_stage_error)?;
         let mut download_bytes = 0;
-        for Package { blob, .. } in missing.iter().filter_map(|file| file.package) {
-            download_bytes += blob.size.saturating_sub(downloaded_byte_count(api, blob).await);
+        for blob in packages {
+            download_bytes += blob.size.saturating_sub(source.store().stored_bytes(blob).await);
         }
         let needed = download_bytes + missing.iter().map(|file| file.content.size).sum::<u64>();
         if needed > 0 && needed + FREE_DISK_BYTES_MIN > available {
@@ -89,38 +120,32 @@ impl DiskReleaseInstaller {
             )));
         }
         if download_bytes > 0 {
-            tracing::info!(bytes = download_bytes, "release: downloading {}", candidate.selection.description());
+            tracing::info!(bytes = download_bytes, "release: downloading {}", selection.description());
         }
         for file in missing {
             let package = match file.package {
-                Some(Package { blob, .. }) => Some(download(api, blob).await.map_err(|error| match error {
-                    DownloadError::Interrupted(cause) => StagingError::Interrupted(cause),
-                    DownloadError::Disk(cause) => StagingError::Shortage(cause),
-                })?),
+                Some(Package { blob, .. }) => Some(source.download(blob).await?),
                 None => None,
             };
             self.run_file_operation(move |_| file.install(package.as_deref())).await.map_err(to_stage_error)?;
         }
-        discard_downloads(api).await;
+        source.delete_stale_downloads(BTreeSet::new()).await;
         Ok(())
     }
 
-    /// Returns the files of the assigned releases, each with its destination path.
-    fn list_release_files(
-        &self,
-        AcceptedReleases { selection, manifests }: &AcceptedReleases,
-    ) -> Vec<(PathBuf, ReleaseFile)> {
-        let (directory, mut files) = (&self.handover.directory, Vec::new());
-        let build = manifests.agent.as_ref().and_then(|manifest| manifest.builds.get(&self.platform));
-        if let Some((release, build)) = selection.agent.as_ref().zip(build) {
-            files.push((directory.binary_path(release), build.binary.clone()));
-            files.extend(
-                build.plugins.iter().map(|(name, file)| (directory.plugins_path(release).join(name), file.clone())),
-            );
+    /// Returns the files of one part of the assigned releases, each with its destination path.
+    fn list_release_files(&self, candidate: &AcceptedReleases, part: ReleasePart) -> Vec<(PathBuf, ReleaseFile)> {
+        let directory = &self.handover.directory;
+        let (Some(release), Some(manifest)) = (candidate.selection.get(part), candidate.manifests.get(part)) else {
+            return Vec::new();
+        };
+        if part == ReleasePart::Config {
+            return Vec::from_iter(manifest.config.clone().map(|file| (directory.config_fragment_path(release), file)));
         }
-        let fragment = manifests.config.as_ref().and_then(|manifest| manifest.config.clone());
-        files.extend(selection.config.as_ref().map(|release| directory.config_fragment_path(release)).zip(fragment));
-        files
+        let Some(build) = manifest.builds.get(&self.platform) else { return Vec::new() };
+        let plugins =
+            build.plugins.iter().map(|(name, file)| (directory.plugins_path(release).join(name), file.clone()));
+        [(directory.binary_path(release), build.binary.clone())].into_iter().chain(plugins).collect()
     }
 
     /// Runs the binary of `selection` with `-validate`, to check the node's configuration together with the config
@@ -157,7 +182,10 @@ impl DiskReleaseInstaller {
         // The output can quote the node's own configuration, so write it only to the node's log and omit it from the
         // error.
         tracing::warn!(output = ?String::from_utf8_lossy(&output), "release: the new agent rejects the configuration");
-        Err(StagingError::Unusable(format!("{} when it validated the configuration", describe_exit(status))))
+        Err(StagingError::Unusable(format!(
+            "{} when it validated the configuration (see `lictor site logs`)",
+            describe_exit(status)
+        )))
     }
 }
 
@@ -179,18 +207,32 @@ fn find_missing_files(wanted: Vec<(PathBuf, ReleaseFile)>, local: &[PathBuf]) ->
     wanted.into_iter().filter(|(path, file)| !has_content(path, &file.content)).map(plan).collect()
 }
 
-fn has_content(path: &Path, content: &BlobRef) -> bool {
-    fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == content.size)
-        && File::open(path).and_then(compute_blob_ref).is_ok_and(|found| found == *content)
-}
-
 impl FileToInstall {
+    /// Installs an unchanged file without copying it. A file of another release gets a hard link. An installed plugin
+    /// is usually on another file system, so it gets a symbolic link, which each launch verifies.
+    fn link(&self, releases: &Path, installed_plugins: &Path) -> io::Result<()> {
+        let original = self.local.as_ref().filter(|_| self.package.is_none()).ok_or(io::ErrorKind::NotFound)?;
+        self.replace_with(|draft| match original {
+            _ if original.starts_with(releases) => fs::hard_link(original, draft),
+            _ if original.starts_with(installed_plugins) => {
+                std::os::unix::fs::symlink(std::path::absolute(original)?, draft)
+            }
+            _ => Err(io::ErrorKind::Unsupported.into()),
+        })
+    }
+
     /// Writes the file from its downloaded `package`, or from its local copy.
     fn install(&self, package: Option<&Path>) -> io::Result<()> {
+        self.replace_with(|draft| self.write(draft, package))
+    }
+
+    fn replace_with(&self, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
         let directory = self.path.parent().expect("a file of a release is in a directory");
         create_private_directory(directory)?;
         let draft = directory.join(".draft");
-        let result = self.write(&draft, package).and_then(|()| fs::rename(&draft, &self.path));
+        // A leftover draft may be a link to a file that is in use.
+        durable_file::remove(&draft)?;
+        let result = create(&draft).and_then(|()| fs::rename(&draft, &self.path));
         // Delete the draft on failure, because a leftover draft would prolong a shortage of disk space.
         result.inspect_err(|_| _ = fs::remove_file(&draft))?;
         File::open(directory)?.sync_all()

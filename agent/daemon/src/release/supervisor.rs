@@ -1,16 +1,18 @@
 //! The supervisor: the installed binary runs a release's agent as its child process. The rules are in [`Supervisor`].
 //!
 //! The supervisor remains the service's main process. It forwards signals to the agent, and forwards the agent's
-//! notifications to the service manager. The supervisor has one thread and its file operations are small, so it
-//! performs them inline.
+//! notifications to the service manager. The supervisor has nothing else to do while it reads or writes files, so it
+//! does that inline.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::process::ExitStatus;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use agent_compat::duration::format_ms;
+use agent_compat::goflag::ParsedFlags;
+use agent_core::fleet::release::ReleasePart;
 use agent_fleet_rules::release::{AgentExit, LaunchMode, ReleaseRecord, Supervisor, UpdateFailureCause};
 use agent_runtime::notify::{ServiceManager, ServiceState};
 use agent_runtime::process_group::ProcessGroup;
@@ -22,12 +24,10 @@ use tokio::time::{Instant, Interval, sleep, sleep_until};
 
 use super::VERSION;
 use super::directory::ReleaseDirectory;
+use super::error_output::{ErrorOutput, print_error};
 use super::handover::{Handover, RESTART_EXIT_CODE, describe_exit, describe_spawn_error};
 use crate::agent::signals::{Signals, watchdog_tick};
-use crate::config::Config;
-
-/// The delay before a failed agent is started again.
-const RESTART_DELAY: Duration = Duration::from_secs(1);
+use crate::config;
 
 /// The number of heartbeats that the agent sends within the hang timeout, which is how long the agent may send nothing
 /// before the supervisor kills it.
@@ -43,9 +43,9 @@ impl SupervisorLauncher {
     ///
     /// The process always runs as the agent if `fleet.release_keys` is not set, so removing that setting reverts a node
     /// to its installed version.
-    pub fn new_if_needed(config: &Config) -> Option<SupervisorLauncher> {
-        let is_permitted = !config.release_keys.is_empty() && Handover::current().is_none();
-        let directory = ReleaseDirectory::in_data_dir(config.data_dir.as_deref().filter(|_| is_permitted)?);
+    pub fn new_if_needed(given: &ParsedFlags) -> Option<SupervisorLauncher> {
+        let data_dir = Handover::current().is_none().then(|| config::data_dir_for_releases(given))??;
+        let directory = ReleaseDirectory::in_data_dir(&data_dir);
         (!directory.load_record().has_no_releases()).then_some(SupervisorLauncher(directory))
     }
 
@@ -109,7 +109,10 @@ impl SupervisorLoop {
         loop {
             self.prepare_next_launch(&mut record);
             let started = Instant::now();
-            let exit = match self.run_agent(&record).await {
+            let (output, pipe) = ErrorOutput::start().ok().unzip();
+            let outcome = self.run_agent(&record, pipe).await;
+            let output = if let Some(output) = output { output.finish().await } else { String::new() };
+            let exit = match outcome {
                 AgentOutcome::Stopped(code) => return code,
                 AgentOutcome::Exited(exit) => exit,
             };
@@ -118,8 +121,9 @@ impl SupervisorLoop {
             self.handover.previous_failure = None;
             let AgentExit::Failed(reason) = exit else { continue };
             let title = self.handover.launch.selection.description();
-            eprintln!("==> {title} {reason}");
-            self.handover.previous_failure = Some(format!("{reason} while it ran {title}"));
+            print_error(&format!("{title} {reason}"));
+            let separator = if output.is_empty() { "" } else { ", and printed: " };
+            self.handover.previous_failure = Some(format!("{reason} while it ran {title}{separator}{output}"));
             // Store the record of the agent's failure immediately, so that a stop or a power cut before the restart
             // cannot lose it.
             self.store_if_changed(&mut record);
@@ -130,15 +134,28 @@ impl SupervisorLoop {
     }
 
     fn prepare_next_launch(&mut self, record: &mut ReleaseRecord) {
-        self.handover.launch = self.rules.next_launch(record);
+        self.select_intact_releases(record);
         if !self.store_if_changed(record) {
-            self.handover.launch = self.rules.next_launch(record);
+            self.select_intact_releases(record);
         }
         self.handover.heartbeat_interval = Supervisor::hang_timeout(record, true) / HEARTBEATS_PER_HANG_TIMEOUT;
         // Report readiness before the agent has started, so that the service manager's start timeout does not apply.
         // The supervisor enforces its own timeout for this start.
         if self.handover.launch.mode == LaunchMode::Trial || self.handover.previous_failure.is_some() {
             self.manager.notify_state(ServiceState::Ready);
+        }
+    }
+
+    fn select_intact_releases(&mut self, record: &mut ReleaseRecord) {
+        let Handover { launch, directory, .. } = &mut self.handover;
+        loop {
+            *launch = self.rules.next_launch(record);
+            let Some(part) = ReleasePart::ALL.into_iter().find(|part| !directory.verify(&launch.selection, *part))
+            else {
+                return;
+            };
+            print_error(&format!("{} has a damaged {}", launch.selection.description(), part.description()));
+            self.rules.record_damage(record, launch, part);
         }
     }
 
@@ -151,7 +168,9 @@ impl SupervisorLoop {
         if *record != directory.load_record()
             && let Err(error) = directory.store_record(record)
         {
-            eprintln!("==> could not store the state of the releases, so only a confirmed release can run: {error}");
+            print_error(&format!(
+                "could not store the state of the releases, so only a confirmed release can run: {error}"
+            ));
             record.mark_trial_failed(
                 UpdateFailureCause::Uncertain,
                 "was not started, because the data directory was not writable",
@@ -166,12 +185,12 @@ impl SupervisorLoop {
         tokio::select! {
             biased;
             signal = self.signals.next() => matches!(signal, Signal::HUP | Signal::USR1),
-            () = sleep(RESTART_DELAY) => true,
+            () = sleep(self.rules.restart_delay()) => true,
         }
     }
 
-    async fn run_agent(&mut self, record: &ReleaseRecord) -> AgentOutcome {
-        let mut agent = match AgentProcess::start(&self.handover) {
+    async fn run_agent(&mut self, record: &ReleaseRecord, errors: Option<io::PipeWriter>) -> AgentOutcome {
+        let mut agent = match AgentProcess::start(&self.handover, errors) {
             Ok(agent) => agent,
             Err(error) => return AgentOutcome::Exited(AgentExit::Failed(describe_spawn_error(&error))),
         };
@@ -219,9 +238,10 @@ impl SupervisorLoop {
 }
 
 impl AgentProcess {
-    fn start(handover: &Handover) -> io::Result<AgentProcess> {
+    fn start(handover: &Handover, errors: Option<io::PipeWriter>) -> io::Result<AgentProcess> {
         let (notifications, agents_end) = UnixDatagram::pair()?;
-        let child = handover.agent_command()?.stdin(OwnedFd::from(agents_end.into_std()?)).spawn()?;
+        let errors = errors.map_or_else(Stdio::inherit, Stdio::from);
+        let child = handover.agent_command()?.stderr(errors).stdin(OwnedFd::from(agents_end.into_std()?)).spawn()?;
         let now = Instant::now();
         let (state, is_asked_to_stop, has_pending_reload) = (None, false, false);
         Ok(AgentProcess {

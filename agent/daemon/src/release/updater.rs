@@ -1,12 +1,15 @@
 //! The task that performs the actions of a node's [`Updater`], and publishes its status for the site's report.
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::gossip::{MemberIdentity, roster};
+use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
+use agent_core::fleet::release::SelectedReleases;
 use agent_core::leader::reconcile::GossipPresence;
 use agent_core::level::Level;
 use agent_endpoints::fleet::release::contact_hub;
@@ -18,7 +21,9 @@ use agent_fleet_rules::release::{
 use agent_gossip::Tags;
 use agent_runtime::env::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::sleep_until;
+use tokio::time::{sleep, sleep_until};
+
+const FETCH_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
 
 /// The updater's access to a node's files and agent process. The simulator has its own implementation.
 pub trait ReleaseInstaller: Send + Sync {
@@ -30,6 +35,14 @@ pub trait ReleaseInstaller: Send + Sync {
         candidate: &'a AcceptedReleases,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<(), StagingError>>;
+
+    /// Installs the files of `releases` that are missing or damaged, and returns whether there were any. Must be
+    /// cancel-safe.
+    fn fetch<'a>(
+        &'a self,
+        api: &'a Arc<Api>,
+        releases: &'a AcceptedReleases,
+    ) -> BoxFuture<'a, Result<bool, StagingError>>;
 
     /// Replaces the record atomically and durably.
     fn store(&self, record: ReleaseRecord) -> BoxFuture<'_, io::Result<()>>;
@@ -77,9 +90,19 @@ pub(crate) async fn run_updater(
     mut assignments: watch::Receiver<Option<ReleaseAssignment>>,
 ) {
     let UpdaterDependencies { installation, node, launch, record } = deps;
+    let running = launch.selection.clone();
     let updater = Updater::new(node.clone(), launch, record, api.env.now());
-    let mut task =
-        UpdaterTask { api, installation, node, identity, updater, turns: RestartCoordinator::default(), kept: None };
+    let mut task = UpdaterTask {
+        api,
+        installation,
+        node,
+        identity,
+        updater,
+        turns: RestartCoordinator::default(),
+        kept: None,
+        running,
+        fetched: Vec::new(),
+    };
     let (mut assigned, mut was_waiting) = (None, false);
     loop {
         let latest = assignments.borrow_and_update().clone();
@@ -87,7 +110,7 @@ pub(crate) async fn run_updater(
             task.updater.set_assignment(assigned.insert(assignment).clone(), task.api.env.now());
         }
         let action = task.updater.step(task.api.env.now());
-        task.publish_status();
+        task.publish_status(assigned.as_ref());
         let is_waiting = task.updater.waits_for_maintenance_window(task.api.env.now());
         if !std::mem::replace(&mut was_waiting, is_waiting) && is_waiting {
             tracing::info!("release: waiting for the maintenance window to restart");
@@ -110,6 +133,10 @@ struct UpdaterTask {
     turns: RestartCoordinator,
     /// The releases that the last cleanup preserved.
     kept: Option<Vec<Digest>>,
+    /// The releases that this process runs.
+    running: SelectedReleases,
+    /// The releases whose files are known to be complete since the last cleanup.
+    fetched: Vec<SelectedReleases>,
 }
 
 impl UpdaterTask {
@@ -122,9 +149,10 @@ impl UpdaterTask {
                 if assigned.is_some() {
                     self.remove_unused_releases().await;
                 }
-                match until {
-                    Some(until) => sleep_until(api.env.to_tokio_instant(until)).await,
-                    None => pending().await,
+                tokio::select! {
+                    biased;
+                    () = sleep_until(api.env.to_tokio_instant(until.unwrap_or_default())), if until.is_some() => {}
+                    never = self.fetch_files() => match never {},
                 }
             }
             UpdateAction::Stage(candidate) => {
@@ -161,10 +189,36 @@ impl UpdaterTask {
         }
     }
 
+    /// Downloads announced releases, and replaces damaged files of the running ones.
+    async fn fetch_files(&mut self) -> Infallible {
+        for releases in self.updater.releases_to_fetch() {
+            let (mut backoff, title) = (FETCH_BACKOFF, releases.selection.description());
+            while !self.fetched.contains(&releases.selection) {
+                match self.installation.fetch(&self.api, &releases).await {
+                    Ok(true) if releases.selection == self.running => {
+                        tracing::warn!("release: restarting the agent, because files of {title} were damaged");
+                        self.installation.restart();
+                    }
+                    Ok(true) => tracing::info!("release: downloaded {title} ahead of the maintenance window"),
+                    Ok(false) => {}
+                    Err(error @ StagingError::Unusable(_)) => tracing::warn!("release: {title} {error}"),
+                    Err(error) => {
+                        tracing::warn!("release: {title} {error}");
+                        sleep(backoff.next_delay()).await;
+                        continue;
+                    }
+                }
+                self.fetched.push(releases.selection.clone());
+            }
+        }
+        pending().await
+    }
+
     async fn remove_unused_releases(&mut self) {
         let releases = self.updater.releases_in_use();
         if self.kept.as_ref() != Some(&releases) {
             self.installation.keep_only(&self.api, releases.clone()).await;
+            self.fetched.retain(|it| it.releases().all(|release| releases.contains(&release.id)));
             self.kept = Some(releases);
         }
     }
@@ -199,8 +253,12 @@ impl UpdaterTask {
         }
     }
 
-    fn publish_status(&self) {
-        let status = Some(self.updater.status(self.api.env.now()));
+    fn publish_status(&self, assigned: Option<&ReleaseAssignment>) {
+        let status = self.updater.status(self.api.env.now());
+        if let Api::Server(server) = &*self.api {
+            server.fleet.receiver.set_settled_releases(assigned.filter(|_| status.is_settled).map(|it| it.revision));
+        }
+        let status = Some(status);
         self.api.update_status.send_if_modified(|last| {
             let [old, new] = [&*last, &status].map(|status| status.as_ref().and_then(|it| it.problem.as_ref()));
             if let Some((_, detail)) = new.filter(|_| old != new) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use agent_api::definition::{Defaults, decode_services};
 use agent_core::acl::node_token::{HubGrants, RequiredAccess};
+use agent_core::fleet::applied::upcoming::{UpcomingReleases, upcoming_releases_topic};
 use agent_core::fleet::applied::{self, NamedDefinition, NodeDefinitions};
 use agent_core::fleet::desired::ItemKind;
 use agent_core::state::tables::Collection;
@@ -11,6 +12,7 @@ use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::task::spawn_blocking;
+use serde::Serialize;
 
 use super::content::check_definition;
 use crate::ServerApi;
@@ -74,17 +76,31 @@ async fn spawn_blocking_if_bundle_is_large<T: Send + 'static>(state: Arc<State>,
 /// until a bundle is applied. After that, it needs `node:write`.
 async fn show_node_definitions(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (node, options) = (request.path_after_route(), ReadOptions::parse(api, request)?);
+    // Agents of version 0.8 do not ask for upcoming releases, and would take any field as a sign of a bundle.
+    let wants_upcoming = request.has_parameter("upcoming");
+    let upcoming = |state: &State| wants_upcoming.then(|| state.upcoming_releases()).flatten();
     let snapshot = |state: &State| QueryResult {
-        index: state.applied_bundle_index(),
-        value: state.applied_bundle_record().map(|_| state.clone()),
+        index: if wants_upcoming { state.upcoming_releases_index() } else { state.applied_bundle_index() },
+        value: (state.applied_bundle_record().is_some() || upcoming(state).is_some()).then(|| state.clone()),
     };
-    let mut found = read(api, &options, || vec![applied::applied_bundle_topic()], snapshot).await?;
+    let mut found =
+        read(api, &options, || vec![applied::applied_bundle_topic(), upcoming_releases_topic()], snapshot).await?;
     let Some(state) = found.value.take() else { return Ok(found.json(api, request, &serde_json::Map::new())) };
     request.require(Access::Write, Resource::Node(node))?;
     if request.has_parameter("index-only") {
         return Ok(found.json(api, request, &serde_json::Map::new()));
     }
+    let (has_bundle, upcoming) = (state.applied_bundle_record().is_some(), upcoming(&state));
     let mut received = decode_applied_definitions(Arc::new(state)).await;
     received.definitions.retain(|named| named.matches_node_name(node));
-    Ok(found.json(api, request, &received))
+    Ok(found.json(api, request, &DefinitionsResponse { applied: has_bundle.then_some(received), upcoming }))
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct DefinitionsResponse {
+    #[serde(flatten)]
+    applied: Option<NodeDefinitions>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    upcoming: Option<UpcomingReleases<String>>,
 }

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use agent_core::fleet::applied::NodeDefinitions;
+use agent_core::fleet::applied::upcoming::UpcomingReleases;
+
 #[cfg(doc)]
 use super::Updater;
 use super::{AcceptedReleases, ReleaseRecord};
@@ -14,12 +17,38 @@ use agent_core::fleet::window::RestartPermission;
 /// The releases that this node should run, according to the bundle that its site has applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReleaseAssignment {
-    /// The applied revision.
+    /// The revision that assigns the releases.
     pub revision: RevisionId,
+    /// The applied revision, if the site has taken nothing but the releases from `revision`.
+    pub ahead_of: Option<RevisionId>,
     /// How long an agent that runs a new release may hang or fail to reach the hub before the release counts as failed.
     pub timeout: Duration,
     /// The agent release and the configuration release in the bundle.
     pub releases: AssignedReleases,
+    /// The releases to download ahead of the maintenance window.
+    pub announced: AssignedReleases,
+}
+
+impl ReleaseAssignment {
+    /// Combines the releases of the applied bundle with those of a bundle that the site has not applied yet.
+    pub fn new(applied: &NodeDefinitions, upcoming: Option<UpcomingReleases<String>>) -> ReleaseAssignment {
+        match upcoming.unwrap_or_default() {
+            UpcomingReleases { due: Some((revision, timeout)), releases } => ReleaseAssignment {
+                revision,
+                ahead_of: Some(applied.revision),
+                timeout: timeout.duration(),
+                releases,
+                announced: AssignedReleases::default(),
+            },
+            UpcomingReleases { due: None, releases: announced } => ReleaseAssignment {
+                revision: applied.revision,
+                ahead_of: None,
+                timeout: applied.unconfirmed.unwrap_or_default().duration(),
+                releases: applied.releases.clone(),
+                announced,
+            },
+        }
+    }
 }
 
 /// What the agent must do next.

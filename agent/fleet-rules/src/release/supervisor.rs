@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::release::SelectedReleases;
+use agent_core::backoff::Backoff;
+use agent_core::fleet::release::{ReleasePart, SelectedReleases};
+use agent_core::fleet::trailer::is_default;
 use serde::{Deserialize, Serialize};
 
 use super::record::{ReleaseRecord, UpdateFailureCause};
@@ -18,6 +20,14 @@ const STARTS_PER_TRIAL_MAX: u32 = 5;
 /// `CRASH_LOOP_UPTIME_THRESHOLD` of the agent's start. After a crash loop, the supervisor stops launching what the node
 /// has confirmed, and switches to `LaunchMode::LastResort`.
 const CRASH_LOOP_FAILURES_MAX: u32 = 5;
+
+/// A crash loop must also last this long. Shorter ones have causes that pass, such as an address that comes late.
+const CRASH_LOOP_DURATION_MIN: Duration = Duration::from_secs(3 * 60);
+
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
+
+/// How often damaged files are fetched again without delay. A disk that keeps damaging them must not use up the uplink.
+const PROMPT_REPAIRS_MAX: u32 = 3;
 
 /// A failure counts toward a crash loop if the agent ran for less than this time. The time is longer than
 /// [`HANG_TIMEOUT_WHILE_BUSY`], so that a hang during startup also counts.
@@ -55,6 +65,9 @@ pub struct LaunchParameters {
     pub selection: SelectedReleases,
     /// Whether this is a normal launch, a trial of an update, or a fallback.
     pub mode: LaunchMode,
+    /// Whether the confirmed releases are left out only because of damaged files, which the agent should fetch now.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_damaged_files: bool,
 }
 
 /// How an agent process ended. A process that was asked to stop has no `AgentExit`.
@@ -72,6 +85,9 @@ pub enum AgentExit {
 pub struct Supervisor {
     installed_version: String,
     short_runs: u32,
+    /// The duration of those runs, and of the delays between them.
+    failing_for: Duration,
+    damaged_launches: u32,
     /// What to launch instead of the node's confirmed releases, once they have failed repeatedly.
     last_resort: Option<LaunchParameters>,
 }
@@ -79,7 +95,13 @@ pub struct Supervisor {
 impl Supervisor {
     /// Creates the supervisor of an installed binary with this version.
     pub fn new(installed_version: &str) -> Supervisor {
-        Supervisor { installed_version: installed_version.to_owned(), short_runs: 0, last_resort: None }
+        Supervisor {
+            installed_version: installed_version.to_owned(),
+            short_runs: 0,
+            failing_for: Duration::ZERO,
+            damaged_launches: 0,
+            last_resort: None,
+        }
     }
 
     /// Decides which releases to start. If this method changes `record`, the caller must store `record` before it
@@ -92,7 +114,11 @@ impl Supervisor {
             record.mark_trial_failed(UpdateFailureCause::Uncertain, &reason);
         }
         let Some(trial) = &mut record.trial else {
-            let confirmed = || LaunchParameters { selection: record.confirmed.clone(), mode: LaunchMode::Confirmed };
+            let confirmed = || LaunchParameters {
+                selection: record.confirmed.clone(),
+                mode: LaunchMode::Confirmed,
+                has_damaged_files: false,
+            };
             return self.last_resort.clone().unwrap_or_else(confirmed);
         };
         // Count every start, even after the agent has reached the hub. This changes the record, so the caller has to
@@ -101,7 +127,7 @@ impl Supervisor {
         // That write checks that the disk is writable. If it were not, the agent could neither confirm nor abandon the
         // release later.
         trial.starts += 1;
-        LaunchParameters { selection: trial.selection.clone(), mode: LaunchMode::Trial }
+        LaunchParameters { selection: trial.selection.clone(), mode: LaunchMode::Trial, has_damaged_files: false }
     }
 
     /// Records the exit of an agent process that ran for `run_time`. `record` must have been loaded after that exit.
@@ -126,17 +152,45 @@ impl Supervisor {
             record.mark_trial_failed(UpdateFailureCause::Fault, reason);
             return true;
         }
+        let delay = self.restart_delay();
         self.short_runs = if run_time < CRASH_LOOP_UPTIME_THRESHOLD { self.short_runs + 1 } else { 0 };
-        if self.short_runs < CRASH_LOOP_FAILURES_MAX {
+        self.failing_for = if self.short_runs > 1 { self.failing_for + run_time + delay } else { run_time };
+        if self.short_runs < CRASH_LOOP_FAILURES_MAX || self.failing_for < CRASH_LOOP_DURATION_MIN {
             return true;
         }
         // Fall back in two steps: first drop the release's binary, and then also its configuration fragment. Keep the
         // fragment as long as possible, because it may hold the only working settings for the uplink.
         let mut selection = launch.selection.clone();
         let has_alternative = selection.agent.take().is_some() || selection.config.take().is_some();
-        (self.short_runs, self.last_resort) =
-            (0, Some(LaunchParameters { selection, mode: LaunchMode::LastResort(reason.clone()) }));
+        (self.short_runs, self.last_resort) = (
+            0,
+            Some(LaunchParameters {
+                selection,
+                mode: LaunchMode::LastResort(reason.clone()),
+                has_damaged_files: false,
+            }),
+        );
         has_alternative
+    }
+
+    /// The delay before a failed agent is started again.
+    pub fn restart_delay(&self) -> Duration {
+        RESTART_BACKOFF.delay_after_doublings(self.short_runs.saturating_sub(1))
+    }
+
+    /// Records that the files of one `part` of `launch` do not match their digests. [`Supervisor::next_launch`] then
+    /// avoids them.
+    pub fn record_damage(&mut self, record: &mut ReleaseRecord, launch: &LaunchParameters, part: ReleasePart) {
+        let reason = format!("has a damaged {}", part.description());
+        if launch.mode == LaunchMode::Trial {
+            return record.mark_trial_failed(UpdateFailureCause::Uncertain, &reason);
+        }
+        let mut selection = launch.selection.clone();
+        *selection.get_mut(part) = None;
+        self.damaged_launches += u32::from(!launch.has_damaged_files);
+        let has_damaged_files = self.damaged_launches <= PROMPT_REPAIRS_MAX;
+        self.last_resort =
+            Some(LaunchParameters { selection, mode: LaunchMode::LastResort(reason), has_damaged_files });
     }
 
     /// How long an agent may send no notification before it counts as hung. `is_running` is false while it starts,

@@ -16,9 +16,9 @@ use agent_core::state::{Command, Proposal, Reply, State, apply};
 use serde_json::{Value, json};
 
 use super::{
-    ConnectionTestResponse, LaunchParameters, NodeProperties, Rejection, ReleaseAssignment, ReleaseRecord,
-    ReleaseUpdateStatus, RestartCoordinator, RestartDecision, RestartLockResult, Supervisor, SupportedDataFormats,
-    UpdateAction, Updater, ops_to_free_restart_lock, shortest_rolling_restart_timeout,
+    AgentExit, ConnectionTestResponse, LaunchMode, LaunchParameters, NodeProperties, Rejection, ReleaseAssignment,
+    ReleaseRecord, ReleaseUpdateStatus, RestartCoordinator, RestartDecision, RestartLockResult, Supervisor,
+    SupportedDataFormats, UpdateAction, Updater, ops_to_free_restart_lock, shortest_rolling_restart_timeout,
 };
 
 #[test]
@@ -244,6 +244,55 @@ fn the_json_formats_shared_by_the_agent_and_the_supervisor_are_stable() {
     assert_eq!(serde_json::from_str::<ReleaseRecord>(r#"{"Later": 1}"#).unwrap(), ReleaseRecord::default());
 }
 
+#[test]
+fn an_outage_of_the_hub_reverts_a_release_only_until_it_is_proven() {
+    for is_proven in [false, true] {
+        let mut updater = updater_with_staged_release(node_facts());
+        updater.record_connection_test(hub_response(RestartPermission::All), at_second(0));
+        let UpdateAction::Store(mut record) = updater.step(at_second(0)) else { panic!("no trial") };
+        record.trial.as_mut().unwrap().is_proven = is_proven;
+        // The device is switched on for ten hours on each of ten days.
+        for _ in 0..10 {
+            let (launch, mut now) = (Supervisor::new("0.1.0").next_launch(&mut record), at_second(0));
+            let mut updater = Updater::new(node_facts(), launch, *record, now);
+            while now < at_second(36_000) {
+                match updater.step(now) {
+                    UpdateAction::Wait(Some(until)) => now = until,
+                    UpdateAction::TestConnection { .. } => updater.record_connection_test(None, now),
+                    UpdateAction::Store(_) => updater.record_disk_write_result(Ok(()), now),
+                    _ => break,
+                }
+            }
+            *record = updater.stored_record().clone();
+        }
+        assert_eq!(record.trial.is_some(), is_proven);
+    }
+}
+
+#[test]
+fn the_supervisor_retries_a_confirmed_release_for_minutes_before_it_falls_back() {
+    let mut record = run_updater_until_idle(ReleaseRecord::default(), &agent_and_config_releases(&manifest(5), &[1]));
+    let (mut supervisor, mut waited) = (Supervisor::new("0.1.0"), Duration::ZERO);
+    while let launch @ LaunchParameters { mode: LaunchMode::Confirmed, .. } = supervisor.next_launch(&mut record) {
+        assert!(supervisor.record_exit(&mut record, &launch, &AgentExit::Failed("exited".into()), Duration::ZERO));
+        waited += supervisor.restart_delay();
+    }
+    assert!((180..240).contains(&waited.as_secs()), "{waited:?}");
+}
+
+#[test]
+fn files_that_are_damaged_again_and_again_are_not_fetched_at_once() {
+    let mut record = run_updater_until_idle(ReleaseRecord::default(), &agent_and_config_releases(&manifest(5), &[1]));
+    let mut supervisor = Supervisor::new("0.1.0");
+    for is_prompt in [true, true, true, false] {
+        let damaged = supervisor.next_launch(&mut record);
+        supervisor.record_damage(&mut record, &damaged, ReleasePart::Agent);
+        let launch = supervisor.next_launch(&mut record);
+        assert_eq!((&launch.selection.agent, launch.has_damaged_files), (&None, is_prompt));
+        supervisor.record_exit(&mut record, &launch, &AgentExit::Restart, Duration::ZERO);
+    }
+}
+
 fn assert_round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(golden: Value) {
     let value: T = serde_json::from_str(&golden.to_string()).expect("the format is readable");
     assert_eq!(json!(value), golden);
@@ -311,7 +360,12 @@ fn run_updater_until_idle(mut record: ReleaseRecord, releases: &AssignedReleases
         let launch = Supervisor::new("0.1.0").next_launch(&mut record);
         let mut updater = Updater::new(node_facts(), launch, record, now);
         updater.set_assignment(
-            ReleaseAssignment { revision: 1, timeout: Duration::from_secs(60), releases: releases.clone() },
+            ReleaseAssignment {
+                revision: 1,
+                timeout: Duration::from_secs(60),
+                releases: releases.clone(),
+                ..Default::default()
+            },
             now,
         );
         record = loop {
@@ -356,8 +410,10 @@ fn hub_response(restarts: RestartPermission) -> Option<ConnectionTestResponse> {
 fn updater_with_staged_release(node: NodeProperties) -> Updater {
     let mut updater = Updater::new(node, LaunchParameters::default(), ReleaseRecord::default(), at_second(0));
     let releases = agent_and_config_releases(&manifest(5), &[1]);
-    updater
-        .set_assignment(ReleaseAssignment { revision: 1, timeout: Duration::from_secs(600), releases }, at_second(0));
+    updater.set_assignment(
+        ReleaseAssignment { revision: 1, timeout: Duration::from_secs(600), releases, ..Default::default() },
+        at_second(0),
+    );
     updater.record_unlock_result(true, at_second(0));
     updater.record_staging_result(Ok(()), at_second(0));
     updater

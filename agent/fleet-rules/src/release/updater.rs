@@ -11,12 +11,14 @@
 //!   *restart lock*.
 //! - (2) While the node runs the new release, two connection tests in a row reach the hub.
 //! - (3) The hub reports that the revision is stable.
-//! - (4) The node rolls back if the hub stays unreachable for too long (`ReleaseTrial::timeout`), or if the release is
-//!   no longer assigned.
+//! - (4) The node rolls back if the release is no longer assigned, or if it is not proven in time
+//!   (`ReleaseTrial::timeout`). As with a revision, a later outage is not blamed on the change.
 //!
 //! `supervisor.rs` handles crashes and hangs.
 //!
 //! The caller performs one [`UpdateAction`] at a time, and passes its result to the method that the action names.
+
+mod status;
 
 use std::time::Duration;
 
@@ -24,26 +26,23 @@ use agent_compat::duration::format_ms;
 use agent_core::Instant;
 use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{AssignedReleases, RELEASE_PROBLEM_NAME_PREFIX, ReleasePart, SelectedReleases};
+use agent_core::fleet::applied::confirmation::ConfirmationTimeout;
+use agent_core::fleet::release::{PerReleasePart, SelectedReleases};
 use agent_core::fleet::window::RestartPermission;
 
-use super::action::{
-    ConnectionTestResponse, ReleaseAssignment, ReleaseUpdateStatus, RestartLockResult, StagingError, UpdateAction,
-};
+use super::action::{ConnectionTestResponse, ReleaseAssignment, RestartLockResult, StagingError, UpdateAction};
 use super::record::{ReleaseFailure, ReleaseRecord, ReleaseTrial, UpdateFailureCause};
-use super::{AcceptedReleases, LaunchMode, LaunchParameters, NodeProperties, Rejection};
+use super::{AcceptedReleases, LaunchParameters, NodeProperties, Rejection};
 
 /// A node stops retrying a release after `RELEASE_FAULTS_MAX` failures of type `UpdateFailureCause::Fault`, or after
 /// `RELEASE_ATTEMPTS_MAX` failures of any type. It then waits for another revision.
 const RELEASE_FAULTS_MAX: u32 = 3;
 const RELEASE_ATTEMPTS_MAX: u32 = 8;
-const RELEASE_RETRY_DELAY_MAX: Duration = Duration::from_secs(4 * 3600);
 
 /// The delay before a failed `UpdateAction::Stage` or `UpdateAction::Store` is retried.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 const RESTART_LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const CONNECTION_TEST_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// A node starts a new release only if its last successful contact with the hub is more recent than this.
 const HUB_CONTACT_AGE_MAX: Duration = Duration::from_secs(60);
@@ -56,17 +55,13 @@ const CATCH_UP_PERIOD_AFTER_STARTUP: Duration = Duration::from_secs(300);
 /// How long a server is assumed to need to restart and rejoin its site. Used by [`shortest_rolling_restart_timeout`].
 const SERVER_RESTART_TIME_BUDGET: Duration = Duration::from_secs(15);
 
-/// The upper limit for `Updater::probation_period`, which is how long a new release must keep reaching the hub before
-/// the node may confirm it.
-const RELEASE_PROBATION_MAX: Duration = Duration::from_secs(60);
-
 /// If the agent keeps failing with its confirmed releases, the supervisor starts the installed binary instead
 /// (`LaunchMode::LastResort`). After this much time in that mode, the node repairs the files of the confirmed releases
 /// and tries them again.
 const LAST_RESORT_MODE_DURATION: Duration = Duration::from_secs(3600);
 
 fn connection_test_interval(timeout: Duration) -> Duration {
-    (timeout / 10).min(CONNECTION_TEST_INTERVAL_MAX)
+    ConfirmationTimeout::from(timeout).connection_test_interval()
 }
 
 /// The shortest `ReleaseAssignment::timeout` that allows a rolling restart of `servers` servers, rounded up to whole
@@ -139,6 +134,8 @@ pub struct Updater {
     /// applied.
     assignment: Option<ReleaseAssignment>,
     target: Result<AcceptedReleases, Rejection>,
+    /// The verified form of [`ReleaseAssignment::announced`].
+    announced: Option<AcceptedReleases>,
     is_staged: bool,
     staging: RetrySchedule,
     storing: RetrySchedule,
@@ -188,6 +185,7 @@ impl Updater {
             record,
             stored,
             assignment: None,
+            announced: None,
             is_staged: false,
             obstacle: None,
             failed_at: now,
@@ -213,7 +211,16 @@ impl Updater {
         let records = [&self.record, &self.stored].into_iter();
         let recorded = records.flat_map(|it| it.trial.iter().map(|trial| &trial.selection).chain([&it.confirmed]));
         let selections = recorded.chain([&self.launch.selection, self.desired_releases()]);
+        let selections = selections.chain(self.announced.as_ref().map(|it| &it.selection));
         selections.flat_map(SelectedReleases::releases).map(|release| release.id).collect()
+    }
+
+    /// The releases whose files the node should have although it need not restart now: those that it runs, and those
+    /// that the hub has announced for a later maintenance window.
+    pub fn releases_to_fetch(&self) -> Vec<AcceptedReleases> {
+        let running = self.target.iter().filter(|target| target.selection == self.launch.selection);
+        let wanted = running.chain(&self.announced).filter(|it| it.manifests != PerReleasePart::default());
+        wanted.cloned().collect()
     }
 
     /// Sets the releases that the node should run.
@@ -231,6 +238,8 @@ impl Updater {
             self.contact.last =
                 self.contact.last.map(|(at, last)| (at, ConnectionTestResponse { is_stable: false, ..last }));
         }
+        let announced = self.record.verify_assigned_releases(&assignment.announced, &self.node);
+        self.announced = announced.ok().filter(|it| it.selection != self.record.confirmed);
         self.assignment = Some(assignment);
         self.clear_obsolete_failure();
     }
@@ -335,31 +344,22 @@ impl Updater {
         self.contact.last.filter(|_| waits).map(|(tested_at, _)| tested_at + self.trial_timeout() / 10)
     }
 
-    /// Whether the hub has been unreachable for too long during a trial. The limit is `ReleaseTrial::timeout`
-    /// multiplied by `factor`.
-    fn has_lost_hub_contact(&self, now: Instant, factor: u32) -> bool {
-        self.record.trial.is_some()
-            && self.contact.failures > 1
-            && now >= self.contact.since + factor * self.trial_timeout()
-    }
-
     /// Updates the trial of a new release from the results of the connection tests. There are three possible steps:
     ///
     /// - The node has reached the hub with the new release. The trial becomes *proven*, but the node can still roll
     ///   back.
     /// - The node has kept reaching the hub, and the hub says that the revision is stable. The release becomes
     ///   *confirmed*, which ends the trial.
-    /// - The hub has been unreachable for too long. The node rolls back.
+    /// - The release has not reached the hub in time. The node rolls back.
     fn advance_release_trial(&mut self, now: Instant) {
         let Some(trial) = &self.record.trial else { return };
-        // A node that has lost the hub for the trial's timeout rolls back here, without the restart lock.
-        //
-        // An uplink outage cuts off all servers together, and they must not all restart together. So a server that has
-        // already reached the hub with its new release waits twice as long. It uses the extra time to roll back in turn
-        // with the others: `step_toward_desired_releases` requests the restart lock for that. The server rolls back
-        // here only if it did not get the lock in time.
-        if self.has_lost_hub_contact(now, if trial.is_proven && self.node.is_server { 2 } else { 1 }) {
+        let is_cut_off = self.contact.failures > 1;
+        if is_cut_off && !trial.is_proven && now >= self.contact.since + trial.timeout() {
             return self.abandon_trial_and_roll_back();
+        }
+        // A device that is switched off every night must not use up its starts during a long outage.
+        if is_cut_off && trial.is_proven && now >= self.contact.since + self.probation_period() {
+            return self.record.trial.iter_mut().for_each(|trial| trial.starts = 0);
         }
         let is_assigned = self.assignment.is_some() && *self.desired_releases() == trial.selection;
         let Some((tested_at, contact)) = self.contact.last.filter(|_| is_assigned) else { return };
@@ -376,7 +376,7 @@ impl Updater {
     }
 
     fn probation_period(&self) -> Duration {
-        (self.trial_timeout() / 2).min(RELEASE_PROBATION_MAX)
+        ConfirmationTimeout::from(self.trial_timeout()).confirmation_delay()
     }
 
     fn abandon_trial_and_roll_back(&mut self) {
@@ -388,8 +388,8 @@ impl Updater {
     /// Takes the next step toward the desired releases. Returns `None` once the updater has decided to restart the
     /// agent.
     fn step_toward_desired_releases(&mut self, now: Instant) -> Option<UpdateAction> {
-        let (is_cut_off, must_end_trial) = (self.has_lost_hub_contact(now, 1), self.must_roll_back());
-        if !is_cut_off && !must_end_trial {
+        let must_end_trial = self.must_roll_back();
+        if !must_end_trial {
             if self.assignment.is_none() || *self.desired_releases() == self.launch.selection {
                 self.obstacle = None;
                 return Some(self.next_idle_action(None, now));
@@ -405,11 +405,7 @@ impl Updater {
                 UpdateAction::AcquireRestartLock
             });
         }
-        if is_cut_off {
-            self.abandon_trial_and_roll_back();
-        } else {
-            self.switch_to(if must_end_trial { &self.record.confirmed } else { self.desired_releases() }.clone());
-        }
+        self.switch_to(if must_end_trial { &self.record.confirmed } else { self.desired_releases() }.clone());
         None
     }
 
@@ -459,10 +455,10 @@ impl Updater {
             {
                 None
             }
+            None if self.launch.has_damaged_files => Some(self.failed_at),
             _ if *self.desired_releases() == self.record.confirmed => Some(self.failed_at + LAST_RESORT_MODE_DURATION),
             Some(ReleaseFailure { attempts, .. }) => {
-                let backoff = Backoff::new(2 * self.trial_timeout(), RELEASE_RETRY_DELAY_MAX);
-                Some(self.failed_at + backoff.delay_after_doublings(2 * attempts.saturating_sub(1)))
+                Some(self.failed_at + ConfirmationTimeout::from(self.trial_timeout()).bundle_retry_delay(*attempts))
             }
             None => Some(self.failed_at),
         }
@@ -604,55 +600,5 @@ impl Updater {
                 self.storing.postpone(now);
             }
         }
-    }
-
-    /// What the node reports to the site's leader.
-    pub fn status(&self, now: Instant) -> ReleaseUpdateStatus {
-        let Some(ReleaseAssignment { revision, releases, .. }) = &self.assignment else {
-            return ReleaseUpdateStatus::default();
-        };
-        let runs_wanted = *self.desired_releases() == self.launch.selection && !self.must_restart;
-        let detail = self.describe_release_problem(now);
-        let is_settled =
-            detail.is_some() || runs_wanted && self.stored.trial.as_ref().is_none_or(ReleaseTrial::has_reached_hub);
-        let detail = detail.or_else(|| self.describe_withdrawn_release(releases));
-        // A rollout looks for problems that a site did not have before, and compares them by name. Put a digest of the
-        // assigned releases into the name, so that the failure of a new release is not mistaken for the failure of an
-        // earlier one.
-        let name = || {
-            let texts = releases.agent.iter().chain(&releases.config).map(String::as_bytes);
-            format!("{RELEASE_PROBLEM_NAME_PREFIX}{}", &Digest::of_chunks(texts).hex()[..8])
-        };
-        ReleaseUpdateStatus { revision: *revision, is_settled, problem: detail.map(|detail| (name(), detail)) }
-    }
-
-    /// Returns the text of a problem if the hub has withdrawn a release that this node has already confirmed.
-    ///
-    /// This node keeps running that release, while other nodes may roll back. Without the reported problem, the site
-    /// would look healthy although its nodes run different releases.
-    fn describe_withdrawn_release(&self, assigned: &AssignedReleases) -> Option<String> {
-        let mut withdrawn = ReleasePart::ALL.into_iter().filter(|part| assigned.get(*part).is_none());
-        let release = withdrawn.find_map(|part| self.record.confirmed.get(part).as_ref())?;
-        Some(format!("release {} is confirmed and cannot be withdrawn: assign it again, or a newer one", release.name))
-    }
-
-    fn describe_release_problem(&self, now: Instant) -> Option<String> {
-        let (wanted, running) = (self.desired_releases(), &self.launch.selection);
-        let obstacle = self.obstacle.as_ref().filter(|obstacle| obstacle.reported_from <= now);
-        let obstacle = self.store_error.as_ref().map(ToString::to_string).or(obstacle.map(|it| it.detail.clone()));
-        let is_proven = wanted == running && self.record.trial.as_ref().is_some_and(ReleaseTrial::has_reached_hub);
-        let reason = match (&self.target, obstacle, &self.record.failure, &self.launch.mode) {
-            (Err(rejection), ..) => return Some(rejection.to_string()),
-            (_, Some(detail), ..) => return Some(format!("{} {detail}", wanted.description())),
-            (_, _, Some(failure), _) if !is_proven => &failure.reason,
-            (_, _, _, LaunchMode::LastResort(reason)) if *wanted == self.record.confirmed => reason,
-            _ => return None,
-        };
-        let outlook = match (wanted == running, self.next_attempt_at()) {
-            (true, _) => "is trying it again".to_owned(),
-            (false, Some(_)) => format!("runs {}", running.description()),
-            (false, None) => format!("runs {} until the next revision", running.description()),
-        };
-        Some(format!("{} {reason}; the node {outlook}", wanted.description()))
     }
 }

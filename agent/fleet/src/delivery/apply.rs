@@ -18,6 +18,8 @@ use agent_core::fleet::applied::confirmation::{
     self, RevertRecord, command_to_apply_offered_bundle, command_to_update_withdrawn_flag,
 };
 use agent_core::fleet::applied::limits::{SiteLimits, validation_needs_content};
+use agent_core::fleet::applied::replaced_keys::{commands_to_drop_saved_keys, commands_to_save_key, keys_replaced_by};
+use agent_core::fleet::applied::upcoming::{ReleaseManifests, UpcomingReleases, command_to_set_upcoming_releases};
 use agent_core::fleet::applied::{plan, transfer};
 use agent_core::fleet::blob::{self, BlobRef};
 use agent_core::fleet::delivery::ChunkId;
@@ -136,6 +138,9 @@ impl BundleReceiver {
             leader.update(release).await?;
             tracing::info!("stopped the definitions from a hub that this site has left");
         }
+        for command in self.context.store.read(commands_to_drop_saved_keys) {
+            leader.update(command).await?;
+        }
         if self.context.store.read(transfer::has_blobs_of_former_hub) {
             self.delete_unreferenced_blobs(leader, &Bundle::default(), &[]).await?;
         }
@@ -145,7 +150,9 @@ impl BundleReceiver {
             if self.is_bundle_blocked_by_revert(leader, &offer).await? {
                 return self.revert_local_changes(leader, limits).await;
             }
-            match self.apply_offered_bundle(leader, &offer, limits).await {
+            let result = self.apply_offered_bundle(leader, &offer, limits).await;
+            self.store_upcoming_releases(leader, &offer, limits, &result).await?;
+            match result {
                 Ok(()) => {
                     self.set_rejected_revision(None);
                     self.prefetch(leader, &offer).await?;
@@ -223,6 +230,7 @@ impl BundleReceiver {
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
         self.store_blobs(leader, offer, bundle.items.values().copied().collect(), false).await?;
         let trusts_open_connection = self.must_confirm_over_existing_connection(offer).await?;
+        self.save_replaced_keys(leader, offer).await?;
 
         let (state, planned, site) = (self.context.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         let before = state.applied_bundle_record();
@@ -250,6 +258,55 @@ impl BundleReceiver {
         match before == self.context.store.read(State::applied_bundle_record) {
             true => tracing::warn!("reverted local changes to the keys, policies or plugins that the hub manages"),
             false => tracing::info!(hub = offer.hub, revision = bundle.revision, "applied the desired state"),
+        }
+        Ok(())
+    }
+
+    /// Saves the site's own keys that the offered bundle is about to replace.
+    async fn save_replaced_keys(&self, leader: &Leader, offer: &Arc<BundleOffer>) -> Result<(), ApplyError> {
+        let (state, planned, now_ms) =
+            (self.context.store.snapshot(), Arc::clone(offer), self.context.env.clock.wall_ms());
+        for key in
+            run_cpu_work(estimate_bytes_to_read(&offer.bundle), move || keys_replaced_by(&state, &planned.bundle)).await
+        {
+            for command in
+                self.context.store.read(|state| commands_to_save_key(state, &key, offer.bundle.revision, now_ms))
+            {
+                leader.update(command).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the nodes the releases of a bundle that the site has rejected, or that waits for its maintenance window.
+    async fn store_upcoming_releases(
+        &self,
+        leader: &Leader,
+        offer: &Arc<BundleOffer>,
+        limits: &SiteLimits,
+        applied: &Result<(), ApplyError>,
+    ) -> Result<(), ApplyError> {
+        let upcoming = match applied {
+            Ok(()) => UpcomingReleases { due: None, releases: offer.terms.prefetch_releases.clone() },
+            Err(ApplyError::Rejected(_)) => UpcomingReleases {
+                due: Some((offer.bundle.revision, Duration::from_secs(offer.terms.timeout_seconds).into())),
+                releases: ReleaseManifests::of(&offer.bundle.items),
+            },
+            Err(_) => return Ok(()),
+        };
+        let mut is_wanted =
+            self.context.store.read(|state| upcoming.releases.are_new_and_permitted(state, &limits.permissions));
+        if is_wanted {
+            match self.store_blobs(leader, offer, upcoming.releases.blobs(), false).await {
+                Err(ApplyError::Superseded) => return Ok(()),
+                Err(ApplyError::Rejected(_)) => is_wanted = false,
+                stored => stored?,
+            }
+        }
+        if let Some(command) =
+            self.context.store.read(|state| command_to_set_upcoming_releases(state, is_wanted.then_some(upcoming)))
+        {
+            leader.update(command).await?;
         }
         Ok(())
     }

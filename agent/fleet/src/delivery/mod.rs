@@ -26,7 +26,9 @@ use std::sync::atomic::AtomicU64;
 
 use agent_core::fleet::applied::confirmation::UplinkTestResult;
 use agent_core::fleet::applied::limits::SiteLimits;
+use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::report::RejectedRevision;
+use agent_core::state::State;
 use agent_runtime::task::spawn_blocking;
 use tokio::sync::{Mutex, watch};
 
@@ -89,6 +91,8 @@ pub struct BundleReceiver {
     limits: watch::Sender<Option<Arc<SiteLimits>>>,
     offer: watch::Sender<Option<Arc<receive::BundleOffer>>>,
     rejected: watch::Sender<Option<RejectedRevision>>,
+    /// The revision whose releases this server runs, or has failed to run.
+    settled_releases: parking_lot::Mutex<Option<RevisionId>>,
     /// The result of this server's latest test of the uplink.
     last_uplink_test: parking_lot::Mutex<Option<UplinkTestResult>>,
     new_connections_blocked: watch::Sender<bool>,
@@ -110,6 +114,7 @@ impl BundleReceiver {
             limits: watch::Sender::default(),
             offer: watch::Sender::default(),
             rejected: watch::Sender::default(),
+            settled_releases: parking_lot::Mutex::default(),
             last_uplink_test: parking_lot::Mutex::default(),
             new_connections_blocked: watch::Sender::default(),
             reverts: watch::Sender::default(),
@@ -135,6 +140,19 @@ impl BundleReceiver {
     /// longer offers that revision. Meaningful only on the site's leader.
     pub(crate) fn watch_rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
         self.rejected.subscribe()
+    }
+
+    /// Records the revision whose releases this server runs or has failed to run; `None` while it is updating.
+    pub fn set_settled_releases(&self, revision: Option<RevisionId>) {
+        let has_changed = std::mem::replace(&mut *self.settled_releases.lock(), revision) != revision;
+        self.rejected.send_if_modified(|rejected| has_changed && rejected.is_some());
+    }
+
+    /// The rejection to report. It is not final while this server installs the rejected revision's releases.
+    pub(crate) fn final_rejection(&self, state: &State) -> Option<RejectedRevision> {
+        let rejected = self.rejected.borrow().clone()?;
+        let due = state.upcoming_releases().and_then(|upcoming| upcoming.due);
+        due.is_none_or(|(revision, _)| *self.settled_releases.lock() == Some(revision)).then_some(rejected)
     }
 
     /// The one hub from which this site takes its desired state.

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use agent_core::fleet::applied::upcoming::ReleaseManifests;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::delivery::BundleVersion;
 use agent_core::fleet::desired::RevisionId;
@@ -12,14 +13,31 @@ use agent_core::state::State;
 use super::BundleSender;
 use super::bundles::{BundleSource, SiteBundle};
 
+/// What a site downloads ahead of its maintenance window.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Prefetch {
+    pub blobs: Vec<BlobRef>,
+    /// Boxed, because every connected site has a `Prefetch`, and few have releases to download.
+    pub releases: Option<Box<ReleaseManifests>>,
+}
+
+impl Prefetch {
+    fn between(present: Option<&SiteBundle>, upcoming: &SiteBundle) -> Prefetch {
+        let releases = ReleaseManifests::of(&upcoming.bundle.items);
+        let is_new = releases != present.map(|present| ReleaseManifests::of(&present.bundle.items)).unwrap_or_default();
+        let blobs = prefetch::select_blobs(&upcoming.bundle.items, present.map(|present| &present.blobs));
+        Prefetch { blobs, releases: is_new.then(|| Box::new(releases)) }
+    }
+}
+
 /// What the hub has sent so far on one site's subscription to its desired state.
 pub(super) struct DeliveryStreamState {
     /// The last offered bundle, or else the bundle that the site had when it opened the stream.
     pub version: BundleVersion,
     /// The revision and site record from which the last offered bundle was computed.
     pub source: Option<BundleSource>,
-    /// The last list of blobs to prefetch.
-    pub prefetch: Vec<BlobRef>,
+    /// What the site was last told to prefetch.
+    pub prefetch: Prefetch,
     /// The revision that `version` had before the last update that changed the site's bundle items. `None` if no update
     /// on this stream has changed the items.
     pub changed_from: Option<RevisionId>,
@@ -29,7 +47,7 @@ pub(super) struct DeliveryStreamState {
 pub(super) struct NextBundleOffer {
     /// The source of the bundle that the site should apply. `None` while that bundle waits for a maintenance window.
     pub source: Option<BundleSource>,
-    pub prefetch: Vec<BlobRef>,
+    pub prefetch: Prefetch,
 }
 
 impl BundleSender {
@@ -45,7 +63,7 @@ impl BundleSender {
     ) -> Option<NextBundleOffer> {
         let (target, record) = (self.load_target_bundle_source(state, site).await?, self.registry.site(site)?);
         let next = match self.windows.window_status(site, &record) {
-            None => NextBundleOffer { source: Some(target), prefetch: Vec::new() },
+            None => NextBundleOffer { source: Some(target), prefetch: Prefetch::default() },
             Some(_) => {
                 let (bundle, targets) = (target.bundle_for_site(site), self.registry.current_target_revisions(state)?);
                 let (from, to) = (offered.version, bundle.position);
@@ -96,7 +114,7 @@ impl BundleSender {
         site: &str,
         offered: &DeliveryStreamState,
         target: &Arc<SiteBundle>,
-    ) -> Vec<BlobRef> {
+    ) -> Prefetch {
         // Prefetch nothing if the site has rejected or reverted the target revision. The hub would have to send the
         // list of blobs in an update, and any new update clears the site's record of the rejection.
         //
@@ -108,16 +126,16 @@ impl BundleSender {
             has_reverted || stored.report.rejected.as_ref().is_some_and(|rejected| rejected.revision == revision)
         });
         if has_refused {
-            return Vec::new();
+            return Prefetch::default();
         }
         let present = self.offered_bundle(state, site, offered, target).await;
-        prefetch::select_blobs(&target.bundle.items, present.as_ref().map(|bundle| &bundle.blobs))
+        Prefetch::between(present.as_deref(), target)
     }
 
     /// The blobs to prefetch for the active rollout's revision, before the rollout has reached the site.
-    async fn blobs_to_prefetch_for_rollout(&self, state: &Arc<State>, site: &str, target: &SiteBundle) -> Vec<BlobRef> {
+    async fn blobs_to_prefetch_for_rollout(&self, state: &Arc<State>, site: &str, target: &SiteBundle) -> Prefetch {
         let upcoming = self.bundle_of_active_rollout(state, site).await;
-        upcoming.map(|upcoming| prefetch::select_blobs(&upcoming.bundle.items, Some(&target.blobs))).unwrap_or_default()
+        upcoming.map(|upcoming| Prefetch::between(Some(target), &upcoming)).unwrap_or_default()
     }
 
     pub(super) async fn load_target_bundle_source(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {

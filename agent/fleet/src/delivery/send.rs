@@ -20,7 +20,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
 use super::BundleSender;
-use super::offer::{DeliveryStreamState, NextBundleOffer};
+use super::offer::{DeliveryStreamState, NextBundleOffer, Prefetch};
 use crate::quota::with_transfer_timeout;
 
 /// The delay before a retry while there is no leader or no buffer space.
@@ -41,7 +41,8 @@ impl BundleSender {
             window::maintenance_windows_topic(),
         ]);
         let mut transitions = self.windows.transitions.subscribe();
-        let mut offered = DeliveryStreamState { version: from, source: None, prefetch: Vec::new(), changed_from: None };
+        let mut offered =
+            DeliveryStreamState { version: from, source: None, prefetch: Prefetch::default(), changed_from: None };
         loop {
             // An offer expires if the maintenance window closes before the site applies it. Withdraw the offer by
             // ending the stream, which sites of every version understand. The site then subscribes again, and reports
@@ -99,7 +100,8 @@ impl BundleSender {
             };
             let is_change = offered.changed_from.is_some() || version.items != offered.version.items;
             let terms = BundleApplyOptions {
-                prefetch: prefetch.clone(),
+                prefetch: prefetch.blobs.clone(),
+                prefetch_releases: prefetch.releases.as_deref().cloned().unwrap_or_default(),
                 ..self.bundle_apply_options(&state, version.revision, is_change)
             };
             drop(state);
@@ -160,7 +162,7 @@ impl BundleSender {
         Some(data)
     }
 
-    /// Whether `blob` is a release file in the site's bundle.
+    /// Whether `blob` is a release file in the site's bundle, or in one that the site may prefetch.
     ///
     /// Checks the bundles of two revisions: the site's target revision and the fleet's stable revision. The stable
     /// revision counts too, because the site may still be running it. That is the case while delivery is on hold, while
@@ -177,7 +179,8 @@ impl BundleSender {
                 return true;
             }
         }
-        false
+        let upcoming = self.bundle_of_active_rollout(&state, site).await;
+        upcoming.is_some_and(|upcoming| state.downloadable_release_blobs(&upcoming.bundle.items).contains(blob))
     }
 }
 

@@ -149,9 +149,11 @@ impl ReleaseFiles {
     ///
     /// This method is called only when a new download starts, not as soon as a release is unassigned. A rollout may be
     /// undone and later repeated. Its partly downloaded files are then still there, and the download can resume.
-    async fn remove_unassigned_release_files(&self) {
+    pub async fn remove_unassigned_release_files(&self) {
         let kept: Option<BTreeSet<Digest>> = self.context.store.read(|state| {
-            state.applied_bundle_record().filter(|applied| !applied.is_undo)?;
+            if state.upcoming_releases().is_none() {
+                state.applied_bundle_record().filter(|applied| !applied.is_undo)?;
+            }
             Some(state.assigned_release_blobs().iter().map(|blob| blob.digest).collect())
         });
         if let Some(kept) = kept.filter(|kept| !kept.is_empty()) {

@@ -56,3 +56,27 @@ fn a_second_undo_changes_nothing_and_prints_a_hint() {
     assert!(output.contains("Nothing changed") && output.contains("`lictor rollout start REVISION`"), "{output}");
     assert_eq!(get_json(&hub, "/v1/fleet/rollout")["Stable"], 2);
 }
+
+#[test]
+fn an_undo_restores_the_keys_of_the_site_that_the_revision_had_replaced() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
+    let large = "x".repeat(400_000);
+    site.run_cli_ok(&["kv", "put", "-flags=7", "config/price", "local"]);
+    assert_eq!(request(site.address, "PUT", "/v1/kv/config/large", large.as_bytes()).status, 200);
+    lab.apply(&hub, &assignment_with_kv_value("1"));
+    wait_until_converged(&hub, 1);
+    assert_eq!([read_key(&site, "config/price", ""), read_key(&site, "config/large", "")], ["1", ""]);
+
+    hub.run_cli_ok(&["rollout", "undo"]);
+    wait_for_json(&site, "/v1/kv/config/price", |found| found[0]["Flags"] == 7);
+    assert!(read_key(&site, "config/price", "") == "local" && read_key(&site, "config/large", "") == large);
+
+    // A later revision that drops a key deletes it.
+    hub.run_cli_ok(&["rollout", "start", "1"]);
+    wait_until_converged(&hub, 1);
+    lab.apply(&hub, "");
+    wait_until_converged(&hub, 2);
+    assert_eq!(read_key(&site, "config/price", ""), "");
+}

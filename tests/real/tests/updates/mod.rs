@@ -3,6 +3,7 @@
 //! In most of these releases, the binary is a shell script that either starts the binary under test or fails in some
 //! way.
 
+mod faults;
 mod fleet;
 mod node;
 
@@ -138,6 +139,12 @@ impl Node {
 
     fn releases_dir(&self) -> PathBuf {
         self.directory.join(&self.name).join("releases")
+    }
+
+    /// The path of a file of the confirmed release.
+    fn release_file(&self, name: &str) -> PathBuf {
+        let id = read_json(&self.releases_dir().join("record.json"))["Confirmed"]["Agent"]["ID"].take();
+        self.releases_dir().join(id.as_str().expect("a release").trim_start_matches("sha256:")).join(name)
     }
 
     /// Sends a GET request and returns the JSON response. Returns `None` on failure, for example while the agent is

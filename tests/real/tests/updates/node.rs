@@ -4,9 +4,9 @@ use rustix::process::Signal;
 
 use super::*;
 
-const QUICK_ROLLOUT_FLAGS: [&str; 3] = ["-stages=1", "-wait=1s", "-timeout=20s"];
+pub(super) const QUICK_ROLLOUT_FLAGS: [&str; 3] = ["-stages=1", "-wait=1s", "-timeout=20s"];
 
-fn start_hub_and_site() -> (Hub, Node) {
+pub(super) fn start_hub_and_site() -> (Hub, Node) {
     let hub = Hub::start();
     let node = hub.start_site("shop", 1, 0, true).remove(0);
     hub.wait_until_healthy(1);
@@ -95,7 +95,7 @@ fn a_config_only_release_can_be_undone_and_applied_again() {
 }
 
 #[test]
-fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
+fn the_supervisor_forwards_signals() {
     let (hub, node) = start_hub_and_site();
     hub.publish("next", hub.publisher.release().script(&lictor_wrapper_script()));
     assert_eq!(hub.apply("next", &QUICK_ROLLOUT_FLAGS).0, Some(0));
@@ -106,12 +106,6 @@ fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
     node.agent.signal(Signal::USR1);
     node.agent.signal(Signal::HUP);
     node.agent.wait_for_line("Configuration reload complete");
-
-    let id = read_json(&node.releases_dir().join("record.json"))["Confirmed"]["Agent"]["ID"].take();
-    let binary = node.releases_dir().join(id.as_str().unwrap().trim_start_matches("sha256:")).join("lictor");
-    fs::write(&binary, "#!/bin/sh\nexit 9\n").unwrap();
-    let node = node.restart();
-    hub.wait_for_problem("shop", "release next exited with status 9; the node runs the installed version");
 
     node.agent.signal(Signal::TERM);
     let (code, output) = node.agent.wait();

@@ -107,7 +107,12 @@ impl World<'_> {
         }
         if self.has_new_revision(index) {
             let (applied, releases) = (self.applied.clone(), self.hub.signed_releases(&self.applied.releases));
-            let assignment = ReleaseAssignment { revision: applied.id, timeout: self.plan.timeout, releases };
+            let assignment = ReleaseAssignment {
+                revision: applied.id,
+                timeout: self.plan.timeout,
+                releases,
+                ..ReleaseAssignment::default()
+            };
             let agent = self.agent_mut(index);
             agent.updater.set_assignment(assignment, now);
             agent.assigned = Some(applied);

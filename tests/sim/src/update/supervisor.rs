@@ -197,7 +197,7 @@ impl World<'_> {
         self.record_unplanned_stop(
             index,
             if may_continue { ProcessState::Pausing(record.into()) } else { ProcessState::Off },
-            now + SECOND,
+            now + self.nodes[index].supervisor.restart_delay(),
         );
         Ok(())
     }

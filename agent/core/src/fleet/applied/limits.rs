@@ -13,6 +13,8 @@ use crate::acl::{Access, DefaultPolicy, Permissions, Resource};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::plugin_scope::declared_plugin;
 use crate::fleet::desired::{Bundle, ItemKind, Items, PolicyItem};
+use crate::fleet::release::SIGNED_RELEASE_BYTES_MAX;
+use crate::fleet::release::transfer::release_part_for_bundle_item;
 use crate::fleet::report::ReportedLimits;
 use crate::plugin::release;
 use crate::plugin::signature::{self, PublicKey, Signature, SignatureError};
@@ -205,6 +207,12 @@ impl SiteLimits {
     ) -> Result<(), RejectionCause> {
         self.permissions.require_write_access(kind, name)?;
         match kind {
+            ItemKind::Key
+                if release_part_for_bundle_item(kind, name).is_some()
+                    && content.size <= SIGNED_RELEASE_BYTES_MAX as u64 =>
+            {
+                Ok(())
+            }
             ItemKind::Key if content.size > self.kv_value_bytes_max => {
                 Err(RejectionCause::ValueTooLarge { max: self.kv_value_bytes_max })
             }

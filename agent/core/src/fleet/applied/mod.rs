@@ -8,16 +8,18 @@
 //!
 //! - `head`, which identifies the applied bundle
 //! - one document for each item of that bundle
-//! - the documents of [`confirmation`]
+//! - the documents of [`confirmation`], [`replaced_keys`] and [`upcoming`]
 //! - a list of the previous revision's blobs, which the site keeps in case the hub sends it back to that revision
 
 pub mod confirmation;
 mod definitions;
 pub mod limits;
 pub mod plan;
+pub mod replaced_keys;
 #[cfg(test)]
 mod tests;
 pub mod transfer;
+pub mod upcoming;
 
 use std::collections::BTreeSet;
 
@@ -109,7 +111,12 @@ impl State {
             previous.and_then(|found| serde_json::from_str(&found.text).ok()).unwrap_or_default();
         let current = self.applied_items(ITEM_DOCUMENT_ID_PREFIX.to_owned()).map(|item| item.content.digest);
         let previous = previous.digests.iter().filter_map(|text| Digest::parse(text).ok());
-        previous.chain(current).chain(confirmation::blobs_needed_for_revert(self)).collect()
+        previous
+            .chain(current)
+            .chain(confirmation::blobs_needed_for_revert(self))
+            .chain(replaced_keys::saved_blobs(self))
+            .chain(upcoming::manifest_blobs(self))
+            .collect()
     }
 
     /// Returns the hub that provides the desired state: the `configured` hub, or else the hub that has provided the

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::confirmation;
 use super::limits::{ContentError, HubPermissions, decode_item_content, plugin_signature};
+use super::replaced_keys::ops_to_restore_keys;
 use super::{
     APPLIED_BUNDLE_DOCUMENT_ID, AppliedBundleRecord, ITEM_DOCUMENT_ID_PREFIX, PREVIOUS_BLOBS_DOCUMENT_ID,
-    PreviousRevisionBlobs, item_id, plugin_name_with_hub_suffix,
+    PreviousRevisionBlobs, confirmation, item_id, plugin_name_with_hub_suffix,
 };
 use crate::acl::record::Record;
 use crate::digest::Digest;
@@ -82,6 +82,7 @@ pub(super) fn ops_to_apply_bundle(
         }
     }
     ops.extend(ops_to_delete_extra_keys(state, &bundle.items));
+    ops.extend(ops_to_restore_keys(state, &before, bundle, allowed));
     ops.extend(plugin_change_ops(state, &before.items, &bundle.items)?);
     ops.extend(ops_to_update_bundle_records(state, hub, &before, bundle));
     Ok(ops)
@@ -129,7 +130,7 @@ pub(super) fn guarded_apply_command(state: &State, ops: Vec<BundleOp>) -> Option
     (!ops.is_empty()).then(|| Command::ApplyBundle([condition].into_iter().chain(ops).collect()))
 }
 
-fn items_of_kind(items: &Items, kind: ItemKind) -> impl Iterator<Item = (&String, &BlobRef)> {
+pub(super) fn items_of_kind(items: &Items, kind: ItemKind) -> impl Iterator<Item = (&String, &BlobRef)> {
     let from = items.range((kind, String::new())..);
     from.map_while(move |((of, name), content)| (*of == kind).then_some((name, content)))
 }

@@ -101,16 +101,9 @@ pub type AssignedReleases = PerReleasePart<Option<String>>;
 impl State {
     /// The releases that the applied bundle assigns. To watch for changes, subscribe to
     /// [`super::applied::applied_bundle_topic`].
-    ///
-    /// Each release is the text of a blob in the bundle. If that blob is missing, too large or not UTF-8, the release
-    /// is returned as an empty string, which nodes report as an invalid release.
     pub fn assigned_releases(&self) -> AssignedReleases {
-        let read = |part: ReleasePart| {
-            let item = self.applied_items(item_id(ItemKind::Key, part.key())).find(|item| item.name == part.key())?;
-            let is_bounded = item.content.size <= SIGNED_RELEASE_BYTES_MAX as u64;
-            let bytes = is_bounded.then(|| self.blob(&item.content)).flatten();
-            Some(bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default())
-        };
-        PerReleasePart { agent: read(ReleasePart::Agent), config: read(ReleasePart::Config) }
+        let find = |key| self.applied_items(item_id(ItemKind::Key, key)).find(|item| item.name == key);
+        let [agent, config] = ReleasePart::ALL.map(|part| Some(find(part.key())?.content));
+        PerReleasePart { agent, config }.read(self)
     }
 }

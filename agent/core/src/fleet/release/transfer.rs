@@ -151,11 +151,11 @@ fn blobs_of_release_part(part: ReleasePart, text: &str) -> Vec<BlobRef> {
 }
 
 impl State {
-    /// At a site: the blobs that nodes may download for the releases in the applied bundle.
+    /// At a site: the blobs that nodes may download for the applied and the upcoming releases.
     pub fn assigned_release_blobs(&self) -> BTreeSet<BlobRef> {
-        let releases = self.assigned_releases();
-        let of_part = |part: ReleasePart| releases.get(part).as_deref().map(|text| blobs_of_release_part(part, text));
-        ReleasePart::ALL.into_iter().filter_map(of_part).flatten().collect()
+        let all = [self.assigned_releases(), self.upcoming_releases().unwrap_or_default().releases];
+        let texts = all.iter().flat_map(|releases| ReleasePart::ALL.map(|part| (part, releases.get(part).as_deref())));
+        texts.filter_map(|(part, text)| Some(blobs_of_release_part(part, text?))).flatten().collect()
     }
 
     /// At a hub: the release blobs that a site may download if its bundle consists of `items`.

@@ -29,6 +29,7 @@ use agent_cluster::acl::AccessControl;
 use agent_core::fleet::applied::NodeDefinitions;
 use agent_core::fleet::applied::confirmation::DefinitionSafeguard;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
+use agent_core::fleet::applied::upcoming::UpcomingReleases;
 use agent_core::fleet::forward::ForwardPolicy;
 use agent_core::fleet::report::ReportedLimits;
 use agent_core::fleet::values::ValueSelection;
@@ -186,7 +187,12 @@ impl HubDefinitions {
         self.rebuild_and_apply_plan(&mut inputs).await;
     }
 
-    async fn receive_definitions(&self, received: NodeDefinitions, bundle: BundleStatus) {
+    async fn receive_definitions(
+        &self,
+        received: NodeDefinitions,
+        bundle: BundleStatus,
+        upcoming: Option<UpcomingReleases<String>>,
+    ) {
         let mut inputs = self.inputs.lock().await;
         if inputs.received != received {
             // Refresh the node's tokens first, because ACLs would deny the new definitions until those tokens have the
@@ -196,15 +202,12 @@ impl HubDefinitions {
             guard::update_definition_safeguard(self, guard, old, &received).await;
             source::store(self.data_dir.as_deref(), &received).await;
             self.value_selection.send_replace(received.values.clone());
-        } else if inputs.bundle == bundle {
+        }
+        let assignment = Some(ReleaseAssignment::new(&received, upcoming));
+        self.release_assignment.send_if_modified(|last| std::mem::replace(last, assignment.clone()) != assignment);
+        if (&inputs.received, inputs.bundle) == (&received, bundle) {
             return;
         }
-        let (revision, timeout) = (received.revision, received.unconfirmed.unwrap_or_default().duration());
-        self.release_assignment.send_replace(Some(ReleaseAssignment {
-            revision,
-            timeout,
-            releases: received.releases.clone(),
-        }));
         (inputs.received, inputs.bundle) = (received, bundle);
         self.rebuild_and_apply_plan(&mut inputs).await;
     }

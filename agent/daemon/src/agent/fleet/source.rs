@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use agent_api::{Call, Error};
 use agent_compat::go::escape_path;
+use agent_core::fleet::applied::upcoming::{UpcomingReleases, upcoming_releases_topic};
 use agent_core::fleet::applied::{self, NodeDefinitions};
+use agent_core::state::State;
 use agent_core::state::tables::Index;
 use agent_endpoints::in_process_api::InProcessApi;
 use agent_endpoints::{Api, ServerApi};
@@ -78,11 +80,13 @@ pub(super) async fn watch_definitions(hub: &HubDefinitions) {
 }
 
 async fn watch_definitions_in_store(hub: &HubDefinitions, server: &ServerApi) {
-    let mut changed = server.store.watch(&[applied::applied_bundle_topic()]);
+    let mut changed = server.store.watch(&[applied::applied_bundle_topic(), upcoming_releases_topic()]);
     loop {
         let has_received =
             hub.inputs.lock().await.received != NodeDefinitions::default() || !hub.ledger.is_empty().await;
-        if has_received || server.store.read(|state| state.applied_bundle_record().is_some()) {
+        let is_assigned =
+            |state: &State| state.applied_bundle_record().is_some() || state.upcoming_releases().is_some();
+        if has_received || hub.release_assignment.borrow().is_some() || server.store.read(is_assigned) {
             // Wait until this server has caught up, so that it does not run the old revisions that it replays from the
             // Raft log.
             while server.server().barrier().await.is_err() {
@@ -90,8 +94,9 @@ async fn watch_definitions_in_store(hub: &HubDefinitions, server: &ServerApi) {
             }
             let state = server.store.snapshot();
             let bundle = state.applied_bundle_record().map(|_| BundleStatus::Applied(state.applied_bundle_index()));
+            let upcoming = state.upcoming_releases();
             let definitions = agent_endpoints::fleet::definitions::decode_applied_definitions(state).await;
-            hub.receive_definitions(definitions, bundle.unwrap_or(BundleStatus::Absent)).await;
+            hub.receive_definitions(definitions, bundle.unwrap_or(BundleStatus::Absent), upcoming).await;
         }
         tokio::select! {
             biased;
@@ -103,15 +108,16 @@ async fn watch_definitions_in_store(hub: &HubDefinitions, server: &ServerApi) {
 
 /// The request for this node's definitions.
 pub(super) fn definitions_request(api: &Api) -> Call {
-    Call::get(format!("/v1/internal/hub-definitions/{}", escape_path(&api.identity.node_name)))
+    Call::get(format!("/v1/internal/hub-definitions/{}", escape_path(&api.identity.node_name))).with("upcoming", "")
 }
 
-/// Decodes a response into the definitions and a flag that says whether the site has an applied bundle. A site without
-/// a bundle sends an empty object.
-fn decode_response(body: &[u8]) -> serde_json::Result<(NodeDefinitions, bool)> {
-    let fields: Map<String, Value> = serde_json::from_slice(body)?;
+/// Decodes a response into the definitions, whether the site has an applied bundle, and the upcoming releases. A site
+/// without a bundle sends no field of the definitions.
+fn decode_response(body: &[u8]) -> serde_json::Result<(NodeDefinitions, bool, Option<UpcomingReleases<String>>)> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(body)?;
+    let upcoming = fields.remove("Upcoming").map(serde_json::from_value).transpose()?;
     let has_bundle = !fields.is_empty();
-    Ok((serde_json::from_value(fields.into())?, has_bundle))
+    Ok((serde_json::from_value(fields.into())?, has_bundle, upcoming))
 }
 
 async fn watch_definitions_via_servers(hub: &HubDefinitions) {
@@ -137,9 +143,9 @@ async fn watch_definitions_via_servers(hub: &HubDefinitions) {
         match response {
             Ok(response) => {
                 has_warned = false;
-                if let Some((definitions, has_bundle)) = response.value {
+                if let Some((definitions, has_bundle, upcoming)) = response.value {
                     let bundle = if has_bundle { BundleStatus::Applied(response.index) } else { BundleStatus::Absent };
-                    hub.receive_definitions(definitions, bundle).await;
+                    hub.receive_definitions(definitions, bundle, upcoming).await;
                 }
             }
             Err(error) if error.status() == Some(403) && !std::mem::replace(&mut has_warned, true) => {

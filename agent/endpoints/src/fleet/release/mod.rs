@@ -19,7 +19,7 @@ use agent_core::fleet::release::transfer::ChunkRequest;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
 
-pub use node::{DownloadError, contact_hub, discard_downloads, download, downloaded_byte_count};
+pub use node::{DownloadError, contact_hub, download};
 
 use crate::routes::{Route, ServingLocation, route};
 

@@ -140,14 +140,6 @@ async fn copy_file_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), Dow
 }
 
 /// Returns how many bytes of a file are already in this node's store. The stored file may be complete or partial.
-pub async fn downloaded_byte_count(api: &Arc<Api>, blob: BlobRef) -> u64 {
+async fn downloaded_byte_count(api: &Arc<Api>, blob: BlobRef) -> u64 {
     api.release_files.stored_bytes(blob).await
-}
-
-/// Deletes the release files that a client agent has downloaded. Does nothing on a server, because other nodes download
-/// the files from the servers.
-pub async fn discard_downloads(api: &Arc<Api>) {
-    if matches!(&**api, Api::Client(_)) {
-        api.release_files.remove(|_| true).await;
-    }
 }

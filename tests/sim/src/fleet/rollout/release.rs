@@ -66,6 +66,10 @@ impl ReleaseInstaller for SimulatedInstallation {
         Box::pin(ready(Ok(())))
     }
 
+    fn fetch<'a>(&'a self, _: &'a Arc<Api>, _: &'a AcceptedReleases) -> BoxFuture<'a, Result<bool, StagingError>> {
+        Box::pin(ready(Ok(false)))
+    }
+
     fn store(&self, record: ReleaseRecord) -> BoxFuture<'_, io::Result<()>> {
         *self.record() = record;
         Box::pin(ready(Ok(())))

@@ -103,9 +103,9 @@ const IMMEDIATE_BUNDLE_RETRIES_MAX: u32 = 2;
 
 /// How long an outage may last after a new bundle is applied, before the previous bundle is restored. For a site, an
 /// outage is the loss of its hub. For a node, it is the loss of its servers.
-///
 /// The methods derive related durations from this timeout, such as the interval between connection tests and the delay
-/// before a retry.
+/// before a retry. Releases use the same durations and the same rule: an outage undoes a change only until that change
+/// has reached the hub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ConfirmationTimeout {
@@ -114,6 +114,12 @@ pub struct ConfirmationTimeout {
     /// Whether the bundle to revert to is known to be bad, because the hub has undone its revision. The site then
     /// reverts only after an outage of several hours.
     is_last_resort: bool,
+}
+
+impl From<Duration> for ConfirmationTimeout {
+    fn from(timeout: Duration) -> ConfirmationTimeout {
+        ConfirmationTimeout { seconds: timeout.as_secs(), is_last_resort: false }
+    }
 }
 
 impl ConfirmationTimeout {
@@ -133,16 +139,17 @@ impl ConfirmationTimeout {
     /// How long to wait between running a bundle's commands and testing whether the connection still works. A command
     /// may break the connection only some time after it has run. A test that ran at once could miss that, and confirm a
     /// bad bundle.
-    fn confirmation_delay(self) -> Duration {
+    pub fn confirmation_delay(self) -> Duration {
         (self.duration() / 2).min(CONFIRMATION_DELAY_MAX)
     }
 
-    fn connection_test_interval(self) -> Duration {
+    /// The time between two connection tests.
+    pub fn connection_test_interval(self) -> Duration {
         (self.duration() / 10).min(CONNECTION_TEST_INTERVAL_MAX)
     }
 
     /// The delay before the next attempt. It grows fourfold with each failure.
-    fn bundle_retry_delay(self, failures: u32) -> Duration {
+    pub fn bundle_retry_delay(self, failures: u32) -> Duration {
         let doublings = failures.saturating_sub(1).saturating_mul(2);
         Backoff::new(2 * self.duration(), RETRY_DELAY_MAX).delay_after_doublings(doublings)
     }
