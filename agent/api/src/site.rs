@@ -275,3 +275,35 @@ pub struct SiteClientView {
     /// When `status` was set to its current value.
     pub since: String,
 }
+
+/// The response of `GET /v1/sites/rejected`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct RejectedDeviceList {
+    /// The devices that have tried to connect in the last hour.
+    pub devices: Vec<RejectedDeviceView>,
+    /// Whether a hub server did not respond, so that devices may be missing.
+    pub incomplete: bool,
+}
+
+/// A device that the hub has rejected. The names are the device's own claims.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct RejectedDeviceView {
+    /// The name of the site.
+    pub site: String,
+    /// The node name.
+    pub node: String,
+    /// `server` or `client`.
+    pub role: String,
+    /// The fingerprint of the device's key.
+    pub fingerprint: String,
+    /// The IP address from which the attempt came.
+    pub address: String,
+    /// The time of a recent attempt.
+    pub seen: String,
+    /// Why the device was rejected.
+    pub reason: String,
+}

@@ -30,6 +30,28 @@ pub struct Applicant<'a> {
     pub is_name_reserved: bool,
 }
 
+impl Applicant<'_> {
+    /// The record that the device gets if it is admitted.
+    pub fn device(&self, since_ms: UnixMs) -> Device {
+        let Hello { server, external_ca, invitation, .. } = self.hello.clone();
+        let invitation = invitation.map(|credential| credential.id);
+        Device { ca: self.ca.clone(), external_ca, invitation, server, address: self.address, since_ms }
+    }
+
+    /// Whether an administrator can override `rejection` with the device's fingerprint.
+    pub fn can_be_admitted_despite(&self, rejection: Rejection) -> bool {
+        use Rejection::{Exhausted, Expired, NotInvited, Revoked, TooManyPending, UnknownInvitation};
+        !self.is_name_reserved
+            && matches!(rejection, NotInvited | UnknownInvitation | Expired | Exhausted | Revoked | TooManyPending)
+    }
+
+    /// Whether `lictor init` is setting up a spare for a known site. It is told to wait even if its invitation is no
+    /// longer valid. After a rejection, it would discard its key, and never start the agent.
+    pub fn is_new_spare(&self, state: &State) -> bool {
+        self.hello.server.cluster == "0" && state.site_document(&self.hello.site).is_some()
+    }
+}
+
 /// The next step for an applicant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
@@ -56,7 +78,7 @@ struct AdmissionTerms {
 /// # Errors
 /// Why the device is rejected.
 pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result<Decision, Rejection> {
-    let Applicant { hello, ca, address, is_name_reserved } = applicant;
+    let Applicant { hello, ca, is_name_reserved, .. } = applicant;
     let mut record = load_or_new(state, &hello.site);
     let site = &mut record.content.known;
     if site.admits_device(ca) {
@@ -81,8 +103,7 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     if is_name_reserved || state.hub(&hello.site).is_some() || state.is_federated_with(&hello.site) {
         return Err(Rejection::NameReserved);
     }
-    let (server, external_ca) = (hello.server.clone(), hello.external_ca);
-    let device = Device { ca: ca.clone(), external_ca, invitation, server, address, since_ms: now_ms };
+    let device = applicant.device(now_ms);
     let (needs_labels, labels) = (labels.is_none(), labels.unwrap_or_default());
     if record.index == 0 {
         // Store the labels at once, so that the operator sees them before approving the device.

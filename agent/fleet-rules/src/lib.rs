@@ -10,6 +10,7 @@ pub mod ca_rotation;
 pub mod clients;
 pub mod dial;
 pub mod history;
+pub mod rejected_devices;
 pub mod release;
 pub mod report;
 pub mod rollout;

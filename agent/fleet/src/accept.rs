@@ -57,6 +57,9 @@ enum AdmitError {
     Rejected(#[from] Rejection),
     #[error(transparent)]
     Unavailable(#[from] ServerError),
+    /// The device is rejected, but is told to wait for approval.
+    #[error("{0}")]
+    NeedsFingerprint(Rejection),
 }
 
 /// Performs the hub's side of the site handshake: reads the site's `Hello`, and sends the admission decision.
@@ -83,7 +86,7 @@ pub(super) async fn handshake(
         timeout(SITE_ADMISSION_TIMEOUT, admit_site(fleet, links, uplink, &hello, Digest::of(&tls.authority))).await;
     let admitted = admitted.map_err(|_| failed("timed out registering the site".to_owned()))?;
     let verdict = match &admitted {
-        Ok(AcceptedSite { presence: None, .. }) => HandshakeResponse::Pending,
+        Ok(AcceptedSite { presence: None, .. }) | Err(AdmitError::NeedsFingerprint(_)) => HandshakeResponse::Pending,
         Ok(site) => HandshakeResponse::Accepted(Box::new(build_welcome(fleet, site))),
         Err(AdmitError::Rejected(reason)) => HandshakeResponse::Rejected(*reason),
         Err(AdmitError::Unavailable(_)) => HandshakeResponse::Unavailable,
@@ -198,7 +201,14 @@ impl Fleet {
     async fn register(&self, applicant: Applicant<'_>) -> Result<bool, AdmitError> {
         let mut turn = None;
         loop {
-            match self.context.store.read(|state| decide(state, applicant, self.context.env.clock.wall_ms()))? {
+            let decision = self.context.store.read(|state| decide(state, applicant, self.context.env.clock.wall_ms()));
+            if let Err(rejection) = decision
+                && self.record_rejected_server(applicant, rejection)
+                && self.context.store.read(|state| applicant.is_new_spare(state))
+            {
+                return Err(AdmitError::NeedsFingerprint(rejection));
+            }
+            match decision? {
                 Decision::Accept => return Ok(true),
                 Decision::Wait => return Ok(false),
                 Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),

@@ -157,7 +157,23 @@ impl Fleet {
         self.context.server().barrier().await?;
         let (mut turn, mut is_new) = (None, false);
         let is_admitted = loop {
-            match self.context.store.read(|state| decide(state, site, application, self.context.env.clock.wall_ms()))? {
+            let decision =
+                self.context.store.read(|state| decide(state, site, application, self.context.env.clock.wall_ms()));
+            if let Err(
+                rejection @ (Rejection::NotInvited
+                | Rejection::UnknownInvitation
+                | Rejection::Expired
+                | Rejection::Removed),
+            ) = decision
+            {
+                self.record_rejected_client(site, application, rejection == Rejection::Removed);
+                // A spare or a wiped device of a known node is told to wait, so that it keeps its key.
+                let known = self.context.store.read(|state| state.site_clients(site)).devices;
+                if rejection != Rejection::Removed && known.iter().any(|known| known.has_node_name(&application.node)) {
+                    break false;
+                }
+            }
+            match decision? {
                 Decision::Accept => break true,
                 Decision::Wait => break false,
                 Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),

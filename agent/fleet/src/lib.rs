@@ -19,6 +19,7 @@
 //! reply.rs           encodes responses, and filters received ones
 //! quota.rs           limits the memory, time and request rate of one site
 //! records.rs         caches decoded site records and policies
+//! rejected.rs        the devices that the hub has rejected, which an administrator can still admit
 //! releases/          carries the files of releases from the hub to a site's servers
 //! reporting.rs       the site builds and sends its report
 //! reports.rs         the hub receives, shares and saves reports, and records their failures and traffic
@@ -118,6 +119,7 @@ mod outbound;
 mod periodic_tasks;
 mod quota;
 mod records;
+mod rejected;
 mod releases;
 mod reply;
 mod reporting;
@@ -146,6 +148,7 @@ use agent_core::fleet::PinnedCa;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::store::Store;
 use agent_fleet_rules::clients::relay_limit::RelayRateLimiter;
+use agent_fleet_rules::rejected_devices::RejectedDevices;
 use agent_raft::Consensus;
 use agent_runtime::release_files::FileStore;
 use agent_runtime::telemetry::Metrics;
@@ -256,6 +259,7 @@ pub struct Fleet {
     relay_limit: parking_lot::Mutex<RelayRateLimiter>,
     /// On a hub: the addresses of the live servers; empty if `wan.addresses` is set.
     server_addresses: watch::Sender<Vec<SocketAddr>>,
+    rejected: parking_lot::Mutex<RejectedDevices>,
 }
 
 impl Fleet {
@@ -293,6 +297,7 @@ impl Fleet {
             views: status::SiteStatusCache::default(),
             admissions: tokio::sync::Mutex::default(),
             relay_limit: parking_lot::Mutex::default(),
+            rejected: parking_lot::Mutex::default(),
             server_addresses: watch::Sender::default(),
         });
         wan.attach_site_connections(fleet.clone(), Arc::clone(&fleet.context.store));

@@ -16,6 +16,7 @@ use agent_cluster::wan::exchange::{
 };
 use agent_cluster::wan::site_connections::ServerName;
 use agent_core::fleet::report::ConnectionDetails;
+use agent_core::fleet::trailer;
 use agent_core::fleet::wire::{Operation, Rejection, RemoteCall, SiteRequest};
 use agent_runtime::env::Stream;
 use agent_runtime::task::SpawnBoxed;
@@ -201,6 +202,10 @@ impl Fleet {
             }
             SiblingRequest::Challenge(challenge) => {
                 write_message(&mut stream, &self.answer_duplicate_connection_check(&challenge).await, &[]).await
+            }
+            SiblingRequest::RejectedDevices(site) => {
+                let devices = trailer::encode(&self.rejected.lock().list(&site, self.context.env.now()));
+                write_message(&mut stream, &(), &devices).await
             }
             SiblingRequest::Reports => self.reports.stream_reports_to_sibling(&mut stream).await,
             SiblingRequest::Values => self.values.stream_values_to_sibling(&mut stream).await,

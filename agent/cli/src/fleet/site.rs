@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use agent_api::site::{InvitationView, Labels, SiteDetails, SitePolicy};
+use agent_api::site::{DeviceView, InvitationView, Labels, SiteDetails, SitePolicy, SiteStatus};
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
+use super::confirmation::{YES, ask_to_continue};
 use crate::acl::load_argument_text;
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
@@ -20,7 +21,7 @@ const FINGERPRINT: FlagSpec = FlagSpec::value(
     "fingerprint",
     "string",
     "The key fingerprint of a device that is waiting for approval, or a prefix of that fingerprint. `site read` lists \
-    the fingerprints.",
+    the fingerprints. A rejected device needs its whole fingerprint.",
 );
 
 pub(crate) const COMMAND_WITH_NAME_ARGUMENT: Command = Command { arguments: "[options] name", ..COMMAND_DEFAULTS };
@@ -43,7 +44,11 @@ pub const COMMANDS: &[Command] = &[
             fingerprint in the device's log.\n\n\
             With -node, approves a client agent of the site, in place of any device that has its name.",
         examples: &["site approve shop-17", "site approve -node=till-2 shop-17"],
-        flags: &[FINGERPRINT, NODE],
+        flags: &[
+            FINGERPRINT,
+            NODE,
+            FlagSpec::pair("label", "A label for the site of a rejected device. May be repeated.").repeated(),
+        ],
         run: Some(|run| {
             if run.flags.is_set("node") {
                 site_clients::approve(run)
@@ -57,9 +62,10 @@ pub const COMMANDS: &[Command] = &[
         name: "site replace",
         synopsis: "Replace the device (machine) that runs a site",
         about: "Moves a site to a new device (machine) that is waiting for approval, and revokes the old\n\
-                device's access. The site keeps its labels and its client agents.",
+                device's access. The site keeps its labels and its client agents.\n\
+                If the site is online, prints a warning, and asks first on a terminal.",
         examples: &["site replace shop-17"],
-        flags: &[FINGERPRINT],
+        flags: &[FINGERPRINT, YES],
         run: Some(|run| approve_or_replace_device(run, "replace")),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
@@ -67,14 +73,25 @@ pub const COMMANDS: &[Command] = &[
         name: "site remove",
         synopsis: "Remove a site, or a client agent of a site",
         about: "Disconnects a site, and rejects its future connections.\n\
+                If the site is online, prints a warning, and asks first on a terminal.\n\
             With -fingerprint, rejects one device that is waiting for approval instead.\n\
             With -node, removes one client agent of the site for good, and revokes its certificate.\n\
             To make a site leave its hub, run this command on the site and pass the hub's name.\n\
             For a federated datacenter, see `operator datacenter remove`.",
         examples: &["site remove shop-17", "site remove -node=till-2 shop-17"],
-        flags: &[FINGERPRINT, NODE],
+        flags: &[FINGERPRINT, NODE, YES],
         run: Some(|run| if run.flags.is_set("node") { site_clients::remove(run) } else { remove(run) }),
         ..COMMAND_WITH_NAME_ARGUMENT
+    },
+    Command {
+        name: "site rejected",
+        synopsis: "List the devices that the hub has rejected",
+        about: "Lists the devices that were removed or have no usable invitation, and that have tried to\n\
+                connect in the last hour. `site approve` and `site replace` admit one by its whole fingerprint.",
+        examples: &["site rejected"],
+        flags: &[FORMAT],
+        run: Some(super::site_rejected::list),
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "site label",
@@ -202,16 +219,36 @@ fn approve_or_replace_device(run: &mut Invocation, action: &str) -> Result<(), F
     let name = only_positional_argument(run, "site name")?;
     let call =
         add_flag_to_query(run, build_call_with_name("PUT", &format!("/v1/sites/{action}"), &name), "fingerprint");
+    let call = if action == "replace" {
+        warn_before_eviction(run, &name)?;
+        call
+    } else {
+        parse_label_flag(run, "label")?
+            .iter()
+            .fold(call, |call, (key, value)| call.with("label", format!("{key}={value}")))
+    };
     let site: SiteDetails = request_json(run, "approving the device", call)?;
     let fingerprint = site.device.map(|device| device.fingerprint).unwrap_or_default();
     run.print_line(&format!("Approved device {fingerprint} for site {name}"));
     Ok(())
 }
 
+/// Warns if the site's device is online, and returns that device. A script without a terminal is not asked.
+fn warn_before_eviction(run: &mut Invocation, name: &str) -> Result<Option<DeviceView>, Failure> {
+    let site: SiteDetails =
+        request_json(run, "reading the site", build_call_with_name("GET", "/v1/site", name)).unwrap_or_default();
+    if let (SiteStatus::Online, Some(DeviceView { fingerprint, address, .. })) = (site.status, &site.device) {
+        run.eprint_line(&format!(
+            "Warning: site {name} is online. This disconnects its device {fingerprint} at {address}."
+        ));
+        ask_to_continue(run)?;
+    }
+    Ok(site.device)
+}
+
 fn remove(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_positional_argument(run, "site name")?;
-    let site =
-        request_json::<SiteDetails>(run, "reading the site", build_call_with_name("GET", "/v1/site", &name)).ok();
+    let device = if run.flags.is_set("fingerprint") { None } else { warn_before_eviction(run, &name)? };
     request_json::<bool>(
         run,
         "removing the site",
@@ -222,9 +259,13 @@ fn remove(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     run.print_line(&format!("Removed {name}"));
+    if let Some(DeviceView { fingerprint, .. }) = &device {
+        run.eprint_line(&format!("To undo this, run `lictor site approve -fingerprint={fingerprint} {name}`."));
+    }
+
     let invitations =
         request_json::<Vec<InvitationView>>(run, "listing invitations", Call::get("/v1/operator/invitations"));
-    if let Some(id) = site.and_then(|site| site.device?.invitation)
+    if let Some(id) = device.and_then(|device| device.invitation)
         && invitations
             .is_ok_and(|all| all.iter().any(|invitation| invitation.id == id && invitation.used < invitation.uses))
     {

@@ -2,7 +2,8 @@
 //! through the hub, such as `site metrics`.
 
 use agent_api::site::{
-    DeviceView, FleetSummary, Problem, RejectedRevision, ReportDetails, SiteClientView, SiteDetails, format_megabytes,
+    DeviceView, FleetSummary, Problem, RejectedDeviceView, RejectedRevision, ReportDetails, SiteClientView,
+    SiteDetails, format_megabytes,
 };
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
@@ -214,6 +215,7 @@ struct SiteWithClients {
     #[serde(flatten)]
     site: SiteDetails,
     clients: Vec<SiteClientView>,
+    rejected_devices: Vec<RejectedDeviceView>,
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
@@ -223,11 +225,17 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
         build_call_with_name("GET", "/v1/site", &only_positional_argument(run, "site name")?),
     )?;
     let clients = site_clients::list(run, &site.name)?;
-    print_in_selected_format(run, &SiteWithClients { site, clients }, |SiteWithClients { site, clients }| {
-        let sections = [format_site_details(site)].into_iter().chain(site_clients::format_table(clients));
-        let sections = sections.chain(site.report.iter().flat_map(report_sections));
-        sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")
-    })
+    let rejected_devices = super::site_rejected::of_site(run, &site.name)?;
+    print_in_selected_format(
+        run,
+        &SiteWithClients { site, clients, rejected_devices },
+        |SiteWithClients { site, clients, rejected_devices }| {
+            let sections = [format_site_details(site)].into_iter().chain(site_clients::format_table(clients));
+            let sections = sections.chain(super::site_rejected::format_table(rejected_devices));
+            let sections = sections.chain(site.report.iter().flat_map(report_sections));
+            sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")
+        },
+    )
 }
 
 fn format_site_details(site: &SiteDetails) -> String {

@@ -101,6 +101,8 @@ pub enum SiblingRequest {
     Values,
     /// Requests a chunk of a release file.
     ReleaseChunk(ChunkRequest, ChunkLookupScope),
+    /// Lists the devices that the receiver has rejected for one site, or for all sites if the name is empty.
+    RejectedDevices(String),
 }
 
 /// A request to check whether a site's new connection to the hub is a duplicate.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::clients::registry::readmit_clients_op;
 use super::trailer::is_default;
 use super::window::EmergencyLabelChange;
 use super::wire::ServerInfo;
@@ -119,7 +120,10 @@ pub enum SiteChangeError {
     #[error("there is no site named {0:?}: list the sites with `lictor site list`")]
     Unknown(String),
     /// No pending device matches.
-    #[error("no matching device is waiting for approval as site {0}: list the devices with `lictor site read {0}`")]
+    #[error(
+        "no matching device is waiting for approval as site {0}: list the devices with `lictor site read {0}`. \
+         A rejected device needs its whole -fingerprint"
+    )]
     NotPending(String),
     /// Several pending devices match.
     #[error("several devices are waiting for approval as site {0}: select one with -fingerprint")]
@@ -280,8 +284,50 @@ pub fn approve_device_op(
     now_ms: UnixMs,
 ) -> Result<DocumentOp, SiteChangeError> {
     let mut record = load_existing(state, name)?;
+    let pending = record.content.known.take_pending_device(name, fingerprint)?;
+    admit_device_op(state, (name, record), pending, replace, now_ms)
+}
+
+/// Admits a device that the hub has rejected. The site gets `labels`, or else keeps those that it had. If the device
+/// was removed with its site, the site's client agents return too.
+///
+/// # Errors
+/// See [`SiteChangeError`].
+pub fn admit_rejected_device_ops(
+    state: &State,
+    name: &str,
+    device: Device,
+    labels: Option<Labels>,
+    replace: bool,
+    now_ms: UnixMs,
+) -> Result<Vec<DocumentOp>, SiteChangeError> {
+    let mut record = load_or_new(state, name);
     let site = &mut record.content.known;
-    let PendingDevice { device, labels, needs_labels } = site.take_pending_device(name, fingerprint)?;
+    let invited = || Some(state.site_invitation(device.invitation?)?.content.known.labels);
+    let labels = labels.or((record.index > 0).then(|| site.labels.clone())).or_else(invited);
+    if labels.is_none() && state.rollout_head().is_some() {
+        return Err(SiteChangeError::Invalid(format!(
+            "the hub knows no labels of site {name}, and they select its desired state: add -label=KEY=VALUE, with \
+             an empty value if the site has no labels"
+        )));
+    }
+    let labels: Labels = labels.into_iter().flatten().filter(|(_, value)| !value.is_empty()).collect();
+    check_labels(&labels).map_err(SiteChangeError::InvalidLabels)?;
+    let undoes_removal = site.removed && site.is_device_revoked(&device.ca, None);
+    site.revoked.retain(|revoked| revoked.fingerprint != device.ca.fingerprint());
+    let admission =
+        admit_device_op(state, (name, record), PendingDevice { device, labels, needs_labels: false }, replace, now_ms)?;
+    Ok([admission].into_iter().chain(undoes_removal.then(|| readmit_clients_op(state, name, now_ms))).collect())
+}
+
+fn admit_device_op(
+    state: &State,
+    (name, mut record): (&str, VersionedRecord<Site>),
+    PendingDevice { device, labels, needs_labels }: PendingDevice,
+    replace: bool,
+    now_ms: UnixMs,
+) -> Result<DocumentOp, SiteChangeError> {
+    let site = &mut record.content.known;
     if let Some(other) = state.site_with_ca(&device.ca) {
         return Err(SiteChangeError::KeyInUse(other));
     }

@@ -25,7 +25,7 @@ use super::data_directory::{self, StoredIdentity};
 use super::main_loop::{ExitReason, MainLoop};
 use super::reenrollment::find_servers_on_lan;
 use super::settings::{self, Settings};
-use super::signals::{Signals, watchdog_tick};
+use super::signals::{Signals, wait_as_ready_service};
 use super::{Agent, AgentDependencies, banner};
 use crate::agent::disks::SystemDisks;
 use crate::config::{self, Config, LoadedConfig};
@@ -240,22 +240,18 @@ async fn enroll(
     manager: &ServiceManager,
 ) -> Result<Option<Reenrollment>, String> {
     settings.load_or_obtain_certificate(env, disks).await?;
-    let reenrollment = settings.load_reenrollment(env, find_servers_on_lan)?;
+    let mut reenrollment = settings.load_reenrollment(env, find_servers_on_lan)?;
+    if let (None, None, false) = (&reenrollment, &settings.issued, settings.identity.server)
+        && let (Some(invitation), Some(data_dir)) = (&settings.config.fleet.invitation, &settings.config.data_dir)
+    {
+        wait_as_ready_service(manager, settings.apply_as_new_device(env, invitation, data_dir)).await;
+        reenrollment = settings.load_reenrollment(env, find_servers_on_lan)?;
+    }
     let pending = match reenrollment {
         Some(pending) if settings.issued.is_none() => pending,
         enrolled => return Ok(enrolled),
     };
-    // Report readiness before waiting for approval. Approval may take days, and a service manager kills a process that
-    // takes too long to start.
-    manager.notify_state(ServiceState::Ready);
-    let (mut admission, mut beats) = (Box::pin(pending.wait_for_admission()), manager.watchdog_interval());
-    loop {
-        tokio::select! {
-            biased;
-            () = &mut admission => break,
-            () = watchdog_tick(&mut beats) => manager.notify_state(ServiceState::Beat),
-        }
-    }
+    wait_as_ready_service(manager, pending.wait_for_admission()).await;
     settings.load_or_obtain_certificate(env, disks).await?;
     // The device has now been approved, and `wait_for_admission` has updated its files. Load the reenrollment
     // credentials from those files again.

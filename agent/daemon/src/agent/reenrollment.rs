@@ -1,11 +1,16 @@
 //! Prepares a client agent to enroll again, with its device key or with a new invitation.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_cluster::ca::reenrollment::{FindServersFn, Reenrollment, is_for_another_ca};
-use agent_cluster::ca::site_client::Device;
+use agent_cluster::ca::site_client::{self, Device, JoinRequest};
+use agent_core::backoff::Backoff;
+use agent_core::ca::invitation::Invitation;
 use agent_runtime::env::{BoxFuture, Env};
+use tokio::time::sleep;
 
 use super::{Agent, Settings};
 use crate::auto_join::find_site_servers;
@@ -18,7 +23,27 @@ pub(super) fn find_servers_on_lan(hub: String, site: String) -> BoxFuture<'stati
     })
 }
 
+const APPLICATION_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(900));
+
 impl Settings {
+    /// Applies to the hub with a new device key, until the hub admits the device or lets it wait for approval.
+    pub(super) async fn apply_as_new_device(&self, env: &Env, invitation: &Invitation, data_dir: &Path) {
+        let (identity, mut backoff) = (&self.identity, APPLICATION_BACKOFF);
+        let request = JoinRequest {
+            node: &identity.node_name,
+            domain: &identity.domain,
+            invitation,
+            site: Some(&identity.datacenter),
+            data_dir,
+        };
+        loop {
+            let servers = find_servers_on_lan(invitation.datacenter.clone(), identity.datacenter.clone()).await;
+            let Err(error) = site_client::join(env, request, &servers).await else { return };
+            tracing::warn!(%error, "this agent has no credentials, and cannot apply to its hub; retrying");
+            sleep(backoff.next_delay()).await;
+        }
+    }
+
     /// Returns the credentials with which this agent can enroll again, if it has any. Call after
     /// [`Settings::load_or_obtain_certificate`].
     ///

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use agent_runtime::notify::{ServiceManager, ServiceState};
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::Interval;
@@ -51,5 +52,19 @@ pub(crate) async fn watchdog_tick(beats: &mut Option<Interval>) {
     match beats {
         Some(beats) => _ = beats.tick().await,
         None => std::future::pending().await,
+    }
+}
+
+/// Reports readiness, and sends heartbeats until `work` is done. The wait may take days, and a service manager kills a
+/// process that takes too long to start.
+pub(crate) async fn wait_as_ready_service<T>(manager: &ServiceManager, work: impl Future<Output = T>) -> T {
+    manager.notify_state(ServiceState::Ready);
+    let (mut work, mut beats) = (Box::pin(work), manager.watchdog_interval());
+    loop {
+        tokio::select! {
+            biased;
+            result = &mut work => return result,
+            () = watchdog_tick(&mut beats) => manager.notify_state(ServiceState::Beat),
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, PathBuf};
 
+use agent_core::ca::invitation::Invitation;
 use agent_core::fleet::forward::TargetPattern;
 use agent_core::fleet::is_valid_name;
 use agent_core::fleet::release::ReleaseKey;
@@ -45,6 +46,8 @@ pub struct FleetLimits {
     /// The ACL policy with which this node answers DNS queries. This is the name of a policy from the hub, or empty for
     /// none.
     pub dns_policy: String,
+    /// On a client agent: identifies the hub at which the node applies again if it has lost its data directory.
+    pub invitation: Option<Invitation>,
 }
 
 pub(super) fn read_fleet_limits(reader: &mut SettingsReader<'_>) -> FleetLimits {
@@ -53,6 +56,11 @@ pub(super) fn read_fleet_limits(reader: &mut SettingsReader<'_>) -> FleetLimits 
     let hub = document.text("fleet.hub").filter(|name| !name.is_empty()).map(str::to_ascii_lowercase);
     if hub.as_deref().is_some_and(|name| !is_valid_name(name)) {
         report("hub", "must be the datacenter name of a hub");
+    }
+    let invitation =
+        document.text("fleet.invitation").filter(|text| !text.is_empty()).map(Invitation::parse_site_invitation);
+    if invitation == Some(None) {
+        report("invitation", "must be the output of `lictor invite -site`");
     }
     let dns_policy = document.text("fleet.dns_policy").unwrap_or_default().to_owned();
     if !dns_policy.is_empty() && !is_valid_name(&dns_policy) {
@@ -97,6 +105,7 @@ pub(super) fn read_fleet_limits(reader: &mut SettingsReader<'_>) -> FleetLimits 
         allow_agent_api: document.bool("fleet.allow_agent_api").unwrap_or(false),
         allow_diagnostics: document.bool("fleet.allow_diagnostics").unwrap_or(false),
         dns_policy,
+        invitation: invitation.flatten(),
     }
 }
 

@@ -164,7 +164,7 @@ static SCHEMA_ROWS: &[SchemaRow] = &[
     SchemaRow("wan", Int, Used, &["extra_tcp_port"]),
     SchemaRow("remote_write", Text, Used, &["url", "username", "credential_file", "ca_file"]),
     // Actions that a hub is allowed to trigger at a site.
-    SchemaRow("fleet", Text, Used, &["hub", "dns_policy"]),
+    SchemaRow("fleet", Text, Used, &["invitation", "hub", "dns_policy"]),
     SchemaRow("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),
     SchemaRow("fleet", Any, Used, &["commands", "plugin_allow"]),
     SchemaRow("fleet", Bool, Used, &["allow_proxies", "allow_agent_api", "allow_diagnostics"]),

@@ -174,7 +174,9 @@ fn describe_policy(SitePolicy { from, to, .. }: &SitePolicy) -> String {
 fn site_change(old: &Site, new: &Site) -> Option<(EventKind, String)> {
     let describe = |device: &Device| format!("device {}", device.ca.fingerprint());
     match (&old.device, &new.device) {
-        (None, Some(device)) if old.has_pending_device(&device.ca) => Some((EventKind::SiteApproved, describe(device))),
+        (None, Some(device)) if old.removed || old.has_pending_device(&device.ca) => {
+            Some((EventKind::SiteApproved, describe(device)))
+        }
         (None, Some(device)) => Some((EventKind::SiteJoined, describe(device))),
         (Some(former), Some(device)) if former.ca != device.ca => {
             Some((EventKind::SiteReplaced, format!("{} replaces {}", describe(device), describe(former))))

@@ -106,6 +106,11 @@ impl ReleaseFiles {
         self.unresponsive.lock().remove(&sibling.address());
     }
 
+    /// The open connections to the other servers of this datacenter.
+    pub(crate) fn siblings(&self) -> Vec<Uplink> {
+        self.siblings.lock().iter().filter(|sibling| !sibling.has_ended()).cloned().collect()
+    }
+
     /// Downloads missing release files on request, and deletes a hub's unused release files. Runs until the future is
     /// dropped.
     pub async fn maintain_release_files(self: Arc<Self>) {

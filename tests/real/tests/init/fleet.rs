@@ -119,7 +119,7 @@ fn a_hub_and_sites_with_client_agents_can_be_set_up_from_one_disk_image() {
     // reconnects automatically.
     drop(server);
     let (_replacement, printed) = start_server(&lan, &image, &name, 4);
-    assert!(printed.contains(&format!("lictor site replace {name}")), "{printed}");
+    assert!(printed.contains("lictor site replace -fingerprint="), "{printed}");
     hub.run_ok(&format!("lictor site replace {name}"));
     apply(hub, "two");
     wait_for_revision(&till, "two");

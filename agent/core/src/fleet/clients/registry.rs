@@ -25,7 +25,7 @@ pub enum ClientStatus {
     Pending,
     /// The device gets a certificate from any server of the site.
     Admitted,
-    /// The device was removed, replaced or rejected, and is never admitted again.
+    /// The device was removed, replaced or rejected, and only its whole fingerprint admits it again.
     Removed,
 }
 
@@ -77,6 +77,9 @@ pub struct SiteClients {
     pub devices: Vec<SiteClient>,
     /// The revocations that the site has yet to confirm, by node name in lowercase.
     pub revocations: BTreeMap<String, ClientRevocationReason>,
+    /// The devices that were admitted when the site was last removed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removed_with_site: Vec<DeviceId>,
 }
 
 impl SiteClients {
@@ -182,7 +185,33 @@ pub fn approve_client_op(
     selector: DeviceSelector<'_>,
     now_ms: UnixMs,
 ) -> Result<DocumentOp, ClientChangeError> {
-    let (DeviceSelector { site, node, .. }, mut record) = (selector, load_or_new(state, selector.site));
+    approve_in_record(load_or_new(state, selector.site), selector, now_ms)
+}
+
+/// Admits a device that the hub has rejected, in place of any device with the same node name.
+///
+/// # Errors
+/// The device does not match `selector`.
+pub fn admit_rejected_client_op(
+    state: &State,
+    selector: DeviceSelector<'_>,
+    client: SiteClient,
+    now_ms: UnixMs,
+) -> Result<DocumentOp, ClientChangeError> {
+    let mut record = load_or_new(state, selector.site);
+    let clients = &mut record.content.known;
+    clients.devices.retain(|known| known.id != client.id);
+    clients.revocations.insert(client.node.to_lowercase(), ClientRevocationReason::Replaced);
+    clients.devices.push(SiteClient { status: ClientStatus::Pending, ..client });
+    approve_in_record(record, selector, now_ms)
+}
+
+fn approve_in_record(
+    mut record: VersionedRecord<SiteClients>,
+    selector: DeviceSelector<'_>,
+    now_ms: UnixMs,
+) -> Result<DocumentOp, ClientChangeError> {
+    let DeviceSelector { site, node, .. } = selector;
     let clients = &mut record.content.known;
     let is_candidate = |known: &&mut SiteClient| known.status == ClientStatus::Pending && selector.matches(known);
     let id = match &mut clients.devices.iter_mut().filter(is_candidate).collect::<Vec<_>>()[..] {
@@ -225,10 +254,23 @@ pub fn remove_client_op(
 /// device is admitted concurrently, the returned operation fails, and so does the removal of the site.
 pub fn remove_all_clients_op(state: &State, site: &str, now_ms: UnixMs) -> DocumentOp {
     let mut record = load_or_new(state, site);
-    match record.content.known.remove_where(now_ms, |_| true).is_empty() {
+    let removed = record.content.known.remove_where(now_ms, |_| true);
+    let admitted = removed.iter().filter(|known| known.status == ClientStatus::Admitted);
+    record.content.known.removed_with_site = admitted.map(|known| known.id.clone()).collect();
+    match removed.is_empty() {
         true => DocumentOp::Expect { collection: Collection::Site, id: document_id(site), index: record.index },
         false => save_site_clients_op(site, &record),
     }
+}
+
+/// Undoes [`remove_all_clients_op`]. Devices that were removed one by one stay removed.
+pub(crate) fn readmit_clients_op(state: &State, site: &str, now_ms: UnixMs) -> DocumentOp {
+    let mut record = load_or_new(state, site);
+    let returning = std::mem::take(&mut record.content.known.removed_with_site);
+    for known in record.content.known.devices.iter_mut().filter(|known| returning.contains(&known.id)) {
+        (known.status, known.since_ms) = (ClientStatus::Admitted, now_ms);
+    }
+    save_site_clients_op(site, &record)
 }
 
 /// Returns the operation that removes certificate revocations from the hub's pending list for `site`. Call this once
@@ -249,7 +291,7 @@ pub fn describe_client_changes(old: &SiteClients, new: &SiteClients) -> Vec<(Eve
         let before = old.devices.iter().find(|known| known.id == device.id).map(|known| known.status);
         let kind = match (before, device.status) {
             (None, ClientStatus::Admitted) => EventKind::ClientJoined,
-            (Some(ClientStatus::Pending), ClientStatus::Admitted) => EventKind::ClientApproved,
+            (Some(ClientStatus::Pending | ClientStatus::Removed), ClientStatus::Admitted) => EventKind::ClientApproved,
             (Some(ClientStatus::Pending | ClientStatus::Admitted), ClientStatus::Removed) => EventKind::ClientRemoved,
             _ => return None,
         };

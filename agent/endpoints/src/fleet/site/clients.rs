@@ -9,6 +9,7 @@ use agent_core::fleet::clients::application::ApplicationOutcome;
 use agent_core::fleet::clients::registry::{self, ClientChangeError, ClientStatus, DeviceSelector, SiteClient};
 use agent_core::fleet::registry::SiteChangeError;
 use agent_core::state::State;
+use agent_fleet_rules::rejected_devices::DeviceRole;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
@@ -88,9 +89,14 @@ pub(super) async fn list_clients(api: &ServerApi, request: &Request) -> Result<R
 pub(super) async fn approve_client(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     let now_ms = api.env.clock.wall_ms();
+    let rejected = super::rejected::find_requested_device(api, request).await;
     update_documents_and_record_history(api, request, |state| {
-        Ok([registry::approve_client_op(state, parse_device_selector(state, request)?, now_ms)
-            .map_err(client_change_to_api_error)?])
+        let selector = parse_device_selector(state, request)?;
+        let op = match rejected.clone() {
+            Some(DeviceRole::Client(client)) => registry::admit_rejected_client_op(state, selector, client, now_ms),
+            _ => registry::approve_client_op(state, selector, now_ms),
+        };
+        Ok([op.map_err(client_change_to_api_error)?])
     })
     .await?;
     tracing::info!(site = request.path_after_route(), node = request.parameter("node"), "approved a client agent");

@@ -8,6 +8,7 @@ pub(crate) mod node_status;
 pub(crate) mod node_values;
 pub(crate) mod pass_through;
 mod query;
+mod rejected;
 pub(crate) mod scope;
 mod values;
 
@@ -18,6 +19,7 @@ use agent_core::fleet::registry::{self, SiteChangeError};
 use agent_core::fleet::{hub, policy};
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
+use agent_fleet_rules::rejected_devices::DeviceRole;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
@@ -42,6 +44,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route_requiring_operator_read(route!(GET "/v1/sites/limits" => query::list_site_limits)),
     route_requiring_operator_read(route!(GET "/v1/sites/values" => values::serve_prometheus_values)),
     route_requiring_operator_read(route!(GET "/v1/sites/values/" => values::show_recent)),
+    route_requiring_operator_read(route!(GET "/v1/sites/rejected" => rejected::list)),
     route!(GET "/v1/site/" => show),
     route_requiring_operator_write(route!(DELETE "/v1/site/" => remove_site)),
     route_requiring_operator_write(route!(PUT "/v1/sites/approve/" => approve_site)),
@@ -151,8 +154,16 @@ async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bo
     require_acl_write(request)?;
     let (name, fingerprint) = (request.path_after_route(), request.parameter("fingerprint").unwrap_or_default());
     let now_ms = api.env.clock.wall_ms();
-    update_documents_and_record_history(api, request, |state| {
-        Ok([registry::approve_device_op(state, name, fingerprint, replace, now_ms).map_err(api_error)?])
+    let labels = Some(query::parse_label_selector(request)?).filter(|labels| !labels.is_empty());
+    let rejected = rejected::find_requested_device(api, request).await;
+    update_documents_and_record_history(api, request, |state| match rejected.clone() {
+        Some(DeviceRole::Server(device)) => {
+            registry::admit_rejected_device_ops(state, name, device, labels.clone(), replace, now_ms).map_err(api_error)
+        }
+        _ if labels.is_some() => {
+            Err(ApiError::bad_request("-label needs the fingerprint of a rejected device: use `lictor site label`"))
+        }
+        _ => Ok(vec![registry::approve_device_op(state, name, fingerprint, replace, now_ms).map_err(api_error)?]),
     })
     .await?;
     tracing::info!(site = name, replace, "approved a pending device for a site");

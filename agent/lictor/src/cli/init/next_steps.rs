@@ -43,11 +43,13 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
     }
     if let Some(fingerprint) = awaited_fingerprint {
         let mut commands = vec![format!("lictor site read {site}")];
+        let device = format!("-fingerprint={fingerprint}");
         if host.config.server.enabled {
-            commands.push(format!("lictor site approve {site}    # if the site is new"));
-            commands.push(format!("lictor site replace {site}    # if this device replaces the site's server"));
+            commands.push(format!("lictor site approve {device} {site}    # if the site is new"));
+            commands
+                .push(format!("lictor site replace {device} {site}    # if this device replaces the site's server"));
         } else {
-            commands.push(format!("lictor site approve -node={node} {site}"));
+            commands.push(format!("lictor site approve -node={node} {device} {site}"));
         }
         steps.push((
             format!("This device needs approval. Its fingerprint is {fingerprint}. At the hub, run:"),

@@ -196,6 +196,14 @@ fn retry_join_section(plan: &Plan) -> Option<String> {
 }
 
 fn fleet_section(plan: &Plan) -> String {
+    let invitation = match &plan.kind {
+        EnrollmentKind::SiteClient(invitation) => format!(
+            "\n  # The hub's name and CA, without the secret, in case this client agent loses its data directory.\n  \
+         invitation = {}\n",
+            quote(&invitation.without_secret().to_string())
+        ),
+        _ => String::new(),
+    };
     let release_keys = match &plan.release_keys[..] {
         [] => "# release_keys = [\"PUBLIC_KEY\"]".to_owned(),
         keys => format!("release_keys = {}", format_hcl_list(keys.iter().map(ToString::to_string))),
@@ -221,7 +229,7 @@ fleet {{
 
   # The hub's plugins and scripts may connect to these addresses.
   # plugin_allow {{ network = ["127.0.0.1:*", "192.168.1.0/24:9100"] }}
-}}
+{invitation}}}
 "#,
         format_hcl_list([plan.template_dir().to_string_lossy()])
     )
