@@ -84,7 +84,7 @@ area NAME *ARGS:
     set -euo pipefail
     case $1 in
     fleet) packages='package(agent-fleet*)'
-        modules='fleet|site_|desired_state|rollout|stranding|updates?::|release|dialing|(alert::tests|notify)::sites' ;;
+        modules='fleet|repair::|site_|desired_state|rollout|stranding|updates?::|release|dialing|(alert::tests|notify)::sites' ;;
     mesh) packages='package(agent-proxy)' modules='(stalled_)?mesh|gateway|intention|last_known|power_cut::' ;;
     plugins) packages='package(agent-wasm)' modules='plugin|sdk::|discovery::|notify::|measurements::' ;;
     *) echo "unknown area $1: use fleet, mesh or plugins" >&2; exit 2 ;;
@@ -157,6 +157,9 @@ rollouts COUNT="300" FIRST="0": (_seeds "rollout::a_rollout_loses_no_progress_an
 
 # Simulate the rules for releases, with flawed releases, faults and a hostile hub: COUNT seeds starting at FIRST.
 updates COUNT="300" FIRST="0": (_seeds "update::invariants_hold_under_random_faults" COUNT FIRST)
+
+# Simulate repairs of a broken site, with faults and a hostile hub: COUNT seeds starting at FIRST.
+repairs COUNT="1000" FIRST="0": (_seeds "repair::invariants_hold_under_random_faults" COUNT FIRST)
 
 # Simulate bad revisions, absent nodes, restores, relabeling and windows: COUNT seeds starting at FIRST.
 strandings COUNT="500" FIRST="0": (_seeds "stranding::invariants_hold_under_random_faults" COUNT FIRST)

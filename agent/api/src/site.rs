@@ -307,3 +307,33 @@ pub struct RejectedDeviceView {
     /// Why the device was rejected.
     pub reason: String,
 }
+
+/// The response of `GET /v1/sites/repair/NAME`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct SiteRepairView {
+    /// Whether the site's leader responds.
+    pub has_leader: bool,
+    /// Why each broken server does not work, by node name.
+    pub causes: BTreeMap<String, String>,
+    /// Each action for each broken server.
+    pub actions: Vec<RepairActionView>,
+}
+
+/// What one repair would do to one server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct RepairActionView {
+    /// The node name.
+    pub node: String,
+    /// `salvage`, `recover`, `reset` or `rejoin`.
+    pub action: String,
+    /// Why the action does not apply; empty if it does.
+    pub refusal: String,
+    /// What is kept and what is lost.
+    pub consequences: Vec<String>,
+    /// The value of `?confirm=` that orders the action.
+    pub confirmation: String,
+}

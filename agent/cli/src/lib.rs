@@ -100,6 +100,7 @@ const COMMANDS_BY_MODULE: &[&[Command]] = &[
     fleet::site::COMMANDS,
     fleet::site_diagnostics::COMMANDS,
     fleet::site_forward::COMMANDS,
+    fleet::site_repair::COMMANDS,
     fleet::site_status::COMMANDS,
     fleet::window::COMMANDS,
     snapshot::COMMANDS,

@@ -77,6 +77,9 @@ pub struct CrashRecord {
     pub running: Vec<CrashSuspect>,
     /// The crash history of each plugin or template that was running during a recent crash.
     pub suspects: BTreeMap<CrashSuspect, CrashHistory>,
+    /// How many processes in a row have begun to start the agent, and have not returned from that.
+    #[serde(default)]
+    pub unfinished_starts: u32,
 }
 
 impl CrashRecord {

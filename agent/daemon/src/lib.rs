@@ -39,3 +39,4 @@ mod memory;
 pub mod plugin_updates;
 pub mod release;
 pub mod release_package;
+mod repair;

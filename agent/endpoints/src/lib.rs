@@ -105,7 +105,10 @@ pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, Serve
 pub use audit::AuditLog;
 pub use body_cache::{BodyCache, cache_key_with_token as question_of};
 pub use fleet::site::diagnostics::DiagnosticsState;
+pub use fleet::site::diagnostics::broken::diagnose_stopped_server;
+pub use fleet::site::diagnostics::node::answer_query as diagnose_running_node;
 pub use fleet::site::diagnostics::node::run as answer_diagnostic_queries;
+pub use fleet::site::forward::at_site::SiteEnd;
 pub use fleet::site::node_status::run as report_node_status;
 pub use fleet::site::node_values::run as report_node_values;
 pub use keyring::fetch_gossip_keys;

@@ -82,6 +82,9 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     let mut record = load_or_new(state, &hello.site);
     let site = &mut record.content.known;
     if site.admits_device(ca) {
+        if site.retired_clusters.contains(&hello.server.cluster) {
+            return Err(Rejection::Retired);
+        }
         let Some(lost) = detect_labels_lost_in_restore(state, site, applicant) else { return Ok(Decision::Accept) };
         site.lost_labels = Some(lost);
         return Ok(Decision::Write(vec![save_site_op(&hello.site, &record)]));

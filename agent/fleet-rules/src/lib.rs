@@ -12,6 +12,7 @@ pub mod dial;
 pub mod history;
 pub mod rejected_devices;
 pub mod release;
+pub mod repair;
 pub mod report;
 pub mod rollout;
 #[cfg(test)]

@@ -9,10 +9,12 @@ use agent_cluster::ServerError;
 use agent_cluster::wan::exchange::{DuplicateConnectionCheck, read_message_up_to, split_message, write_message};
 use agent_cluster::wan::site_connections::{Links, SiteConnectionFuture, SiteHandshakeError, verify_against_pinned_ca};
 use agent_core::digest::Digest;
+use agent_core::fleet::registry::Site;
 use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::wire::{HandshakeResponse, Hello, Rejection, Welcome};
-use agent_core::fleet::{Labels, PinnedCa, is_valid_name};
+use agent_core::fleet::{Labels, PinnedCa, is_valid_name, trailer};
 use agent_fleet_rules::admission::{Applicant, Decision, decide};
+use agent_fleet_rules::repair::RepairHello;
 use agent_raft::ReadError;
 use agent_tls::WanTls;
 use agent_uplink::Uplink;
@@ -33,7 +35,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const SITE_ADMISSION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a rejected site has to read the reason.
-const REJECTION_DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const REJECTION_DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A device that passed the handshake. It is either admitted as a site, or still waiting for approval.
 pub(super) struct AcceptedSite {
@@ -67,19 +69,24 @@ enum AdmitError {
 /// # Errors
 /// Why the connection must be closed.
 pub(super) async fn handshake(
-    fleet: &Fleet,
-    links: &Links,
+    fleet: &Arc<Fleet>,
+    links: &Arc<Links>,
     uplink: &Uplink,
     tls: &WanTls,
-) -> Result<AcceptedSite, SiteHandshakeError> {
+) -> Result<SiteConnectionFuture, SiteHandshakeError> {
     let receiving = async {
         let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
         let message = read_message_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
-        Ok::<_, String>((split_message::<Hello>(&message).map_err(|error| error.to_string())?.0, stream))
+        Ok::<_, String>((split_message::<Hello>(&message).map_err(|error| error.to_string())?, stream))
     };
     let received = timeout(HELLO_TIMEOUT, receiving).await;
     let received = received.unwrap_or_else(|_| Err("timed out waiting for the site's handshake".to_owned()));
-    let (hello, mut stream) = received.map_err(|reason| SiteHandshakeError { site: None, reason })?;
+    let ((hello, trailer), mut stream) = received.map_err(|reason| SiteHandshakeError { site: None, reason })?;
+    if let Ok(Some(repair)) = trailer::decode::<RepairHello>(&trailer)
+        && hello.site.contains('/')
+    {
+        return Box::pin(fleet.accept_repair_connection(links, uplink, (hello, repair), stream)).await;
+    }
     let failed =
         |reason: String| SiteHandshakeError { site: is_valid_name(&hello.site).then(|| hello.site.clone()), reason };
     let admitted =
@@ -100,6 +107,7 @@ pub(super) async fn handshake(
     };
     // A timeout can be ignored: a site that receives no handshake response closes the connection itself.
     let _ = timeout(REJECTION_DELIVERY_TIMEOUT, sending).await;
+    let admitted = admitted.map(|site| site.serve(Arc::clone(fleet), Arc::clone(links), uplink.clone()));
     admitted.map_err(|error| failed(format!("site {:.63}: {error}", hello.site.escape_debug().to_string())))
 }
 
@@ -122,8 +130,7 @@ async fn admit_site(
     // Catch up with the leader first, because a lagging server may not know that the site was removed.
     fleet.context.server().barrier().await?;
     let ca = fleet.authenticate(uplink, hello).ok_or(Rejection::Certificate)?;
-    let reserved = [&fleet.context.identity.datacenter, &fleet.context.access.settings.primary];
-    let is_name_reserved = reserved.contains(&name) || links.is_in_wan_pool(name);
+    let is_name_reserved = fleet.is_name_reserved(links, name);
     let is_admitted = fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await?;
     let ca = Box::pin(fleet.pin_rotated_site_ca(uplink, hello, ca)).await?;
     if !is_admitted {
@@ -173,6 +180,12 @@ fn build_welcome(fleet: &Fleet, site: &AcceptedSite) -> Welcome {
 }
 
 impl Fleet {
+    pub(super) fn is_name_reserved(&self, links: &Links, name: &str) -> bool {
+        name == self.context.identity.datacenter
+            || name == self.context.access.settings.primary
+            || links.is_in_wan_pool(name)
+    }
+
     /// Verifies that the connecting device has a certificate for the site `hello.site`. Returns the CA that identifies
     /// the device.
     ///
@@ -181,7 +194,7 @@ impl Fleet {
     ///
     /// A device that has rotated its CA presents a new CA, which its former CA has cross-signed. If the hub has only
     /// the former CA on record, this method returns the former CA, so that the device is still recognized.
-    fn authenticate(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
+    pub(super) fn authenticate(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
         let registered = self.registry.site(&hello.site).and_then(|site| site.device.clone());
         let presented = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca);
         let candidates = registered.map(|device| (device.ca, device.external_ca)).into_iter();
@@ -236,6 +249,8 @@ impl AcceptedSite {
             return Box::pin(keep_open_while_awaiting_approval(fleet, &name, &ca, &uplink)).await;
         };
         tracing::info!(site = name, address = %uplink.address(), "site connected");
+        let cluster = presence.server.cluster.clone();
+        let is_admitted = |site: &Site| site.admits_device(&ca) && !site.retired_clusters.contains(&cluster);
         let _registration = fleet.connections.add_local_connection(&name, &uplink, *presence);
         // Check for a duplicate connection, because another server may have announced its own connection to this site
         // during the handshake.
@@ -245,7 +260,7 @@ impl AcceptedSite {
         };
         let reason = tokio::select! {
             biased;
-            () = fleet.registry.wait_while_record_matches(&name, |site| site.admits_device(&ca)) => {
+            () = fleet.registry.wait_while_record_matches(&name, is_admitted) => {
                 Rejection::Revoked.to_string()
             }
             reason = inbound::serve(fleet, &links, &uplink, RemoteEnd::Site(name.clone())) => reason,

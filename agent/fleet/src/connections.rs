@@ -9,6 +9,7 @@ use agent_cluster::wan::site_connections::ServerName;
 use agent_core::fleet::report::{ConnectionDetails, SiteOverview};
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::tables::UnixMs;
+use agent_fleet_rules::repair::route_name;
 use agent_runtime::env::Env;
 use agent_uplink::{Transport, Uplink};
 use parking_lot::Mutex;
@@ -38,6 +39,7 @@ pub(super) fn build_connection_details(
         since_ms,
         clock_skew_ms: wall_ms.checked_signed_diff(since_ms).unwrap_or(i64::MAX),
         duplicate: None,
+        fault: Box::default(),
     }
 }
 
@@ -94,6 +96,7 @@ impl SiteChangeSubscription {
 #[derive(Default)]
 struct RouteTable {
     /// The routes to each site or hub, newest first. A site has several routes only while it moves between servers.
+    /// A repair connection has its own entry, under [`route_name`].
     routes: BTreeMap<ServerName, Vec<Route>>,
     /// When the last route to each site or hub was lost.
     lost_ms: BTreeMap<ServerName, UnixMs>,
@@ -104,6 +107,12 @@ struct RouteTable {
 }
 
 impl RouteTable {
+    fn repair_routes(&self, site: &str) -> impl Iterator<Item = &Route> {
+        let prefix = route_name(site, "");
+        let from = self.routes.range(ServerName::from(prefix.as_str())..);
+        from.take_while(move |(name, _)| name.starts_with(&prefix)).filter_map(|(_, routes)| routes.first())
+    }
+
     fn notify_subscribers(&mut self, name: &ServerName) {
         self.subscriptions
             .retain(|subscription| subscription.upgrade().inspect(|open| open.mark_changed(name)).is_some());
@@ -160,12 +169,13 @@ impl RouteRegistration<'_> {
         if is_local {
             table.notify_subscribers(&name);
         }
-        if routes.is_empty() {
-            table.lost_ms.insert(Arc::clone(&name), self.connections.env.clock.wall_ms());
-        } else {
+        let repaired_site = name.split_once('/').map(|(site, _)| ServerName::from(site));
+        if !routes.is_empty() {
             table.routes.insert(Arc::clone(&name), routes);
+        } else if repaired_site.is_none() {
+            table.lost_ms.insert(Arc::clone(&name), self.connections.env.clock.wall_ms());
         }
-        self.connections.signal_site_change(&name);
+        self.connections.signal_site_change(&repaired_site.unwrap_or(name));
     }
 }
 
@@ -268,11 +278,24 @@ impl Connections {
         self.table.lock().routes.get(name)?.iter().find(|route| route.is_local).cloned()
     }
 
+    /// The newest repair connection of each broken server of `site`.
+    pub(crate) fn repair_routes(&self, site: &str) -> Vec<Route> {
+        self.table.lock().repair_routes(site).cloned().collect()
+    }
+
+    /// Describes the broken servers of `site`.
+    pub fn broken_servers(&self, site: &str) -> Vec<Arc<ConnectionDetails>> {
+        self.table.lock().repair_routes(site).map(|route| Arc::clone(&route.presence)).collect()
+    }
+
     /// The routes of this server's own site connections. Excludes routes through other servers.
     pub(crate) fn all_local_routes(&self) -> Vec<(ServerName, Route)> {
         let table = self.table.lock();
         let routes = table.routes.iter().flat_map(|(name, routes)| routes.iter().map(move |route| (name, route)));
-        routes.filter(|(_, route)| route.is_local).map(|(name, route)| (Arc::clone(name), route.clone())).collect()
+        routes
+            .filter(|(name, route)| route.is_local && !name.contains('/'))
+            .map(|(name, route)| (Arc::clone(name), route.clone()))
+            .collect()
     }
 
     /// The newest connection to the named site or hub, on any server of this datacenter.
@@ -288,6 +311,13 @@ impl Connections {
         for site in sites.iter_mut().filter(|site| site.record.device.is_some()) {
             let newest = routes.advance_to(&site.name).and_then(|routes| routes.first());
             site.connection = newest.map(|route| Arc::clone(&route.presence));
+        }
+        for (name, route) in
+            table.routes.iter().filter_map(|(name, routes)| Some((name.split_once('/')?.0, routes.first()?)))
+        {
+            if let Ok(position) = sites.binary_search_by(|site| site.name.as_str().cmp(name)) {
+                sites[position].broken_servers.push(Arc::clone(&route.presence));
+            }
         }
     }
 

@@ -173,7 +173,9 @@ impl HubConnection {
     /// Records why an attempt has failed and which server to avoid. Returns the outcome, which the caller passes to the
     /// retry schedule.
     fn record_failed_attempt(&mut self, address: &str, error: &AttemptError) -> HubDialOutcome {
-        self.record_connection_failure(address, error.to_string());
+        let hint = matches!(error, AttemptError::Rejected(_))
+            .then(|| format!("; this device's fingerprint is {}", self.own_fingerprint()));
+        self.record_connection_failure(address, format!("{error}{}", hint.unwrap_or_default()));
         if let AttemptError::Unavailable { server, .. } | AttemptError::Unanswered { server, .. } = error {
             self.avoided.record_failure(self.fleet.context.env.now(), *server);
         }
@@ -224,7 +226,12 @@ impl HubConnection {
             HandshakeResponse::Unavailable => {
                 return Err(AttemptError::Unavailable { server: uplink.address().ip(), waited });
             }
-            HandshakeResponse::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
+            HandshakeResponse::Rejected(reason) => {
+                if reason == Rejection::Retired {
+                    self.fleet.dialer.retired_by.send_replace(Some(self.name.clone()));
+                }
+                return Err(AttemptError::Rejected(reason));
+            }
         }
         self.transports.record_outcome(uplink.connection_outcome(connected.elapsed(), self.keep_alive_interval()));
         if uplink.closed().await == MOVE_TO_TCP_REASON {

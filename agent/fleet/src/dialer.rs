@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::ServerError;
+use agent_cluster::wan::ServerIdentity;
 use agent_cluster::wan::site_connections::verify_against_pinned_ca;
 use agent_core::backoff::Backoff;
 use agent_core::ca::invitation::{Invitation, check_site_eligibility};
@@ -18,6 +19,7 @@ use agent_core::fleet::hub::{self, FleetMembership, Hub};
 use agent_core::fleet::ticket::ADMISSION_TICKET_BYTES_MAX;
 use agent_core::fleet::wire::{HubUpdateAck, UpdateFromHub};
 use agent_core::fleet::{PinnedCa, trailer};
+use agent_runtime::env::Env;
 use agent_tls::WanTls;
 use agent_uplink::{Dialer, Uplink};
 use tokio::sync::{Notify, watch};
@@ -45,6 +47,8 @@ pub(crate) struct HubDialer {
     pub keep_alive_intervals: watch::Sender<BTreeMap<String, Duration>>,
     /// Notified by `join -wan`, to end the current reconnect backoff early.
     pub redial: Notify,
+    /// The hub that has said that a repair has replaced this cluster.
+    pub retired_by: watch::Sender<Option<String>>,
 }
 
 impl HubDialer {
@@ -57,6 +61,7 @@ impl HubDialer {
             attempts: watch::Sender::default(),
             keep_alive_intervals: watch::Sender::default(),
             redial: Notify::default(),
+            retired_by: watch::Sender::default(),
         })
     }
 
@@ -123,35 +128,14 @@ impl HubDialer {
         Ok(true)
     }
 
-    /// Authenticates the remote end as a server of the hub `name`. Returns the CA that verified the server: either a
-    /// pinned CA or the CA in the invitation.
+    /// See [`authenticate_hub`].
     pub(crate) fn authenticate_hub(&self, name: &str, hub: &Hub, uplink: &Uplink) -> Result<PinnedCa, String> {
-        let invited_by = hub.invitation().map(|invitation| invitation.authority);
-        let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
-        let mut cause = "the hub's certificate is not signed by the CA in the invitation".to_owned();
-        for ca in invited_by.into_iter().chain(hub.cas.iter().cloned()) {
-            match verify_against_pinned_ca(&ca.der(), &uplink.chain, name, &self.context.identity) {
-                Ok(validity) if hub.accepts_certificate_validity(&validity, self.context.env.clock.wall_ms()) => {
-                    return Ok(ca);
-                }
-                Ok(_) => return Err("the hub's certificate has expired: check the hub's clock and certificate".into()),
-                Err(error) => cause = error,
-            }
-        }
-        Err(format!("could not verify the server's certificate for hub {name}: {cause}"))
+        authenticate_hub(&self.context.env, &self.context.identity, name, hub, uplink)
     }
 
-    /// Returns a hub's addresses: the stored ones, and those from `retry_join_wan`.
-    ///
-    /// An entry in `retry_join_wan` is either an address or an invitation. An invitation's addresses are included only
-    /// if this hub issued it.
+    /// See [`hub_addresses`].
     pub(crate) fn hub_addresses(&self, name: &str, hub: &Hub) -> Vec<String> {
-        let configured = self.context.configured.iter().flat_map(|text| match Invitation::parse(text) {
-            Ok(invitation) if invitation.datacenter == name => invitation.wan_addresses(),
-            Ok(_) => Vec::new(),
-            Err(_) => vec![text.clone()],
-        });
-        hub.addresses().cloned().chain(configured).collect::<BTreeSet<_>>().into_iter().collect()
+        hub_addresses(&self.context.configured, name, hub)
     }
 
     /// Whether the remote end of a WAN pool connection is a hub that this datacenter has joined.
@@ -196,4 +180,41 @@ impl HubDialer {
         let cause = failure.unwrap_or_else(|| "the log of this datacenter's leader shows why".to_owned());
         Err(format!("not connected to hub {name} yet ({cause}); retrying in the background"))
     }
+}
+
+/// Authenticates the remote end as a server of the hub `name`. Returns the CA that verified the server: either a
+/// pinned CA or the CA in the invitation.
+pub(crate) fn authenticate_hub(
+    env: &Env,
+    own: &ServerIdentity,
+    name: &str,
+    hub: &Hub,
+    uplink: &Uplink,
+) -> Result<PinnedCa, String> {
+    let invited_by = hub.invitation().map(|invitation| invitation.authority);
+    let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
+    let mut cause = "the hub's certificate is not signed by the CA in the invitation".to_owned();
+    for ca in invited_by.into_iter().chain(hub.cas.iter().cloned()) {
+        match verify_against_pinned_ca(&ca.der(), &uplink.chain, name, own) {
+            Ok(validity) if hub.accepts_certificate_validity(&validity, env.clock.wall_ms()) => {
+                return Ok(ca);
+            }
+            Ok(_) => return Err("the hub's certificate has expired: check the hub's clock and certificate".into()),
+            Err(error) => cause = error,
+        }
+    }
+    Err(format!("could not verify the server's certificate for hub {name}: {cause}"))
+}
+
+/// Returns a hub's addresses: the stored ones, and those from `retry_join_wan`.
+///
+/// An entry in `retry_join_wan` is either an address or an invitation. An invitation's addresses are included only
+/// if this hub issued it.
+pub(crate) fn hub_addresses(configured: &[String], name: &str, hub: &Hub) -> Vec<String> {
+    let configured = configured.iter().flat_map(|text| match Invitation::parse(text) {
+        Ok(invitation) if invitation.datacenter == name => invitation.wan_addresses(),
+        Ok(_) => Vec::new(),
+        Err(_) => vec![text.clone()],
+    });
+    hub.addresses().cloned().chain(configured).collect::<BTreeSet<_>>().into_iter().collect()
 }

@@ -11,11 +11,12 @@ use std::time::Duration;
 use agent_cluster::wan::exchange::{read_message_up_to, split_message, write_message};
 use agent_core::fleet::forward::{CONNECTIONS_PER_SITE_MAX, ForwardPolicy, ForwardRequest, Refusal};
 use agent_core::fleet::wire::SiteRequest;
+use agent_fleet_rules::repair::route_name;
 use agent_runtime::env::Stream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::connections::Connections;
+use crate::connections::{Connections, Route};
 use crate::context::Context;
 use crate::records::Registry;
 use crate::tunnel::{self, Framing};
@@ -43,7 +44,7 @@ pub struct PortForwards {
 }
 
 /// One forwarded connection's slot in the quota for such connections. It holds the connection's flow control window.
-pub struct PortForwardSlot(ReceiveWindow);
+pub struct PortForwardSlot(pub(crate) ReceiveWindow);
 
 impl PortForwardSlot {
     /// Copies between the stream of a site connection and a local connection, until both directions have ended.
@@ -107,6 +108,17 @@ impl PortForwards {
         window.map(PortForwardSlot).map_err(|_| Refusal::TooMany)
     }
 
+    /// Prefers the repair connection of the target's own node, then the site's leader, then any repair connection.
+    async fn select_route(&self, site: &str, request: &ForwardRequest) -> Option<(String, Route)> {
+        let broken = self.connections.repair_routes(site);
+        let named = |route: &Route| (route_name(site, &route.presence.server.node), route.clone());
+        if let Some(own) = broken.iter().find(|route| request.target.is_on_node(&route.presence.server.node)) {
+            return Some(named(own));
+        }
+        let leader = self.connections.wait_for_routes(site, RECONNECT_GRACE).await.into_iter().next();
+        leader.map(|route| (site.to_owned(), route)).or_else(|| broken.first().map(named))
+    }
+
     /// On a hub: asks a site for a connection, through another server if necessary. The caller must have authorized the
     /// request.
     ///
@@ -118,12 +130,11 @@ impl PortForwards {
         request: &ForwardRequest,
     ) -> Result<(Box<dyn Stream>, PortForwardSlot), Refusal> {
         self.registry.site(site).ok_or(Refusal::UnknownSite)?;
-        let route =
-            self.connections.wait_for_routes(site, RECONNECT_GRACE).await.into_iter().next().ok_or(Refusal::Offline)?;
+        let (name, route) = self.select_route(site, request).await.ok_or(Refusal::Offline)?;
         let window = self.to_sites.admit(CONNECTIONS_PER_HUB_SERVER_MAX, &self.context.tunnel_windows);
         let slot = window.map(PortForwardSlot).map_err(|_| Refusal::TooMany)?;
         let exchange = async {
-            let (mut stream, class) = route.open_stream(site).await.map_err(|_| Refusal::Offline)?;
+            let (mut stream, class) = route.open_stream(&name).await.map_err(|_| Refusal::Offline)?;
             class.mark_as_tunnel();
             write_message(&mut stream, &SiteRequest::Forward(request.clone()), &[])
                 .await

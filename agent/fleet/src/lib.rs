@@ -21,6 +21,7 @@
 //! records.rs         caches decoded site records and policies
 //! rejected.rs        the devices that the hub has rejected, which an administrator can still admit
 //! releases/          carries the files of releases from the hub to a site's servers
+//! repair/            the connection of a site's server that cannot start or has no leader
 //! reporting.rs       the site builds and sends its report
 //! reports.rs         the hub receives, shares and saves reports, and records their failures and traffic
 //! rollout.rs         the hub's leader drives staged rollouts
@@ -121,6 +122,7 @@ mod quota;
 mod records;
 mod rejected;
 mod releases;
+pub mod repair;
 mod reply;
 mod reporting;
 mod reports;
@@ -312,6 +314,13 @@ impl Fleet {
     /// The hubs of this datacenter.
     pub fn hubs(&self) -> Vec<String> {
         self.context.hubs()
+    }
+
+    /// Resolves once the hub that manages this site says that a repair has replaced this cluster.
+    pub async fn wait_until_retired_by_hub(&self) {
+        let mut retired = self.dialer.retired_by.subscribe();
+        // This cannot fail, because `self` owns the sender.
+        let _ = retired.wait_for(|hub| hub.is_some() && *hub == self.receiver.managing_hub()).await;
     }
 
     /// The description of this server that is sent to the other end of a connection.

@@ -115,7 +115,11 @@ impl Fleet {
     async fn watch_connections_of_sibling(self: &Arc<Self>, sibling: &Uplink) {
         let Ok(mut stream) = send_sibling_request(sibling, SiblingRequest::Subscribe).await else { return };
         let (mut registration, mut conflicts) = (self.connections.track_sibling_routes(sibling), JoinSet::new());
-        while let Ok((name, presence)) = receive::<(ServerName, Option<ConnectionDetails>)>(&mut stream).await {
+        while let Ok(message) = read_message_up_to(&mut stream, MESSAGE_BYTES_MAX).await
+            && let Ok(((name, presence), fault)) = split_message::<(ServerName, Option<ConnectionDetails>)>(&message)
+        {
+            let presence = presence
+                .map(|presence| ConnectionDetails { fault: String::from_utf8_lossy(&fault).into(), ..presence });
             let is_conflict = presence.is_some() && self.connections.local_route(&name).is_some();
             registration.set_route(Arc::clone(&name), presence);
             while conflicts.try_join_next().is_some() {}
@@ -193,7 +197,8 @@ impl Fleet {
                 loop {
                     let name = subscription.next_changed_name().await;
                     let presence = self.connections.local_route(&name).map(|route| route.presence);
-                    write_message(&mut stream, &(name, presence), &[]).await?;
+                    let fault = presence.as_ref().map_or("", |presence| &presence.fault);
+                    write_message(&mut stream, &(name, &presence), fault.as_bytes()).await?;
                 }
             }
             SiblingRequest::Relay(name) => {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use agent_api::site::{DeviceView, ReportDetails, ServiceHealth, SiteDetails, timestamp};
 use agent_cluster::wan::LinkView;
 use agent_core::fleet::registry::{Device, Site};
-use agent_core::fleet::report::{SiteOverview, StoredReport};
+use agent_core::fleet::report::{Problem, ProblemKind, SiteOverview, StoredReport};
 use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::tables::{Collection, Index, UnixMs};
@@ -134,6 +134,19 @@ impl Fleet {
             bytes_this_month: site.traffic_bytes_this_month(now_ms),
             ..SiteDetails::default()
         };
+        for server in site.broken_servers.iter().rev() {
+            let report = view.report.get_or_insert_with(|| ReportDetails {
+                received: timestamp(server.since_ms),
+                can_revert: true,
+                ..ReportDetails::default()
+            });
+            let (node, detail) = (server.server.node.clone(), format!("{} (see `lictor site repair`)", server.fault));
+            report.problems.insert(
+                0,
+                Problem { kind: ProblemKind::Node, node, service: String::new(), name: String::new(), detail },
+            );
+            report.problem_count = report.problem_count.saturating_add(1);
+        }
         let (Some(device), Some(stored)) = (&mut view.device, &record.device) else { return view };
         let Some(presence) = &site.connection else {
             let since_ms = self.connections.offline_since(&view.name, record.offline_since_ms).max(stored.since_ms);

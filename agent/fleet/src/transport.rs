@@ -55,10 +55,7 @@ impl SiteConnections for Fleet {
         uplink: &'a Uplink,
         tls: &'a WanTls,
     ) -> BoxFuture<'a, Result<SiteConnectionFuture, SiteHandshakeError>> {
-        Box::pin(async move {
-            let site = accept::handshake(&self, links, uplink, tls).await?;
-            Ok(site.serve(self, Arc::clone(links), uplink.clone()))
-        })
+        Box::pin(async move { accept::handshake(&self, links, uplink, tls).await })
     }
 
     fn join<'a>(&'a self, invitation: &'a Invitation) -> BoxFuture<'a, Result<(), String>> {

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::abstention::VotingRestrictions;
 use crate::admission::WriteAdmission;
-use crate::disk::Disk;
+use crate::disk::{Disk, LogIntegrity};
 use crate::locks::LockDelayClock;
 use crate::log::LogStore;
 use crate::machine::StateMachine;
@@ -315,6 +315,12 @@ impl Consensus {
             applied_index: index(&metrics.last_applied),
             snapshot_index: index(&metrics.snapshot),
         }
+    }
+
+    /// The term and index of the last entry in this server's log, and whether entries were lost to damage.
+    pub fn log_end(&self) -> (Option<(u64, u64)>, bool) {
+        let is_damaged = self.inner.voting_restrictions.lock().recovery_state.integrity == LogIntegrity::Damaged;
+        (self.inner.log.newest_log_id().map(|id| (id.leader_id.term, id.index)), is_damaged)
     }
 
     /// Triggers a snapshot, after which the earlier log is purged. This also happens automatically as the log grows.

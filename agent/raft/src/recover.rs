@@ -123,6 +123,27 @@ impl SurvivingServer {
         }
     }
 
+    /// Describes a server with an empty `disk`, whose recovery starts a cluster with whatever is put into `state`.
+    ///
+    /// # Errors
+    /// The disk cannot be read.
+    pub async fn without_data(disk: Arc<dyn Disk>, server: Server) -> io::Result<SurvivingServer> {
+        let meter = Arc::new(CompactionMeter::default());
+        let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await?;
+        let (log, last) = (LogStore::load(disk.clone(), meter).await?, log_id(1, 1));
+        Ok(SurvivingServer {
+            server,
+            others: Vec::new(),
+            state: State::default(),
+            is_damaged: false,
+            disk,
+            last,
+            cluster: 0,
+            log,
+            snapshots,
+        })
+    }
+
     /// The term and index of the last entry. Of two survivors, the one with the higher term is more up to date; with
     /// equal terms, the higher index decides.
     pub fn last_entry(&self) -> (u64, u64) {
@@ -157,7 +178,7 @@ impl SurvivingServer {
         let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         // Use a term and index that no other server can have used, so that all later entries are newer.
         let term = voted.max(last.leader_id.term) + 1;
-        let at = log_id(term, last.index + 1);
+        let at = log_id(term, last.index.max(state.index) + 1);
         let nodes = BTreeMap::from([(own, ServerNode::new(&server, cluster))]);
         let membership = Membership::new(vec![BTreeSet::from([own])], nodes).map_err(io::Error::other)?;
         let meta = SnapshotMeta { last_log_id: Some(at), last_membership: StoredMembership::new(Some(at), membership) };

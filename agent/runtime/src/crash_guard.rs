@@ -70,8 +70,9 @@ fn lock_crash_guard() -> Option<MutexGuard<'static, CrashGuard>> {
     Some(GUARD.get()?.lock())
 }
 
-/// Starts the crash guard, which keeps its record file in `data_dir`. Does blocking I/O.
-pub fn start(data_dir: &Path) {
+/// Starts the crash guard, which keeps its record file in `data_dir`. Returns false if another agent is running
+/// there. Does blocking I/O.
+pub fn start(data_dir: &Path) -> bool {
     match CrashGuard::open(data_dir) {
         Ok(guard) => {
             if guard.probation_end.is_some() {
@@ -80,7 +81,22 @@ pub fn start(data_dir: &Path) {
             guard.save_record();
             GUARD.get_or_init(|| Mutex::new(guard));
         }
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
         Err(error) => tracing::debug!(%error, "crashes of this agent process will not be counted"),
+    }
+    true
+}
+
+/// How many processes in a row have crashed while they started the agent.
+pub fn crashed_starts() -> u32 {
+    lock_crash_guard().map_or(0, |guard| guard.record.unfinished_starts)
+}
+
+/// Records the beginning or the end of an attempt to start the agent.
+pub fn set_starting(is_starting: bool) {
+    if let Some(mut guard) = lock_crash_guard() {
+        guard.record.unfinished_starts = if is_starting { guard.record.unfinished_starts.saturating_add(1) } else { 0 };
+        guard.save_record();
     }
 }
 

@@ -165,6 +165,11 @@ pub fn inspect(path: &Path) -> io::Result<(FileIntegrity, Vec<u8>)> {
     Ok((if is_truncated { FileIntegrity::Truncated } else { FileIntegrity::Edited }, found))
 }
 
+/// Returns the content that the agent last saved at `path`, if a backup copy is intact.
+pub fn read_backup(path: &Path) -> Option<Vec<u8>> {
+    backup_copy_paths(path).iter().find_map(|copy| Some(read_copy(path, copy)?.content))
+}
+
 /// Returns a hint that explains how an operator can read the backup copy of `path`.
 pub fn backup_recovery_hint(path: &Path) -> String {
     format!("to see the previous content, run `tail -c +13 {}.copy`", path.display())

@@ -24,6 +24,7 @@ pub mod invariants;
 pub mod log;
 pub mod network;
 pub mod power_cut;
+pub mod repair;
 pub mod runtime;
 pub mod seeds;
 pub mod site_clients;

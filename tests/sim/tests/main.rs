@@ -12,6 +12,7 @@ mod fleet;
 mod gossip;
 mod power_cut;
 mod raft;
+mod repair;
 mod rollout;
 mod site_clients;
 mod stranding;

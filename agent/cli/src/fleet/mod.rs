@@ -10,6 +10,7 @@ mod site_clients;
 pub(crate) mod site_diagnostics;
 pub(crate) mod site_forward;
 mod site_rejected;
+pub(crate) mod site_repair;
 pub(crate) mod site_status;
 mod site_traffic;
 pub(crate) mod window;

@@ -25,7 +25,7 @@ pub const COMMANDS: &[Command] = &[
         name: "site logs",
         synopsis: "Print the recent log and the crashes of a site's nodes",
         about: "Prints the recent log of each node of a site, and the reason and the last lines of its crashes.\n\
-            The site must be online, and each node must set fleet.allow_diagnostics. Requires agent:read\n\
+            A server must be connected, and each node must set fleet.allow_diagnostics. Requires agent:read\n\
             on the node. Exits with 1 if the log of any node is missing.",
         examples: &["site logs shop-17", "site logs -since=24h -node=till-2 shop-17"],
         flags: &[
@@ -39,7 +39,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "site doctor",
         synopsis: "Find problems with a site's nodes",
-        about: "Runs the checks of `lictor doctor` on each node of a site. The site must be online, and each\n\
+        about: "Runs the checks of `lictor doctor` on each node of a site. A server must be connected, and each\n\
             node must set fleet.allow_diagnostics. Requires agent:read on the node.\n\n\
             Exits with 2 if a problem is critical. Otherwise, exits with 3 if a node could not be\n\
             checked, 1 if there are warnings, and 0 if there are no problems.",
@@ -80,6 +80,9 @@ fn print_findings(run: &mut Invocation) -> Result<Vec<NodeDiagnostics>, Failure>
         node.skipped.retain(|skipped| !omitted.contains(&skipped.check));
     }
     print_in_selected_format(run, &nodes, |nodes| format_nodes(nodes, format_doctor_findings))?;
+    if !nodes.iter().any(|node| node.allows_repair == Some(true)) && !run.flags.is_set("node") && !run.wants_json()? {
+        run.print_line("\nThis site cannot be repaired from the hub: no server that has responded permits it with fleet.allow_repair.");
+    }
     Ok(nodes)
 }
 
@@ -134,9 +137,12 @@ fn format_log_lines(node: &NodeDiagnostics) -> Vec<String> {
     lines
 }
 
-fn format_doctor_findings(NodeDiagnostics { node, problems, skipped, .. }: &NodeDiagnostics) -> Vec<String> {
+fn format_doctor_findings(
+    NodeDiagnostics { node, problems, skipped, allows_repair, .. }: &NodeDiagnostics,
+) -> Vec<String> {
     let report = Report { node: node.clone(), problems: problems.clone(), skipped: skipped.clone() };
-    doctor::format_report(&report).lines().map(str::to_owned).collect()
+    let note = (*allows_repair == Some(false)).then_some("This server does not permit repairs from the hub.");
+    doctor::format_report(&report).lines().chain(note).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

@@ -91,6 +91,33 @@ impl CertificateInputs {
         let revoked_servers = state.expelled_nodes().into_iter().filter(is_server).collect();
         Some(CertificateInputs { current: state.agent_ca()?, former: state.former_ca_records(), revoked_servers })
     }
+
+    /// Returns the certificate chain of a server.
+    fn sign(
+        &self,
+        key: &CertificateKeyPair,
+        (node, datacenter, domain): (&str, &str, &str),
+        now_ms: u64,
+        lifetime: Duration,
+    ) -> Result<String, OwnCertificateError> {
+        let read = |ca: &AgentCa| issue::SigningCa::read(ca.certificate.as_bytes(), ca.private_key.as_bytes());
+        let (signer, current_ca) = (read(&self.current)?, &self.current.certificate);
+        let (names, validity) =
+            (agent_certificate_names(node, true, datacenter, domain), validity_from_now(now_ms, lifetime));
+        let mut chain = signer.sign(&key.public_key_der(), &names, validity)? + current_ca.as_str();
+        // Put the cross-signed certificates before the former CAs, because some verifiers consider only the start of the
+        // chain when they build certification paths.
+        for former in &self.former {
+            chain.push_str(&read(&former.ca())?.cross_sign(&signer, validity)?);
+        }
+        for former in &self.former {
+            // Send the former CA's certificate in the TLS handshake too. An agent may join with an invitation from before
+            // the CA rotation. That invitation has only a digest of the former CA, so the agent must find the CA's full
+            // certificate in this chain.
+            chain.push_str(&former.ca().certificate);
+        }
+        Ok(chain)
+    }
 }
 
 /// Issues and renews this server's certificate. Also keeps the digest of the server's public key in the replicated
@@ -220,25 +247,14 @@ async fn load_or_generate_key(issuer: &Issuer<'_>) -> Result<CertificateKeyPair,
 }
 
 async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) -> Result<(), OwnCertificateError> {
-    let read = |ca: &AgentCa| issue::SigningCa::read(ca.certificate.as_bytes(), ca.private_key.as_bytes());
-    let (signer, current_ca, key) =
-        (read(&inputs.current)?, &inputs.current.certificate, load_or_generate_key(issuer).await?);
-    let names = agent_certificate_names(issuer.node_name, true, issuer.server.datacenter, issuer.domain);
+    let (current_ca, key) = (&inputs.current.certificate, load_or_generate_key(issuer).await?);
     let now_ms = issuer.server.env.clock.wall_ms();
-    let validity = validity_from_now(now_ms, issuer.lifetime);
-    let mut chain = signer.sign(&key.public_key_der(), &names, validity)? + current_ca.as_str();
-    // Put the cross-signed certificates before the former CAs, because some verifiers consider only the start of the
-    // chain when they build certification paths.
-    for former in &inputs.former {
-        chain.push_str(&read(&former.ca())?.cross_sign(&signer, validity)?);
-    }
+
+    let chain =
+        inputs.sign(&key, (issuer.node_name, issuer.server.datacenter, issuer.domain), now_ms, issuer.lifetime)?;
     let mut authority = current_ca.clone();
     for former in &inputs.former {
         let certificate = former.ca().certificate;
-        // Send the former CA's certificate in the TLS handshake too. An agent may join with an invitation from before
-        // the CA rotation. That invitation has only a digest of the former CA, so the agent must find the CA's full
-        // certificate in this chain.
-        chain.push_str(&certificate);
         // A former CA is either still trusted, or withdrawn. A trusted one always goes into the TLS trust store.
         //
         // A withdrawn one normally does too, because its certificates stay valid for the node keys that are recorded in
@@ -260,4 +276,24 @@ async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) 
         file.store_or_log_error(issued).await;
     }
     Ok(())
+}
+
+/// Issues a certificate with a new key for a server whose Raft node does not work. `names` are its node name, datacenter
+/// and domain. Returns `None` if `state` has no CA.
+///
+/// # Errors
+/// The CA is invalid.
+pub fn issue_without_raft(
+    state: &State,
+    names: (&str, &str, &str),
+    now_ms: u64,
+    lifetime: Duration,
+) -> Result<Option<IssuedCertificate>, OwnCertificateError> {
+    let Some(inputs) = CertificateInputs::from_state(state) else { return Ok(None) };
+    let key = CertificateKeyPair::generate()?;
+    let (mut chain, authority) = (inputs.sign(&key, names, now_ms, lifetime)?, inputs.current.certificate);
+    if !chain.ends_with(&authority) {
+        chain.push_str(&authority);
+    }
+    Ok(Some(IssuedCertificate { chain, key: key.pem(), authority, holders: CaRolloutStatus::AllServers }))
 }

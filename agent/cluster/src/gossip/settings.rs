@@ -58,6 +58,8 @@ pub struct MemberIdentity {
     /// The non-default ports on which this agent listens. `site forward` must not connect to an agent's ports, and the
     /// site learns from this list which further ports to refuse.
     pub unusual_ports: BTreeSet<u16>,
+    /// The proofs that a repair of this server has replaced earlier clusters.
+    pub retires: Vec<String>,
 }
 
 impl MemberIdentity {
@@ -92,6 +94,9 @@ impl MemberIdentity {
         }
         if let Some(ca) = &self.ca {
             set(CA_GOSSIP_TAG, ca.clone());
+        }
+        if !self.retires.is_empty() {
+            set("retires", self.retires.join(","));
         }
         if let Some(release) = &self.release {
             set("release", release.clone());

@@ -115,6 +115,11 @@ pub struct Target {
 }
 
 impl Target {
+    /// Whether the target is a port of the node `name`.
+    pub fn is_on_node(&self, name: &str) -> bool {
+        matches!(&self.host, TargetHost::Node(node) if node.eq_ignore_ascii_case(name))
+    }
+
     /// Parses a target of the form `HOST:PORT`. `punctuation` lists the characters that a node name may contain in
     /// addition to letters and digits.
     fn parse(text: &str, punctuation: &[u8]) -> Option<Target> {
@@ -230,14 +235,14 @@ impl ForwardPolicy {
     }
 
     /// Returns the addresses of a target, in the order in which to try them. `is_local` tells whether an address
-    /// belongs to this host.
+    /// belongs to this host. `members` is empty while the agent cannot start.
     ///
     /// # Errors
     /// The target is not listed, is unknown, or may be a port of an agent.
     pub fn resolve_target(
         &self,
         target: &Target,
-        own_name: &str,
+        (own_name, own_address): (&str, IpAddr),
         members: &[Member],
         is_local: fn(IpAddr) -> bool,
     ) -> Result<Vec<SocketAddr>, Refusal> {
@@ -245,7 +250,10 @@ impl ForwardPolicy {
             return Err(Refusal::NotListed);
         }
         let (address, is_own_name) = match &target.host {
-            TargetHost::Node(name) => (address_of_node(name, members)?, name.eq_ignore_ascii_case(own_name)),
+            TargetHost::Node(name) if name.eq_ignore_ascii_case(own_name) => {
+                (address_of_node(name, members).unwrap_or(own_address), true)
+            }
+            TargetHost::Node(name) => (address_of_node(name, members)?, false),
             TargetHost::Address(address) => (*address, false),
         };
         let port = target.port;

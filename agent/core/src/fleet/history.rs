@@ -38,6 +38,7 @@ pub enum EventKind {
     ClientApproved,
     ClientRemoved,
     PortForwarded,
+    RepairOrdered,
 }
 
 impl EventKind {
@@ -72,6 +73,7 @@ impl EventKind {
             EventKind::ClientApproved => "client agent approved",
             EventKind::ClientRemoved => "client agent removed",
             EventKind::PortForwarded => "port forwarded",
+            EventKind::RepairOrdered => "repair ordered",
         }
     }
 }

@@ -137,7 +137,7 @@ impl State {
     }
 
     /// Whether this datacenter was a site, and no longer is.
-    pub(super) fn has_left_all_hubs(&self) -> bool {
+    pub fn has_left_all_hubs(&self) -> bool {
         self.documents_with_id_prefix(Collection::Site, HUB_DOCUMENT_PREFIX).next().is_some()
             && self.hubs().next().is_none()
     }

@@ -111,6 +111,15 @@ pub struct Site {
     /// Whether the site was removed. The next device with this name needs approval, because policies may grant that
     /// device access to the old site's data.
     pub removed: bool,
+    /// The IDs of the site's Raft clusters that a repair has replaced, oldest first. Their servers must stop.
+    #[serde(skip_serializing_if = "is_default")]
+    pub retired_clusters: Vec<String>,
+    /// The ID of the cluster that the latest repair was to start. The next repair retires it, even if it never connected.
+    #[serde(skip_serializing_if = "is_default")]
+    pub repaired_cluster: Option<String>,
+    /// The server that the latest repair was ordered for. It learns of the retirement through that order.
+    #[serde(skip_serializing_if = "is_default")]
+    pub repaired_node: String,
 }
 
 /// Why an operator's change was not made.

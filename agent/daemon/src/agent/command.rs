@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use agent_cluster::ca::reenrollment::Reenrollment;
-use agent_cluster::gossip::GossipHandle;
+use agent_cluster::gossip::{GossipHandle, RetryJoin};
 use agent_compat::goflag::ParsedFlags;
+use agent_fleet_rules::release::LaunchMode;
 use agent_local::checks::SystemProber;
 use agent_local::plugin::Plugins;
 use agent_raft::disk::open::OnDamage;
@@ -24,6 +25,7 @@ use tokio::sync::Notify;
 use super::data_directory::{self, StoredIdentity};
 use super::main_loop::{ExitReason, MainLoop};
 use super::reenrollment::find_servers_on_lan;
+use super::retry::{StartFailure, StartRetries};
 use super::settings::{self, Settings};
 use super::signals::{Signals, wait_as_ready_service};
 use super::{Agent, AgentDependencies, banner};
@@ -32,13 +34,14 @@ use crate::config::{self, Config, LoadedConfig};
 use crate::release::handover::{Handover, RESTART_EXIT_CODE};
 use crate::release::supervisor::SupervisorLauncher;
 use crate::release::{UpdaterDependencies, prepare_updater, print_error};
+use crate::repair::Repair;
 
 /// Runs an agent until it leaves or is stopped. Returns the exit code, which is zero only after a graceful leave.
 /// `program` is the executable's name.
 pub fn run(given: &ParsedFlags, program: &str) -> u8 {
     let result = match SupervisorLauncher::new_if_needed(given) {
         Some(supervision) => supervision.run(),
-        None => load_config(given).and_then(|loaded| run_in_this_process(given, loaded, banner::product_name(program))),
+        None => run_in_this_process(given, banner::product_name(program)),
     };
     result.unwrap_or_else(|error| {
         print_error(&error);
@@ -53,11 +56,21 @@ fn load_config(given: &ParsedFlags) -> Result<LoadedConfig, String> {
     config::load(given).map_err(|error| error.message_with_hints())
 }
 
-fn run_in_this_process(given: &ParsedFlags, loaded: LoadedConfig, name: &str) -> Result<u8, String> {
-    let (prepared, runtime, log) = prepare_startup(loaded, name)?;
+fn run_in_this_process(given: &ParsedFlags, name: &str) -> Result<u8, String> {
+    let (loaded, is_config_complete) = match load_config(given) {
+        Err(error)
+            if Handover::current()
+                .is_some_and(|handover| matches!(handover.launch.mode, LaunchMode::LastResort(_))) =>
+        {
+            print_error(&error);
+            (config::load_for_fetching_release(given).map_err(|_| error)?, false)
+        }
+        loaded => (loaded?, true),
+    };
+    let (mut prepared, runtime, log) = prepare_startup(loaded, is_config_complete, name)?;
     if let Some(data_dir) = &prepared.loaded.config.data_dir {
         crash_log::start(data_dir, prepared.loaded.config.fleet.allow_diagnostics);
-        crash_guard::start(data_dir);
+        prepared.owns_data_dir = crash_guard::start(data_dir);
     }
     let end = runtime.block_on(run_until_exit(given.clone(), prepared, name, &log));
     crash_guard::record_orderly_exit();
@@ -75,18 +88,25 @@ fn run_in_this_process(given: &ParsedFlags, loaded: LoadedConfig, name: &str) ->
     }
 }
 
-/// The loaded configuration, with the memory limit, service manager and self-update dependencies of this process.
+/// The loaded configuration, with the memory limit and the service manager of this process.
 struct StartupConfig {
     loaded: LoadedConfig,
     memory_limit: Option<u64>,
     manager: ServiceManager,
-    updates: UpdaterDependencies,
-    /// The updater signals this when it needs the agent to restart.
+    /// False if settings were skipped, so that the agent must not start.
+    is_config_complete: bool,
+    /// False if another agent is running in the data directory.
+    owns_data_dir: bool,
+    /// The updater or a repair signals this when it needs the agent to restart.
     restart: Arc<Notify>,
 }
 
 /// Runs the startup steps that can fail before logging is set up.
-fn prepare_startup(mut loaded: LoadedConfig, name: &str) -> Result<(StartupConfig, Runtime, LogStream), String> {
+fn prepare_startup(
+    mut loaded: LoadedConfig,
+    is_config_complete: bool,
+    name: &str,
+) -> Result<(StartupConfig, Runtime, LogStream), String> {
     let configured = loaded.config.limits.memory_bytes_max;
     let memory_limit = host_memory::read().limit(configured);
     if configured.is_some() && memory_limit != configured {
@@ -111,7 +131,7 @@ fn prepare_startup(mut loaded: LoadedConfig, name: &str) -> Result<(StartupConfi
         None => ServiceManager::from_environment()?,
     };
     let restart = Arc::new(Notify::new());
-    let updates = prepare_updater(&loaded.config, Arc::clone(&restart))?;
+
     open_files::raise_limit();
     let resources = loaded.config.resources;
     let workers = std::thread::available_parallelism().map_or(1, usize::from).min(resources.worker_threads_max);
@@ -125,11 +145,22 @@ fn prepare_startup(mut loaded: LoadedConfig, name: &str) -> Result<(StartupConfi
     runtime.spawn(exhaustion::keep_blocking_thread_alive());
     let log = LogStream::install(&settings::log_options(&loaded.config.log, name), Arc::new(SystemClock))
         .map_err(|error| format!("could not open the log: {error}"))?;
-    Ok((StartupConfig { loaded, memory_limit, manager, updates, restart }, runtime, log))
+    Ok((
+        StartupConfig { loaded, memory_limit, manager, is_config_complete, owns_data_dir: true, restart },
+        runtime,
+        log,
+    ))
 }
 
 async fn run_until_exit(given: ParsedFlags, prepared: StartupConfig, name: &str, log: &LogStream) -> ExitReason {
-    run_agent(given, prepared, name, log).await.unwrap_or_else(|error| {
+    let env = Env::real();
+    let repair =
+        prepared.owns_data_dir.then(|| Repair::start(&prepared.loaded.config, &env, &prepared.restart)).flatten();
+    let result = run_agent(given, prepared, (&env, repair.as_ref()), name, log).await;
+    if let Some(repair) = repair {
+        repair.disconnect().await;
+    }
+    result.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
         crash_log::set_fatal_error(format!("the agent could not start: {error}"));
         ExitReason::Failed
@@ -139,49 +170,129 @@ async fn run_until_exit(given: ParsedFlags, prepared: StartupConfig, name: &str,
 async fn run_agent(
     given: ParsedFlags,
     prepared: StartupConfig,
+    (env, repair): (&Env, Option<&Arc<Repair>>),
     name: &str,
     log: &LogStream,
 ) -> Result<ExitReason, String> {
-    let StartupConfig { loaded, memory_limit, manager, updates, restart } = prepared;
-    let LoadedConfig { config, warnings, ignored, definitions, watches, templates, .. } = loaded;
-    let (env, disks) = (Env::real(), system_disks(&config));
-    let StoredIdentity { node_id, replaces_consul_server } =
-        data_directory::prepare(&config, &env).map_err(|error| error.to_string())?;
-    log.print(&banner::banner_text(name, &config, &node_id));
-    for warning in &warnings {
-        tracing::warn!("{warning}");
-    }
     let mut signals = Signals::listen().map_err(|error| format!("could not install signal handlers: {error}"))?;
-    let mut settings = Settings::from_config(&config, node_id, definitions, env.random.u64());
-    settings.replaces_consul_server = replaces_consul_server;
-    settings.config.limits.memory_bytes_max = memory_limit;
-    settings.limits.memory_bytes_max = memory_limit.unwrap_or(0);
-    settings.load_first_server_ca().map_err(|error| format!("could not read the CA of the new cluster: {error}"))?;
-    // Listen for a stop signal during enrollment, because enrollment may have to wait until the clock is set or until
-    // the agent is approved.
-    let reenrollment = tokio::select! {
-        biased;
-        enrolled = enroll(&mut settings, &env, &disks, &manager) => enrolled?,
-        () = signals.stop_requested() => return Ok(ExitReason::Stopped),
+    let StartupConfig { loaded, manager, restart, .. } = &prepared;
+    let mut retries = StartRetries {
+        given: &given,
+        loaded,
+        manager,
+        restart,
+        repair: repair.map(Arc::as_ref),
+        began: tokio::time::Instant::now(),
+        failures: 0,
     };
-    settings.adjustable.summary = config.summary(&ignored, &[]);
-    settings.template_destinations = super::templates::template_destination_paths(templates.as_ref());
-    let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
-    let parts = system_dependencies(&config, disks, log, updates);
-    let mut agent = Agent::start(settings, env, parts).await.map_err(|error| error.to_string())?;
-    agent.replace_discoverers(config.discover.clone()).await;
-    let pid_file = PidFile::write(config.pid_file.as_deref())?;
-    log_listeners(&agent);
-    join_at_start(agent.gossip(), &start_join, &config, log).await?;
+    let (mut end, mut banner) = (retries.wait_after_crashes(&mut signals).await, Some(name));
+    let StartedAgent { mut agent, retry_join, reenrollment, pid_file } = loop {
+        if let Some(end) = end {
+            manager.notify_state(end.state_for_service_manager());
+            return Ok(end);
+        }
+        let attempt = Box::pin(start_agent(&prepared, (env, repair), &mut banner, log, &mut signals));
+        crash_guard::set_starting(true);
+        let result = if retries.failures == 0 { attempt.await } else { wait_as_ready_service(manager, attempt).await };
+        crash_guard::set_starting(false);
+        end = match result {
+            Ok(Some(started)) => break started,
+            Ok(None) => Some(ExitReason::Stopped),
+            Err(failure) => retries.wait_after(failure, &mut signals).await?,
+        };
+    };
+    let StartupConfig {
+        loaded: LoadedConfig { config, watches, templates, definitions, .. }, manager, restart, ..
+    } = prepared;
+    drop(definitions);
     agent.replace_watches(watches);
     agent.replace_templates(templates).await;
     log.print(&format!("==> {name} agent running!\n"));
     manager.notify_state(ServiceState::Ready);
-    let mut main_loop = MainLoop::new(given, config, manager, signals);
+    let mut main_loop = MainLoop::new(given, config, manager, signals, repair.cloned());
     let end = main_loop.run(agent, retry_join, reenrollment, &restart).await;
     tracing::info!("shutdown complete");
     drop(pid_file);
     Ok(end)
+}
+
+struct StartedAgent {
+    agent: Agent,
+    retry_join: RetryJoin,
+    reenrollment: Option<Reenrollment>,
+    pid_file: PidFile,
+}
+
+/// Makes one attempt to start the agent. Returns `None` after a stop signal. `banner` holds the product's name until
+/// the banner has been printed.
+async fn start_agent(
+    prepared: &StartupConfig,
+    (env, repair): (&Env, Option<&Arc<Repair>>),
+    banner: &mut Option<&str>,
+    log: &LogStream,
+    signals: &mut Signals,
+) -> Result<Option<StartedAgent>, StartFailure> {
+    let LoadedConfig { config, warnings, ignored, definitions, templates, .. } = &prepared.loaded;
+    if !prepared.is_config_complete {
+        return Err(StartFailure::of_setup("the configuration is not valid for the installed version".to_owned()));
+    }
+    let updates = prepare_updater(config, Arc::clone(&prepared.restart)).map_err(StartFailure::of_setup)?;
+    let _data_dir = match repair {
+        Some(repair) => Some(repair.prepare_start().await.map_err(StartFailure::of_data)?),
+        None => None,
+    };
+    let StoredIdentity { node_id, replaces_consul_server } =
+        data_directory::prepare(config, env).map_err(StartFailure::of_data)?;
+    if let Some(name) = banner.take() {
+        log.print(&banner::banner_text(name, config, &node_id));
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    }
+    let (disks, mut settings) =
+        (system_disks(config), Settings::from_config(config, node_id, definitions.clone(), env.random.u64()));
+    settings.replaces_consul_server = replaces_consul_server;
+    settings.config.limits.memory_bytes_max = prepared.memory_limit;
+    settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
+    let unreadable = |error| StartFailure::of_data(format!("could not read the CA of the new cluster: {error}"));
+    settings.load_first_server_ca().map_err(unreadable)?;
+    if let Some(repair) = repair {
+        repair.adjust_settings(&mut settings).await;
+    }
+    // Listen for a stop signal during enrollment, because enrollment may have to wait until the clock is set or until
+    // the agent is approved.
+    let reenrollment = tokio::select! {
+        biased;
+        enrolled = enroll(&mut settings, env, &disks, &prepared.manager) => enrolled.map_err(StartFailure::of_data)?,
+        () = signals.stop_requested() => return Ok(None),
+    };
+    settings.adjustable.summary = config.summary(ignored, &[]);
+    settings.template_destinations = super::templates::template_destination_paths(templates.as_ref());
+    let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
+    let mut agent = Agent::start(settings, env.clone(), system_dependencies(config, disks, log, updates)).await?;
+    match announce_start(&mut agent, &start_join, config, log).await {
+        Ok(pid_file) => {
+            repair.into_iter().for_each(|repair| {
+                agent.running.spawn_until_stopped(Arc::clone(repair).monitor(Arc::clone(&agent.api)))
+            });
+            Ok(Some(StartedAgent { agent, retry_join, reenrollment, pid_file }))
+        }
+        Err(message) => {
+            agent.shutdown().await;
+            Err(StartFailure::of_setup(message))
+        }
+    }
+}
+
+/// Starts discovery, writes the PID file and joins the cluster.
+async fn announce_start(
+    agent: &mut Agent,
+    start_join: &[String],
+    config: &Config,
+    log: &LogStream,
+) -> Result<PidFile, String> {
+    agent.replace_discoverers(config.discover.clone()).await;
+    let pid_file = PidFile::write(config.pid_file.as_deref())?;
+    log_listeners(agent);
+    join_at_start(agent.gossip(), start_join, config, log).await.map(|()| pid_file)
 }
 
 fn system_disks(config: &Config) -> Arc<SystemDisks> {

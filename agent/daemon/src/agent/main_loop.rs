@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::ca::reenrollment::Reenrollment;
@@ -21,6 +22,7 @@ use super::signals::{Signals, watchdog_tick};
 use super::{Agent, address};
 use crate::config::{self, Config, LoadedConfig, ReloadableConfig};
 use crate::release::handover::Handover;
+use crate::repair::Repair;
 
 /// How long a leaving server waits to be removed from the Raft configuration.
 const RAFT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +46,7 @@ enum Event {
     OtherAddress(IpAddr),
     /// The servers now have a different CA, and the agent has stored a certificate from that CA.
     OtherCa,
-    /// The updater requests a restart, because the agent should run a different release.
+    /// The agent should run a different release, or must stop for a repair.
     OtherRelease,
 }
 
@@ -73,7 +75,7 @@ pub(super) enum ExitReason {
 
 impl ExitReason {
     /// Returns the state to report to the service manager before the shutdown.
-    fn state_for_service_manager(&self) -> ServiceState {
+    pub fn state_for_service_manager(&self) -> ServiceState {
         match self {
             // The process keeps running across this restart, so report a reload. If it reported a stop, the service
             // manager would kill it.
@@ -94,12 +96,19 @@ pub(super) struct MainLoop {
     manager: ServiceManager,
     beats: Option<Interval>,
     signals: Signals,
+    repair: Option<Arc<Repair>>,
 }
 
 impl MainLoop {
-    pub fn new(given: ParsedFlags, config: Config, manager: ServiceManager, signals: Signals) -> MainLoop {
+    pub fn new(
+        given: ParsedFlags,
+        config: Config,
+        manager: ServiceManager,
+        signals: Signals,
+        repair: Option<Arc<Repair>>,
+    ) -> MainLoop {
         let (beats, files) = (manager.watchdog_interval(), ConfigFileWatcher::start(&given, &config));
-        MainLoop { given, config, files, manager, beats, signals }
+        MainLoop { given, config, files, manager, beats, signals, repair }
     }
 
     /// Handles events until the agent must exit or restart, and then shuts it down. The self-updater notifies `restart`
@@ -230,6 +239,7 @@ impl MainLoop {
         agent.replace_watches(watches);
         agent.replace_templates(templates).await;
         self.config = diff.config;
+        self.repair.iter().for_each(|repair| repair.set_config(&self.config));
         self.files = ConfigFileWatcher::start(&self.given, &self.config);
         tracing::info!("Configuration reload complete");
         Ok(())

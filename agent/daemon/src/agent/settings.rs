@@ -254,12 +254,13 @@ fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdent
         wan_port: None,
         ca: None,
         release: None,
+        retires: Vec::new(),
         unusual_ports: Default::default(),
     }
 }
 
 /// Returns the WAN federation settings.
-fn wan_settings(config: &Config) -> WanSettings {
+pub(crate) fn wan_settings(config: &Config) -> WanSettings {
     let port = config.network.ports.serf_wan.filter(|_| config.server.enabled).unwrap_or(0);
     let sources = config.wan.replicate.iter().map(|rule| &rule.datacenter).chain([&config.access.primary]);
     let needs_ipv6 = config.network.bind.is_unspecified() && config.wan.advertise.is_some_and(|ip| ip.is_ipv6());

@@ -43,6 +43,8 @@ pub struct FleetLimits {
     pub allow_agent_api: bool,
     /// Whether the hub may read the node's recent log and crashes, and run `doctor` on it.
     pub allow_diagnostics: bool,
+    /// Whether the hub may repair this server while it cannot start or has no leader.
+    pub allow_repair: bool,
     /// The ACL policy with which this node answers DNS queries. This is the name of a policy from the hub, or empty for
     /// none.
     pub dns_policy: String,
@@ -104,6 +106,7 @@ pub(super) fn read_fleet_limits(reader: &mut SettingsReader<'_>) -> FleetLimits 
         allow_proxies: document.bool("fleet.allow_proxies").unwrap_or(false),
         allow_agent_api: document.bool("fleet.allow_agent_api").unwrap_or(false),
         allow_diagnostics: document.bool("fleet.allow_diagnostics").unwrap_or(false),
+        allow_repair: document.bool("fleet.allow_repair").unwrap_or(false),
         dns_policy,
         invitation: invitation.flatten(),
     }

@@ -171,6 +171,15 @@ pub(crate) fn data_dir_for_releases(given: &ParsedFlags) -> Option<PathBuf> {
     (!document.list("fleet.release_keys").is_empty()).then(|| own_directory(data_dir.into()))
 }
 
+/// Loads the settings that this version knows, for an installed binary that only fetches a damaged release again. An
+/// unknown setting may be a restriction, so the result lets the hub do nothing else. No agent may run with it.
+pub(crate) fn load_for_fetching_release(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
+    let document = merge_sources(given, decode_known_keys, &mut Vec::new())?;
+    let mut loaded = build_loaded_config(&document, false, &interfaces::all(), Vec::new())?;
+    loaded.config.fleet = FleetLimits { hub: loaded.config.fleet.hub, ..FleetLimits::default() };
+    Ok(loaded)
+}
+
 /// Parses a source, given its name, its text and its format.
 type Decoder = fn(&str, &str, Format) -> Result<ConfigDocument, ConfigError>;
 

@@ -167,7 +167,7 @@ static SCHEMA_ROWS: &[SchemaRow] = &[
     SchemaRow("fleet", Text, Used, &["invitation", "hub", "dns_policy"]),
     SchemaRow("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),
     SchemaRow("fleet", Any, Used, &["commands", "plugin_allow"]),
-    SchemaRow("fleet", Bool, Used, &["allow_proxies", "allow_agent_api", "allow_diagnostics"]),
+    SchemaRow("fleet", Bool, Used, &["allow_proxies", "allow_agent_api", "allow_diagnostics", "allow_repair"]),
     // Updates from the hub.
     SchemaRow("fleet", List, Used, &["release_keys"]),
     // The targets that the hub may reach with `site forward`.

@@ -37,7 +37,7 @@ pub(crate) struct Handover {
     pub(super) installed_binary: PathBuf,
     pub(super) installed_version: String,
     pub(super) directory: ReleaseDirectory,
-    pub(super) launch: LaunchParameters,
+    pub launch: LaunchParameters,
     /// How often the agent must send a heartbeat to the supervisor.
     pub(super) heartbeat_interval: Duration,
     /// Why the supervisor's previous agent process failed, if it did.

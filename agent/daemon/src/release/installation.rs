@@ -43,6 +43,14 @@ pub(super) struct DiskReleaseInstaller {
 /// # Errors
 /// Fails if this server runs an unconfirmed release whose disk format the previous version cannot read.
 pub(crate) fn prepare_updater(config: &Config, restart: Arc<Notify>) -> Result<UpdaterDependencies, String> {
+    open_installation(config, restart).map(|(_, dependencies)| dependencies)
+}
+
+/// Like [`prepare_updater`], but also returns the installer with its own type.
+pub(super) fn open_installation(
+    config: &Config,
+    restart: Arc<Notify>,
+) -> Result<(Arc<DiskReleaseInstaller>, UpdaterDependencies), String> {
     let is_permitted = !config.release_keys.is_empty();
     let directory = ReleaseDirectory::in_data_dir(&config.data_dir.clone().unwrap_or_default());
     let record = if is_permitted { directory.load_record() } else { ReleaseRecord::default() };
@@ -73,7 +81,8 @@ pub(crate) fn prepare_updater(config: &Config, restart: Arc<Notify>) -> Result<U
     let (platform, installed_plugins) = (node.platform.clone(), config.plugins.directory.clone());
     let installation =
         DiskReleaseInstaller { handover, platform, installed_plugins, is_permitted, lock: Arc::default(), restart };
-    Ok(UpdaterDependencies { installation: Arc::new(installation), node, launch, record })
+    let installation = Arc::new(installation);
+    Ok((Arc::clone(&installation), UpdaterDependencies { installation, node, launch, record }))
 }
 
 impl DiskReleaseInstaller {

@@ -8,6 +8,7 @@ use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_endpoints::Api;
 use agent_endpoints::fleet::release::{DownloadError, download};
+use agent_fleet::repair::RepairLink;
 use agent_fleet_rules::release::StagingError;
 use agent_runtime::release_files::FileStore;
 
@@ -16,12 +17,15 @@ use agent_runtime::release_files::FileStore;
 pub(super) enum PackageSource<'a> {
     /// Through the servers of the site.
     Site(&'a Arc<Api>),
+    /// Directly, on a broken server's repair connection.
+    Hub(&'a RepairLink, &'a FileStore),
 }
 
 impl PackageSource<'_> {
     pub fn store(&self) -> &FileStore {
         match self {
             PackageSource::Site(api) => &api.release_files,
+            PackageSource::Hub(_, store) => store,
         }
     }
 
@@ -29,6 +33,7 @@ impl PackageSource<'_> {
     pub async fn download(self, blob: BlobRef) -> Result<PathBuf, StagingError> {
         let downloaded = match self {
             PackageSource::Site(api) => download(api, blob).await,
+            PackageSource::Hub(link, store) => link.download(blob, store).await.map_err(DownloadError::from),
         };
         downloaded.map_err(|error| match error {
             DownloadError::Interrupted(cause) => StagingError::Interrupted(cause),

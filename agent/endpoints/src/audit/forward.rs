@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use agent_core::fleet::forward::{ForwardRequest, Refusal};
 use agent_fleet::forward::PortForwardSlot;
-use agent_runtime::env::Stream;
+use agent_runtime::env::{Env, Stream};
 use agent_runtime::telemetry::audit_sink::encode_audit_event;
 use agent_runtime::telemetry::log::format_timestamp;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use tokio_util::io::{InspectReader, InspectWriter};
 
-use crate::ServerApi;
+use super::AuditLog;
 
 const NAME_BYTES_MAX: usize = 64;
 
@@ -32,7 +32,8 @@ pub(crate) enum ConnectionSide<'a> {
 
 /// The details to log for one request to forward a connection.
 pub(crate) struct AuditedPortForward {
-    api: Arc<ServerApi>,
+    env: Env,
+    log: Option<Arc<AuditLog>>,
     id: String,
     requested: Instant,
     is_at_hub: bool,
@@ -45,20 +46,27 @@ pub(crate) struct AuditedPortForward {
 }
 
 /// Truncates a name received from another agent, and keeps only its visible ASCII characters.
-fn sanitize_name(name: &str) -> String {
+pub(super) fn sanitize_name(name: &str) -> String {
     name.chars().filter(char::is_ascii_graphic).take(NAME_BYTES_MAX).collect()
 }
 
 impl AuditedPortForward {
-    pub(crate) fn new(api: &Arc<ServerApi>, ends: ConnectionSide<'_>, request: &ForwardRequest) -> AuditedPortForward {
-        let (own, accessor) = (api.identity.datacenter.as_str(), sanitize_name(&request.accessor));
+    pub(crate) fn new(
+        env: &Env,
+        own: &str,
+        log: Option<Arc<AuditLog>>,
+        ends: ConnectionSide<'_>,
+        request: &ForwardRequest,
+    ) -> AuditedPortForward {
+        let accessor = sanitize_name(&request.accessor);
         let (hub, site, client, accessor) = match ends {
             ConnectionSide::AtHub { site, client } => (own, site, client, accessor),
             ConnectionSide::AtSite { hub } => (hub, own, None, format!("hub:{accessor}")),
         };
         AuditedPortForward {
-            api: Arc::clone(api),
-            id: api.env.uuid(),
+            env: env.clone(),
+            log,
+            id: env.uuid(),
             requested: Instant::now(),
             is_at_hub: matches!(ends, ConnectionSide::AtHub { .. }),
             accessor,
@@ -113,8 +121,8 @@ impl AuditedPortForward {
     }
 
     fn write_audit_event(&self, stage: &str, result: Value) {
-        let Some(log) = &self.api.audit else { return };
-        let now_ms = self.api.env.clock.wall_ms();
+        let Some(log) = &self.log else { return };
+        let now_ms = self.env.clock.wall_ms();
         let payload = json!({
             "id": self.id,
             "version": "1",

@@ -8,6 +8,7 @@ mod caller;
 mod event;
 pub(crate) mod forward;
 mod redact;
+mod repair;
 mod selection;
 
 use std::io;

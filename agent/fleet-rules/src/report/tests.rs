@@ -310,6 +310,7 @@ fn connection_held_by(server_name: &str) -> ConnectionDetails {
         since_ms: 0,
         clock_skew_ms: 0,
         duplicate: None,
+        fault: Box::default(),
     }
 }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use agent_cluster::wan::exchange::encode_message_head;
 use agent_cluster::wan::site_connections::until_closed;
+use agent_core::digest::Digest;
+use agent_core::fleet::applied::upcoming::ReleaseManifests;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::delivery::{
     BYTES_PER_FETCH_MAX, BundleApplyOptions, BundleUpdate, BundleVersion, CHUNKS_PER_FETCH_MAX, ChunkId,
@@ -14,6 +16,7 @@ use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::fleet::{registry, trailer, window};
 use agent_core::state::State;
+use agent_fleet_rules::repair::OfferedReleases;
 use agent_raft::ReadMode;
 use agent_runtime::env::Stream;
 use tokio::io::AsyncWriteExt;
@@ -181,6 +184,25 @@ impl BundleSender {
         }
         let upcoming = self.bundle_of_active_rollout(&state, site).await;
         upcoming.is_some_and(|upcoming| state.downloadable_release_blobs(&upcoming.bundle.items).contains(blob))
+    }
+
+    /// Returns the releases of the site's target revision, once their digest is not `known`.
+    pub(crate) async fn wait_for_releases(&self, site: &str, known: &str) -> OfferedReleases {
+        let mut changed = self.context.store.watch(&[TargetRevisions::topic(), registry::site_record_topic(site)]);
+        loop {
+            self.wait_for_read_barrier().await;
+            let state = self.context.store.snapshot();
+            if let Some(bundle) = self.load_target_bundle_source(&state, site).await.map(|it| it.bundle_for_site(site))
+            {
+                let (revision, manifests) = (bundle.bundle.revision, ReleaseManifests::of(&bundle.bundle.items));
+                let digest = Digest::of(&trailer::encode(&(revision, &manifests))).hex();
+                if digest != known {
+                    return OfferedReleases { digest, revision, releases: manifests.read(&state) };
+                }
+            }
+            drop(state);
+            (&mut changed).await;
+        }
     }
 }
 

@@ -84,7 +84,7 @@ impl FileSource {
     }
 }
 
-fn decode_chunk(message: &Bytes) -> ChunkResult {
+pub(crate) fn decode_chunk(message: &Bytes) -> ChunkResult {
     if message.is_empty() {
         return Err(FetchError::OldHub);
     }

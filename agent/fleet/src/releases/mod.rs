@@ -11,7 +11,7 @@
 //! the server queues a transfer and waits for it only briefly. A slow uplink therefore does not hold a request open,
 //! and the transfer continues when a node stops waiting.
 
-mod fetch;
+pub(crate) mod fetch;
 mod hub_probe;
 mod retention;
 

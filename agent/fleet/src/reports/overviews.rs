@@ -10,7 +10,15 @@ use super::Reports;
 use crate::changed_sites::SitesToVisit;
 
 fn site_overview_from_record(name: String, record: Arc<Site>) -> SiteOverview {
-    SiteOverview { name, record, connection: None, desired: None, report: None, has_outdated_items: false }
+    SiteOverview {
+        name,
+        record,
+        connection: None,
+        desired: None,
+        report: None,
+        has_outdated_items: false,
+        broken_servers: Vec::new(),
+    }
 }
 
 impl Reports {
@@ -58,6 +66,7 @@ impl Reports {
         let mut site = SiteOverview {
             connection: self.connections.newest_connection_details(name).filter(|_| record.device.is_some()),
             report: self.current_report(&state, name, &record),
+            broken_servers: self.connections.broken_servers(name),
             ..site_overview_from_record(name.to_owned(), record)
         };
         self.fill_in_desired_revisions(&state, std::slice::from_mut(&mut site));

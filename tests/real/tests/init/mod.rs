@@ -7,6 +7,7 @@ mod fleet;
 mod forward;
 mod getting_started;
 mod recovery;
+mod repair;
 
 use std::time::Duration;
 

@@ -39,6 +39,7 @@ fn site_states(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<
         since_ms: 0,
         clock_skew_ms: 0,
         duplicate: None,
+        fault: Box::default(),
     };
     let site = |number| {
         let report =

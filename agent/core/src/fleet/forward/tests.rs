@@ -32,8 +32,12 @@ fn resolve(listed: &[&str], target: &str) -> Result<String, Refusal> {
     ];
     let listed = listed.iter().map(|entry| entry.parse().expect("a pattern")).collect();
     let policy = ForwardPolicy { listed, agent_ports: vec![80] };
-    let found =
-        policy.resolve_target(&target.parse().expect("a target"), "box", &members, |address| address.is_loopback())?;
+    let found = policy.resolve_target(
+        &target.parse().expect("a target"),
+        ("box", Ipv4Addr::LOCALHOST.into()),
+        &members,
+        |address| address.is_loopback(),
+    )?;
     Ok(found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
 }
 

@@ -62,6 +62,9 @@ pub struct ConnectionDetails {
     pub clock_skew_ms: i64,
     /// The last address and time at which another device presented the same key.
     pub duplicate: Option<(SocketAddr, UnixMs)>,
+    /// On a repair connection: why the server does not work. Hub servers send this field as the message's payload.
+    #[serde(skip)]
+    pub fault: Box<str>,
 }
 
 impl ConnectionDetails {
@@ -88,6 +91,8 @@ pub struct SiteOverview {
     /// Whether the site's labels have changed, but the site still runs the bundle for its old labels. See
     /// `agent_fleet_rules::report::RelabeledSites`.
     pub has_outdated_items: bool,
+    /// The repair connections of the site's servers that cannot start or have no leader.
+    pub broken_servers: Vec<Arc<ConnectionDetails>>,
 }
 
 impl SiteOverview {
@@ -111,8 +116,11 @@ impl SiteOverview {
         Some(self.report.as_ref()?.traffic.bytes_this_month(now_ms))
     }
 
-    /// The health according to the last report.
+    /// The health according to the last report, unless a server reports that it is broken.
     pub fn health(&self) -> Health {
+        if !self.broken_servers.is_empty() {
+            return Health::Failing;
+        }
         self.last_report().map_or(Health::Unknown, Report::health)
     }
 

@@ -29,6 +29,7 @@ pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> ReportedLimits {
         replaceable_plugins: _,
         allow_agent_api: _,
         allow_diagnostics: _,
+        allow_repair: _,
         invitation: _,
         dns_policy: _,
     } = limits;

@@ -274,7 +274,7 @@ fn set_site_limits(api: &Api, config: &NodeConfig) {
 }
 
 /// Returns the TCP ports on which an agent listens.
-pub(super) fn agent_ports(config: &Config) -> Vec<u16> {
+pub(crate) fn agent_ports(config: &Config) -> Vec<u16> {
     let (ports, dns) = (&config.network.ports, &config.network.encrypted_dns);
     let encrypted_dns = dns.tls.iter().chain(&dns.https).map(|address| address.port());
     let others = [ports.http, ports.https, ports.dns, ports.server, ports.serf_lan, ports.serf_wan];

@@ -9,6 +9,7 @@ pub(crate) mod node_values;
 pub(crate) mod pass_through;
 mod query;
 mod rejected;
+mod repair;
 pub(crate) mod scope;
 mod values;
 
@@ -46,6 +47,8 @@ pub(crate) const ROUTES: &[Route] = &[
     route_requiring_operator_read(route!(GET "/v1/sites/values/" => values::show_recent)),
     route_requiring_operator_read(route!(GET "/v1/sites/rejected" => rejected::list)),
     route!(GET "/v1/site/" => show),
+    route_requiring_operator_write(route!(GET "/v1/sites/repair/" => repair::show)),
+    route_requiring_operator_write(route!(PUT "/v1/sites/repair/" => repair::order)),
     route_requiring_operator_write(route!(DELETE "/v1/site/" => remove_site)),
     route_requiring_operator_write(route!(PUT "/v1/sites/approve/" => approve_site)),
     route_requiring_operator_write(route!(PUT "/v1/sites/replace/" => replace_site)),

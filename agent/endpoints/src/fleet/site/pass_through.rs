@@ -51,7 +51,13 @@ pub(super) async fn forward_to_site(
     let target = format!("{prefix}{endpoint}?{}", encode_query(&query));
     let forwarded =
         crate::in_process_api::build_request(Method::GET, &target, request.authorizer.token(), Bytes::new())?;
-    let response = api.wan.send_remote_http(RemoteTarget::Datacenter(site), &forwarded, false).await;
+    let mut response = api.wan.send_remote_http(RemoteTarget::Datacenter(site), &forwarded, false).await;
+    if is_diagnostic
+        && let Some(all) =
+            Box::pin(diagnostics::broken::add_broken_servers(api, &forwarded, site, response.as_ref().ok())).await?
+    {
+        response = Ok(Response::json(request, false, &all));
+    }
     let response = response.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
     if is_diagnostic && response.status == StatusCode::NOT_FOUND && response.body_bytes().is_empty() {
         return Err(ApiError::not_found(format!("diagnostics need lictor 0.8 or later on the servers of {site}")));

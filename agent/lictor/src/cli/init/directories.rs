@@ -79,6 +79,11 @@ pub(super) fn find_initialized_host(options: &Options) -> Result<Option<Initiali
     if !agrees {
         return Err(InitError::InitializedDifferently { datacenter: identity.datacenter.clone(), file, data_dir });
     }
+    if options.allows_repair && !host.config.fleet.allow_repair {
+        return Err(InitError::Flags(
+            "this host was initialized without -allow-repair: set fleet.allow_repair in init.hcl",
+        ));
+    }
     match options.release_keys.iter().find(|key| !host.config.release_keys.contains(key)) {
         Some(&key) => Err(InitError::UnpinnedReleaseKey { key, file }),
         None => Ok(Some(host)),

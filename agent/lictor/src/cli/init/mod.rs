@@ -73,6 +73,10 @@ pub const COMMANDS: &[Command] = &[Command {
             "At a site: let the hub update this node with releases that this key has signed. May be repeated.",
         )
         .repeated(),
+        FlagSpec::bool(
+            "allow-repair",
+            "At a site: let the hub read this node's log, and repair its data if it is a broken server.",
+        ),
         FlagSpec::value("hcl", "text", "Further settings in HCL, which are written to init.local.hcl."),
         FlagSpec::bool("start", "Enable and start the service, and wait until the agent is ready."),
     ],

@@ -84,6 +84,15 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
             vec![format!("set fleet.release_keys in {MAIN_FILE} here, and pass -release-key to init on new hosts")],
         ));
     }
+    if !host.config.fleet.template_directories.is_empty()
+        && host.config.server.enabled
+        && !host.config.fleet.allow_repair
+    {
+        steps.push((
+            "To let the hub repair this server's data without a visit:".to_owned(),
+            vec![format!("set fleet.allow_repair in {MAIN_FILE} here, and pass -allow-repair to init on new hosts")],
+        ));
+    }
     let paragraphs = steps.iter().map(|(title, commands)| format!("\n{title}\n  {}", commands.join("\n  ")));
     paragraphs.collect::<Vec<_>>().join("\n")
 }

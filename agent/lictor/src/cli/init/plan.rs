@@ -40,6 +40,7 @@ pub(super) struct Options {
     pub invitation: Option<Invitation>,
     pub invitation_file: Option<PathBuf>,
     pub starts: bool,
+    pub allows_repair: bool,
 }
 
 impl Options {
@@ -77,6 +78,7 @@ impl Options {
             invitation,
             invitation_file,
             starts: flags.bool("start"),
+            allows_repair: flags.bool("allow-repair"),
         })
     }
 }
@@ -216,6 +218,7 @@ pub(super) struct Plan {
     /// The keys that may sign releases. They come only from the flags, because the hub must not choose them.
     pub release_keys: Vec<ReleaseKey>,
     pub uses_edge_profile: bool,
+    pub allows_repair: bool,
     pub hcl: Option<String>,
     /// The configuration files that `init` does not own.
     other_files: Vec<PathBuf>,
@@ -229,6 +232,9 @@ impl Plan {
         }
         if !options.release_keys.is_empty() && !kind.is_site_node() {
             return Err(InitError::Flags("-release-key applies only to the nodes of a site: remove it"));
+        }
+        if options.allows_repair && !kind.is_site_node() {
+            return Err(InitError::Flags("-allow-repair applies only to the nodes of a site: remove it"));
         }
         let other_files = operator_config_files(&options.config_dir)?;
         let keys = ["data_dir", "node_name", "datacenter", "bind_addr", "profile"];
@@ -257,6 +263,7 @@ impl Plan {
             uses_edge_profile: profile.is_none() && is_small_host(),
             release_keys: options.release_keys.clone(),
             hcl: options.hcl.clone(),
+            allows_repair: options.allows_repair,
             kind,
             node,
             wan_addresses,

@@ -196,6 +196,7 @@ fn retry_join_section(plan: &Plan) -> Option<String> {
 }
 
 fn fleet_section(plan: &Plan) -> String {
+    let allows_repair = plan.allows_repair;
     let invitation = match &plan.kind {
         EnrollmentKind::SiteClient(invitation) => format!(
             "\n  # The hub's name and CA, without the secret, in case this client agent loses its data directory.\n  \
@@ -220,6 +221,9 @@ fleet {{
 
   # The hub may read this node's recent log and crashes, and run `lictor doctor` on it.
   allow_diagnostics = true
+
+  # While this server cannot start or has no leader, the hub may salvage, recover or reset its data.
+  allow_repair = {allows_repair}
 
   # The hub may update this node with releases that one of these keys has signed. See `lictor release keygen`.
   {release_keys}

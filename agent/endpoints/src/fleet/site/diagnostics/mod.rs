@@ -4,6 +4,7 @@
 //! leader (see [`node`]). The leader sends a diagnostic query as the response to that request, and the node sends its
 //! reply in its next request. The messages are in [`agent_core::fleet::diagnostics`].
 
+pub(crate) mod broken;
 pub(crate) mod node;
 mod queue;
 

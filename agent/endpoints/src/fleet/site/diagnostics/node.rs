@@ -14,7 +14,7 @@ use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::Principal;
 use agent_core::fleet::diagnostics::{DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, RESPONSE_BYTES_MAX};
 use agent_core::fleet::trailer::{decode, encode};
-use agent_core::fleet::wire::Caller;
+use agent_core::fleet::wire::{AclRuleSet, Caller};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_runtime::crash_log;
 use bytes::Bytes;
@@ -72,7 +72,7 @@ async fn answer_queries(api: &Api) {
 
 /// Returns this node's diagnostics. The result holds an error instead if `fleet.allow_diagnostics` is off or the caller
 /// lacks `agent:read`.
-pub(super) async fn answer_query(
+pub async fn answer_query(
     api: &Api,
     DiagnosticsQuery { subject, limits, bytes_max, .. }: DiagnosticsQuery,
 ) -> NodeDiagnostics {
@@ -80,12 +80,9 @@ pub(super) async fn answer_query(
     if !is_allowed {
         return NodeDiagnostics::from_error(NodeError::NotAllowed);
     }
-    let mut authorizer = Authorizer::new(String::new());
-    authorizer
-        .restrict_to_permissions(Ok(Some(Arc::new(Caller { limits, ..Caller::default() }.into_resolved_token(0)))));
-    if !authorizer.allows(Access::Read, Resource::Agent(&api.identity.node_name)) {
+    let Some(authorizer) = authorize(limits, &api.identity.node_name) else {
         return NodeDiagnostics::from_error(NodeError::Denied);
-    }
+    };
     let mut diagnostics = match subject {
         DiagnosticsKind::Logs { age_ms_max } => crash_log::recent_diagnostics(age_ms_max),
         DiagnosticsKind::Doctor => match crate::agent::doctor::run_checks(api, &authorizer, false).await {
@@ -93,8 +90,17 @@ pub(super) async fn answer_query(
             Err(error) => NodeDiagnostics::from_error(error),
         },
     };
+    diagnostics.allows_repair = *api.diagnostics.allows_repair.borrow();
     diagnostics.shrink_to(bytes_max.min(RESPONSE_BYTES_MAX));
     diagnostics
+}
+
+/// Returns the caller's authorizer, if `limits` grant `agent:read` on `node`.
+pub(super) fn authorize(limits: Vec<AclRuleSet>, node: &str) -> Option<Authorizer> {
+    let mut authorizer = Authorizer::new(String::new());
+    authorizer
+        .restrict_to_permissions(Ok(Some(Arc::new(Caller { limits, ..Caller::default() }.into_resolved_token(0)))));
+    authorizer.allows(Access::Read, Resource::Agent(node)).then_some(authorizer)
 }
 
 /// Sends `reply`, this node's reply to the leader's previous query, and waits for the leader's next query. `reply` is

@@ -34,6 +34,8 @@ pub struct DiagnosticsState {
     /// The queries without a reply, oldest first.
     pending: Mutex<Vec<PendingQuery>>,
     added: watch::Sender<()>,
+    /// On a server: whether its configuration lets the hub repair it.
+    pub allows_repair: watch::Sender<Option<bool>>,
 }
 
 struct PendingQuery {
@@ -47,6 +49,7 @@ impl DiagnosticsState {
     /// Creates an agent's diagnostics state. `is_allowed` is the initial value of `fleet.allow_diagnostics`.
     pub fn new(is_allowed: bool) -> DiagnosticsState {
         DiagnosticsState {
+            allows_repair: watch::Sender::default(),
             is_allowed: watch::Sender::new(is_allowed),
             requests: Semaphore::new(CONCURRENT_HUB_REQUESTS_MAX),
             pending: Mutex::default(),

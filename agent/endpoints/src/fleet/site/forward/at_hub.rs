@@ -58,7 +58,13 @@ impl ForwardSession {
         }
         let accessor = token.iter().flatten().map(|token| token.accessor.as_str()).collect();
         let request = ForwardRequest { accessor, target, requested_time_limit: time_limit };
-        let record = AuditedPortForward::new(&api, ConnectionSide::AtHub { site: &site, client }, &request);
+        let record = AuditedPortForward::new(
+            &api.env,
+            &api.identity.datacenter,
+            api.audit.clone(),
+            ConnectionSide::AtHub { site: &site, client },
+            &request,
+        );
         let opened = match require_forward_permission(&token) {
             Ok(()) => api.fleet.forwards.open_port_forward(&site, &request).await,
             Err(refusal) => Err(refusal),

@@ -1,0 +1,52 @@
+//! Devices that the hub takes back by their fingerprint.
+
+use super::*;
+
+#[test]
+fn a_removed_site_returns_only_by_its_whole_fingerprint() {
+    let shop = Shop::open("");
+    let (_till, _stolen) = (shop.add_till("till", 11), shop.add_till("stolen", 12));
+    shop.hub.run_ok("lictor site remove -node=stolen shop");
+    shop.hub.run_ok("echo no | script -qc 'lictor site remove shop' /dev/null | grep 'Nothing was changed'");
+    assert!(shop.hub.run_ok("lictor site remove shop 2>&1").contains("site shop is online"));
+    let device = shop.rejected("box1");
+    assert!(!shop.hub.run_ok("lictor site list -status=pending").contains("shop"));
+    shop.refuses("site approve shop", "whole -fingerprint");
+    shop.refuses(&format!("site approve {} shop", &device[..device.len() - 1]), "whole -fingerprint");
+    shop.hub.run_ok(&format!("lictor site approve {device} shop"));
+    until(&shop.hub, WORKS);
+    shop.hub.run_ok(
+        "lictor site read shop >site; grep ring=1 site; grep 'till  *admitted' site; [ $(grep -c admitted site) = 1 ]",
+    );
+}
+
+#[test]
+fn a_wiped_till_and_a_spare_with_an_expired_invitation_are_admitted() {
+    let shop = Shop::open("");
+    let (till, expired) = (shop.add_till("till", 11), shop.hub.run_ok("lictor invite -site -ttl=1s"));
+    reboot(&till, "rm -r ./*");
+    let device = shop.rejected("till");
+    shop.refuses("site approve -node=till shop", "no matching client agent");
+    shop.hub.run_ok(&format!("lictor site approve -node=till {device} shop"));
+    shop.wait_for_node("till");
+
+    kill_agent(&shop.server);
+    let _spare = shop.add("spare", 3, &format!("-datacenter=shop -join={expired}"));
+    let device = shop.rejected("spare");
+    shop.refuses("site replace shop", "whole -fingerprint");
+    shop.hub.run_ok(&format!("lictor site replace {device} shop"));
+    until(&shop.hub, WORKS);
+    shop.wait_for_node("till");
+}
+
+#[test]
+fn a_site_that_awaited_approval_before_a_restore_is_admitted() {
+    let shop = Shop::open("");
+    shop.hub.run_ok("lictor snapshot save before.snap");
+    let _van = shop.add("van", 3, &format!("-join={}", shop.hub.run_ok("lictor invite -site -approve")));
+    shop.hub.run_ok("lictor snapshot restore before.snap");
+    let device = shop.rejected("van");
+    shop.refuses(&format!("site approve {device} van"), "add -label");
+    shop.hub.run_ok(&format!("lictor site approve {device} -label=ring=2 van"));
+    until(&shop.hub, "lictor site list | grep 'van .*online.*ring=2'");
+}

@@ -1,0 +1,114 @@
+//! Damaged data on a site's only server.
+
+use super::*;
+
+/// Flips a bit in the second key of `write_receipts`.
+const FLIP_BIT: &str =
+    "for file in $(grep -l QQQQQQQQ raft/*); do for at in $(grep -abo 'QQQQQQQQ*' $file | cut -d: -f1)
+    do printf P | dd of=$file bs=1 seek=$at conv=notrunc; done; done";
+
+fn write_receipts(shop: &Shop) {
+    shop.server.run_ok(
+        "lictor kv put first kept; lictor kv put second QQQQQQQQQQQQ; for n in $(seq 20); do lictor kv put $n; done",
+    );
+}
+
+/// Runs `damage` on each `$file` in turn, and repairs the site with the first action that applies unless it heals.
+fn damage_each_file(damage: &str) {
+    let shop = Shop::open("-allow-repair");
+    shop.confirm_release(":");
+    shop.server.run_ok("lictor services register -name=pos");
+    let list =
+        format!("cd {DATA}; find . -type f ! -path '*damaged*' ! -name 'agent.[lp][oi][gd]' ! -name '*.corrupt'");
+    let (mut done, kind) = (Vec::new(), |file: &str| file.split("snapshot").next().unwrap_or(file).to_owned());
+    while let Some(file) = shop.server.run_ok(&list).lines().find(|file| !done.contains(&kind(file))) {
+        done.push(kind(file));
+        reboot(&shop.server, &format!("file={file}; {damage}"));
+        let repair = "{ lictor site read shop | grep 'site repair' &&
+            { lictor site repair -yes -action=salvage shop || lictor site repair -yes -action=reset shop; }; false; }";
+        let runs_release = "lictor site logs shop | grep '^==> box1.*release r1'";
+        until(&shop.hub, &format!(": {file}; {WORKS} && {runs_release} || {repair}"));
+    }
+    for expected in ["node-id", "raft/journal", "identity.json", "keyring", "record.json", "config.hcl", "services/"] {
+        assert!(done.iter().any(|file| file.contains(expected)), "{expected} is not in {done:?}");
+    }
+    reboot(&shop.server, "rm -r ./*");
+    shop.hub.run_ok(&format!("lictor site replace {} shop", shop.rejected("box1")));
+    until(&shop.hub, WORKS);
+}
+
+#[test]
+fn a_site_returns_after_each_file_is_deleted() {
+    damage_each_file("rm -f $file");
+}
+
+#[test]
+fn a_site_returns_after_each_file_is_truncated() {
+    damage_each_file("[ ! -e $file ] || truncate -s $(($(wc -c <$file) / 2)) $file");
+}
+
+#[test]
+fn a_site_returns_after_each_file_is_corrupted() {
+    damage_each_file(
+        "[ ! -e $file ] || for at in $(seq 20 4096 $(wc -c <$file) | head -64); do
+        printf 7z | dd of=$file bs=1 seek=$at conv=notrunc; done",
+    );
+}
+
+#[test]
+fn a_repair_says_what_it_loses_asks_keeps_the_files_and_is_audited() {
+    let shop = Shop::open(r#"-allow-repair -hcl='audit { enabled = true sink "a" { path = "/run/audit.json" } }'"#);
+    let (_till, _stolen) = (shop.add_till("till", 11), shop.add_till("stolen", 12));
+    shop.refuses("site repair -yes -action=reset shop", "no server reports that it is broken");
+    write_receipts(&shop);
+    shop.server.run_ok("lictor revoke stolen");
+    until(&shop.server, &format!("grep -q Revocation {DATA}/repair/identity.json"));
+    reboot(&shop.server, FLIP_BIT);
+    until(&shop.hub, "lictor site list | grep failing && lictor site read shop | grep 'is damaged'");
+    shop.refuses("site doctor shop", "is damaged");
+    shop.refuses("site repair -action=salvage shop", "Loses all later writes");
+    shop.hub
+        .run_ok("lictor site repair -action=salvage -yes shop; lictor fleet history | grep 'salvage on server box1'");
+    shop.server.run_ok(&format!("lictor kv get first; ls {DATA}/raft/damaged.*; grep RepairEvent /run/audit*"));
+    shop.wait_for_node("till");
+
+    reboot(&shop.server, "truncate -s 10 raft/*");
+    until(&shop.hub, "lictor site repair shop | grep \"Loses the site's own keys\"");
+    shop.hub.run_ok("lictor site repair -action=reset -yes shop");
+    until(&shop.hub, WORKS);
+    shop.wait_for_node("till");
+    shop.refuses("kv get -datacenter=shop first", "No key exists");
+    shop.refuses("site logs -node=stolen shop", "stolen");
+    shop.server.run_ok(&format!("ls {DATA}/damaged-*/raft/journal; grep -q Revocation {DATA}/repair/identity.json"));
+    super::super::assert_anonymous_access_denied(&shop.server);
+}
+
+#[test]
+fn a_broken_server_gives_the_hub_only_what_it_permits() {
+    let shop = Shop::open(r#"-hcl='fleet { allow_diagnostics = false forward = ["box1:7000", "box1:8500"] }'"#);
+    shop.refuses("site doctor shop", "cannot be repaired from the hub");
+    write_receipts(&shop);
+    reboot(&shop.server, FLIP_BIT);
+    until(&shop.hub, "lictor site read shop | grep 'is damaged'");
+    shop.refuses("site repair -yes -action=reset shop", "does not permit repairs");
+    shop.refuses("site logs shop", "does not permit diagnostics");
+    shop.refuses("site forward -stdio shop box1:22", "not listed");
+    shop.refuses("site forward -stdio shop box1:8500", "never forwarded");
+    let listener = shop.server.open_socket(|| std::net::TcpListener::bind("127.0.0.1:7000")).unwrap();
+    std::thread::spawn(move || std::io::Write::write_all(&mut listener.accept().unwrap().0, b"hello"));
+    assert_eq!(shop.hub.run_ok("lictor site forward -stdio shop box1:7000"), "hello");
+}
+
+#[test]
+fn a_server_that_cannot_start_gets_signed_releases() {
+    let shop = Shop::open("");
+    // Only this release can start while the file exists, as if it alone knew the disk format or the setting.
+    shop.confirm_release("rm -f /etc/lictor.d/later.hcl");
+    reboot(&shop.server, "echo later = 1 >/etc/lictor.d/later.hcl; truncate -s 5 releases/*/lictor");
+    until(&shop.hub, WORKS);
+
+    reboot(&shop.server, r#"echo 'addresses { dns = "192.0.2.1" }' >/etc/lictor.d/dns.hcl"#);
+    until(&shop.hub, "lictor site read shop | grep 'cannot start.*192.0.2.1'");
+    shop.release(2, ":", r#"addresses { dns = "127.0.0.1" }"#, "-detach");
+    until(&shop.hub, WORKS);
+}
