@@ -107,6 +107,8 @@ fn require(holds: bool, violation: &str) -> Result<(), String> {
 pub fn run(seed: u64, bug: Option<InjectedBug>) -> Report {
     let is_hostile = seed % 3 == 2;
     let mut world = World::new(SimRandom::new(seed), is_hostile, bug);
+    // Half of the seeds begin with a power cut that only one server survives.
+    world.servers.iter_mut().skip(1).for_each(|server| server.is_on = seed.is_multiple_of(2));
     let mut seen = [world.examine(), world.examine()];
     let result = (0..STEPS).try_for_each(|_| world.step(&mut seen, is_hostile));
     let broken = result.and_then(|()| if is_hostile { Ok(()) } else { world.converge() }).err().into_iter().collect();
@@ -190,7 +192,14 @@ impl World {
         self.trace.note(format_args!("event {event} at server {index}"));
         let (server, works) = (&mut self.servers[index], self.random.chance_per_mille(600));
         match event {
-            0 | 1 => server.is_on = works,
+            0 => server.is_on = works,
+            1 if self.random.chance_per_mille(500) => server.is_on = false,
+            // The site's power returns before its uplink does.
+            1 => self
+                .servers
+                .iter_mut()
+                .filter(|it| !it.is_on)
+                .for_each(|it| (it.is_on, it.has_lan, it.has_uplink) = (true, true, false)),
             2 => server.has_lan = works,
             3 => server.has_uplink = works,
             4 if self.random.chance_per_mille(200) => {
@@ -231,7 +240,7 @@ impl World {
             RepairOrder { id: self.random.u64(), action, confirmation: plan.confirmation, accessor: "admin".into() };
         let retires = plan.starts_cluster && self.bug != Some(InjectedBug::NoRetirement);
         if !retires
-            || write(&mut self.hub, Vec::from_iter(retire_clusters_op(state, (SITE, &server.node), broken, &order)))
+            || write(&mut self.hub, Vec::from_iter(retire_clusters_op(state, (SITE, &server.node), broken, &order, 0)))
         {
             self.orders.push((index, order));
         }

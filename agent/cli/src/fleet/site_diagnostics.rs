@@ -81,7 +81,10 @@ fn print_findings(run: &mut Invocation) -> Result<Vec<NodeDiagnostics>, Failure>
     }
     print_in_selected_format(run, &nodes, |nodes| format_nodes(nodes, format_doctor_findings))?;
     if !nodes.iter().any(|node| node.allows_repair == Some(true)) && !run.flags.is_set("node") && !run.wants_json()? {
-        run.print_line("\nThis site cannot be repaired from the hub: no server that has responded permits it with fleet.allow_repair.");
+        run.print_line(
+            "\nThis site cannot be repaired from the hub: no server that has responded permits it.\n\
+             That takes fleet.allow_repair, and operator = \"write\" in any wan.hub_policy.",
+        );
     }
     Ok(nodes)
 }

@@ -2,7 +2,8 @@
 
 use agent_api::site::{RejectedDeviceList, RejectedDeviceView};
 
-use super::site::{print_in_selected_format, request_json};
+use super::site::print_in_selected_format;
+use super::site_repair::request_from_upgraded_hub;
 use crate::client::Call;
 use crate::command::{Failure, Invocation};
 use crate::table::format_columns;
@@ -11,7 +12,7 @@ const PATH: &str = "/v1/sites/rejected";
 
 pub(super) fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    let list: RejectedDeviceList = request_json(run, "listing the rejected devices", Call::get(PATH))?;
+    let list: RejectedDeviceList = request_from_upgraded_hub(run, "listing the rejected devices", Call::get(PATH))?;
     if list.incomplete {
         run.eprint_line("Warning: a hub server did not respond, so devices may be missing.");
     }

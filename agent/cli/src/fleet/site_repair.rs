@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use agent_api::site::{RepairActionView, SiteRepairView};
 use agent_compat::goflag::FlagSpec;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::confirmation::{YES, ask_to_continue};
@@ -67,12 +68,21 @@ fn repair(run: &mut Invocation) -> Result<(), Failure> {
     let order = build_call_with_name("PUT", PATH, &site).with("confirm", &chosen.confirmation);
     request_json::<bool>(run, "ordering the repair", order)?;
     run.print_line(&format!("Server {} has accepted the order. Waiting for it to work.", chosen.node));
-    wait_until_repaired(run, &site, &chosen.node)
+    wait_until_repaired(run, &site, &chosen.node, view.causes.get(&chosen.node).cloned())
 }
 
 fn examine(run: &Invocation, site: &str) -> Result<SiteRepairView, Failure> {
-    let failure = |error: String| Failure::new(format!("Error examining the site: {error}"));
-    match run.client()?.send(build_call_with_name("GET", PATH, site)).map_err(failure)? {
+    request_from_upgraded_hub(run, "examining the site", build_call_with_name("GET", PATH, site))
+}
+
+/// Requests a route that a hub of version 0.8 lacks.
+pub(super) fn request_from_upgraded_hub<T: DeserializeOwned>(
+    run: &Invocation,
+    action: &str,
+    call: Call,
+) -> Result<T, Failure> {
+    let failure = |error: String| Failure::new(format!("Error {action}: {error}"));
+    match run.client()?.send(call).map_err(failure)? {
         response if response.status == 404 && response.body.is_empty() => {
             Err(failure("this command needs lictor 0.9 or later on the hub's servers".to_owned()))
         }
@@ -104,9 +114,9 @@ fn describe(site: &str, view: &SiteRepairView) -> String {
     lines.join("\n")
 }
 
-/// Waits until the site's leader lists the server as healthy.
+/// Waits until the site's leader lists the server as healthy, and prints each new cause that the server reports.
 #[expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "this command has no async runtime")]
-fn wait_until_repaired(run: &mut Invocation, site: &str, node: &str) -> Result<(), Failure> {
+fn wait_until_repaired(run: &mut Invocation, site: &str, node: &str, mut shown: Option<String>) -> Result<(), Failure> {
     let deadline = std::time::Instant::now() + RESULT_TIMEOUT;
     while std::time::Instant::now() < deadline {
         std::thread::sleep(POLL_INTERVAL);
@@ -121,6 +131,11 @@ fn wait_until_repaired(run: &mut Invocation, site: &str, node: &str) -> Result<(
         {
             run.print_line(&format!("Server {node} is healthy, and site {site} is online."));
             return Ok(());
+        }
+        if let Some(cause) = examine(run, site).ok().and_then(|mut view| view.causes.remove(node))
+            && shown.as_ref() != Some(&cause)
+        {
+            run.print_line(&format!("Server {node} {}", shown.insert(cause)));
         }
     }
     Err(Failure::new(format!("Server {node} does not work yet.\n{}", describe(site, &examine(run, site)?))))

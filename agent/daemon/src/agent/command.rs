@@ -276,6 +276,7 @@ async fn start_agent(
             Ok(Some(StartedAgent { agent, retry_join, reenrollment, pid_file }))
         }
         Err(message) => {
+            agent.hub.record_planned_restart().await;
             agent.shutdown().await;
             Err(StartFailure::of_setup(message))
         }

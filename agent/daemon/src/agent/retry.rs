@@ -31,7 +31,7 @@ const BACKOFF_FOR_DATA: Backoff = Backoff::new(Duration::from_secs(5), Duration:
 /// After this time, the supervisor gets to count the failure, because the release may be its cause.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(60);
 
-/// After this time, a fallback that cannot start either makes way for the confirmed release.
+/// After this time, a fallback or a release on trial that cannot start either makes way for the confirmed release.
 const FALLBACK_PATIENCE: Duration = Duration::from_secs(10 * 60);
 
 /// After this many crashes during startup, each further attempt is delayed by [`DELAY_AFTER_CRASHES`].
@@ -93,8 +93,15 @@ impl StartRetries<'_> {
         signals: &mut Signals,
     ) -> Result<Option<ExitReason>, String> {
         let launch = Handover::current().map(|handover| handover.launch.clone()).unwrap_or_default();
+        // A release on trial may be the one that permits the repair.
+        let is_excused = match self.repair {
+            Some(repair) if concerns_data && self.began.elapsed() < FALLBACK_PATIENCE => {
+                repair.has_data_failed_before().await
+            }
+            _ => false,
+        };
         let is_reachable = match self.repair {
-            _ if launch.mode == LaunchMode::Trial => return Err(message),
+            _ if launch.mode == LaunchMode::Trial && !is_excused => return Err(message),
             Some(repair) => repair.report_failed_start(&message, concerns_data).await,
             None => false,
         };

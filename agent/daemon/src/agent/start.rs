@@ -63,6 +63,7 @@ impl Agent {
 
         let mut running = BackgroundTasks { stop: watch::Sender::new(false), tasks: JoinSet::new() };
         let checks = parts.prober.with_agent_tls(agent_tls).unwrap_or_else(|| Arc::clone(&parts.prober));
+        restored.save_start_count().await;
         let local = start_local_state(&settings, &env, role.catalog(), &checks, &mut running).await?;
         let who = settings.gossip.identity.clone();
         let gossip = start_gossip(&settings, &env, bound, &local, &mut running).await?;

@@ -1,6 +1,8 @@
 //! Checks that every key that the schema marks as `Used` changes the loaded configuration, as `settings.txt` describes
 //! it. `tests/real/tests/settings.rs` and the tests of each feature check what the agent then does.
 
+use agent_core::ca::invitation::Invitation;
+use agent_core::digest::Digest;
 use serde_json::{Value, json};
 
 use super::schema::{self, KeySupport, ValueKind};
@@ -42,9 +44,20 @@ fn sample_values(kind: ValueKind) -> Vec<Value> {
     const SAMPLE_KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
     const ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
     const SUITE: &str = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
+    let invitation = Invitation {
+        datacenter: "hub".into(),
+        servers: Vec::new(),
+        authority: Digest::of(b""),
+        id: 1,
+        secret: [0; 16],
+        is_site: true,
+        addresses: vec!["hub".into()],
+        membership: None,
+    };
     match kind {
         ValueKind::Text => [
             "x",
+            &invitation.to_string(),
             "/x",
             "10.1.2.3",
             "77m",

@@ -50,6 +50,9 @@ impl ReleaseDirectory {
     /// only deleted, so that the agent runs while it fetches that file again.
     pub(super) fn verify(&self, selection: &SelectedReleases, part: ReleasePart) -> bool {
         let Some(release) = selection.get(part) else { return true };
+        if part == ReleasePart::Agent && !self.binary_path(release).exists() {
+            return false;
+        }
         let root = self.path().join(release.id.hex());
         self.load_digests(release, part).unwrap_or_default().iter().all(|(name, content)| {
             let path = root.join(name);

@@ -23,6 +23,10 @@ pub(super) enum PendingWork {
     },
 }
 
+/// Exists while the stored data keeps the agent from starting. A new release is then not to blame for that.
+#[derive(Serialize, Deserialize)]
+pub(super) struct DataFailure {}
+
 /// The content of a file.
 pub(super) trait Stored: Serialize + DeserializeOwned + Send + 'static {
     const NAME: &str;
@@ -30,6 +34,10 @@ pub(super) trait Stored: Serialize + DeserializeOwned + Send + 'static {
 
 impl Stored for PendingWork {
     const NAME: &str = "pending.json";
+}
+
+impl Stored for DataFailure {
+    const NAME: &str = "data-failure.json";
 }
 
 impl Stored for SiteIdentity {

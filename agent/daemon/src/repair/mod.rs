@@ -27,7 +27,7 @@ use agent_runtime::env::Env;
 use agent_runtime::task::{spawn, spawn_blocking};
 use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 
-use self::files::{PendingWork, RepairFiles};
+use self::files::{DataFailure, PendingWork, RepairFiles};
 use crate::agent::Settings;
 use crate::config::Config;
 
@@ -99,12 +99,21 @@ impl Repair {
     /// Tells the hub that the agent cannot start. Returns false if this server knows no hub.
     pub async fn report_failed_start(&self, error: &str, concerns_data: bool) -> bool {
         let has_hub = self.identity_for_hub().await.is_some();
+        if has_hub && concerns_data && !self.has_data_failed_before().await {
+            // A disk that rejects this file cannot take a release either.
+            let _ = self.files.store(&DataFailure {}).await;
+        }
         self.set_fault(has_hub.then(|| Fault {
             cause: format!("cannot start: {error}"),
             concerns_data,
             api: Weak::new(),
         }));
         has_hub
+    }
+
+    /// Returns true if the stored data has kept the agent from starting since it last ran.
+    pub async fn has_data_failed_before(&self) -> bool {
+        self.files.load::<DataFailure>().await.is_some()
     }
 
     /// Closes the repair connection, so that the hub does not keep showing the fault.

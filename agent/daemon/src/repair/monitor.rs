@@ -11,7 +11,7 @@ use agent_gossip::Member;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::files::PendingWork;
+use super::files::{DataFailure, PendingWork};
 use super::{Fault, Repair};
 
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,6 +26,11 @@ impl Repair {
     pub(crate) async fn monitor(self: Arc<Self>, api: Arc<Api>) {
         let Api::Server(server) = &*api else { return };
         self.set_fault(None);
+        if self.has_data_failed_before().await
+            && let Err(error) = self.files.remove::<DataFailure>().await
+        {
+            tracing::warn!(%error, "could not record that this server's data is usable again");
+        }
         let stored = self.files.load::<SiteIdentity>().await;
         let mut changed = server.store.watch(&SiteIdentity::topics());
         while stored.is_none() && server.fleet.hubs().is_empty() {

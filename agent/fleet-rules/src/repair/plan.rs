@@ -7,7 +7,7 @@ use agent_core::digest::Digest;
 use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::registry::save_site_op;
 use agent_core::state::State;
-use agent_core::state::tables::DocumentOp;
+use agent_core::state::tables::{DocumentOp, UnixMs};
 use serde::{Deserialize, Serialize};
 
 use super::{RepairOrder, format_cluster_id, printable};
@@ -258,9 +258,14 @@ pub fn retire_clusters_op(
     (name, node): (&str, &str),
     servers: &[ServerCondition],
     order: &RepairOrder,
+    now_ms: UnixMs,
 ) -> Option<DocumentOp> {
     let mut record = state.site(name)?;
     let site = &mut record.content.known;
+    if order.action == RepairAction::Reset {
+        // Like a new device, the site has nothing to interrupt, so it must not wait for a maintenance window.
+        site.device.as_mut()?.since_ms = now_ms;
+    }
     node.clone_into(&mut site.repaired_node);
     let earlier = site.repaired_cluster.replace(format_cluster_id(order.id.into()));
     let known = servers

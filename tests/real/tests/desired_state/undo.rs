@@ -75,7 +75,7 @@ fn an_undo_restores_the_keys_of_the_site_that_the_revision_had_replaced() {
 
     // A later revision that drops a key deletes it.
     hub.run_cli_ok(&["rollout", "start", "1"]);
-    wait_until_converged(&hub, 1);
+    wait_for_key_value(&site, "config/price", "", "1");
     lab.apply(&hub, "");
     wait_until_converged(&hub, 2);
     assert_eq!(read_key(&site, "config/price", ""), "");

@@ -18,7 +18,7 @@ fn a_new_site_takes_the_release_that_its_revision_needs() {
     let fragment = r#"fleet { commands { probe = "true" } } limits { kv_max_value_size = 64 }"#;
     hub.publish("permit", hub.publisher.release().add_config_fragment(fragment));
     let check = r#"assignment "all" { release = "permit" check { name = "probe" args = ["probe"] interval = "1s" } }"#;
-    assert_eq!(hub.apply_text(check, &["-detach", "-timeout=20s"]).0, Some(0));
+    assert_eq!(hub.apply_text(check, &["-detach"]).0, Some(0));
     let nodes = hub.start_site("shop", 1, 1, true);
     hub.wait_until_healthy(1);
     for mut node in nodes {

@@ -24,9 +24,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
-use super::HubDefinitions;
 use super::plan::{NodeConfig, NodePlan};
 use super::source::BundleStatus;
+use super::{HubDefinitions, StoredHubDefinitions};
 
 /// The name of the file in the data directory that stores the `DefinitionSafeguard`. The file exists only while new
 /// definitions from the hub can still be rolled back on this node.
@@ -46,11 +46,9 @@ const API_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a restart waits until it is recorded as planned. Otherwise it counts like any other restart.
 const PLANNED_RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// Loads the `DefinitionSafeguard`, which tracks whether new definitions harm this node, and counts this start in it on
-/// disk.
+/// Loads the `DefinitionSafeguard`, which tracks whether new definitions harm this node, and counts this start in it.
 ///
-/// Repeated starts indicate that the definitions crash the agent. Call this before running the definitions in `stored`,
-/// so that the start is counted even if they cause a crash.
+/// Repeated starts indicate that the definitions crash the agent.
 pub(super) async fn load_safeguard_and_count_start(
     data_dir: Option<&Path>,
     stored: &NodeDefinitions,
@@ -58,8 +56,20 @@ pub(super) async fn load_safeguard_and_count_start(
     let path = data_dir?.join(SAFEGUARD_FILE);
     let read = spawn_blocking(move || serde_json::from_slice::<DefinitionSafeguard>(&std::fs::read(path).ok()?).ok());
     let guard = read.await.ok()??.count_restart(stored, Instant::START);
-    save_safeguard_file(data_dir, guard.as_ref()).await;
+    if guard.is_none() {
+        save_safeguard_file(data_dir, None).await;
+    }
     guard
+}
+
+impl StoredHubDefinitions {
+    /// Saves the count of starts. Call this just before the definitions run: a crash that they cause must count, and
+    /// an earlier failure, such as a missing listen address, must not.
+    pub(in crate::agent) async fn save_start_count(&self) {
+        if self.guard.is_some() {
+            save_safeguard_file(self.data_dir.as_deref(), self.guard.as_ref()).await;
+        }
+    }
 }
 
 impl HubDefinitions {

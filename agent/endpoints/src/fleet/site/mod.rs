@@ -159,6 +159,7 @@ async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bo
     let now_ms = api.env.clock.wall_ms();
     let labels = Some(query::parse_label_selector(request)?).filter(|labels| !labels.is_empty());
     let rejected = rejected::find_requested_device(api, request).await;
+    rejected::prevent_second_leader(api, name, rejected.as_ref()).await?;
     update_documents_and_record_history(api, request, |state| match rejected.clone() {
         Some(DeviceRole::Server(device)) => {
             registry::admit_rejected_device_ops(state, name, device, labels.clone(), replace, now_ms).map_err(api_error)

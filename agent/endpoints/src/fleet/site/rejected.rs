@@ -2,6 +2,7 @@
 
 use agent_api::site::{RejectedDeviceList, RejectedDeviceView, timestamp};
 use agent_fleet_rules::rejected_devices::{DeviceRole, RejectedDevice};
+use agent_fleet_rules::repair::format_cluster_id;
 use agent_http::message::{ApiError, Request, Response};
 
 use crate::ServerApi;
@@ -29,4 +30,20 @@ pub(super) async fn find_requested_device(api: &ServerApi, request: &Request) ->
     let (site, fingerprint) = (request.path_after_route(), request.parameter("fingerprint")?);
     let (devices, _) = api.fleet.rejected_devices(site).await;
     Some(devices.into_iter().find(|device| device.site == site && device.fingerprint() == fingerprint)?.role)
+}
+
+/// Refuses a rejected server without data while its site works. It would start a cluster beside the existing one.
+pub(super) async fn prevent_second_leader(
+    api: &ServerApi,
+    site: &str,
+    device: Option<&DeviceRole>,
+) -> Result<(), ApiError> {
+    let is_empty = matches!(device, Some(DeviceRole::Server(it)) if it.server.cluster == format_cluster_id(0));
+    if is_empty && api.fleet.has_responding_leader(site).await {
+        return Err(ApiError::bad_request(format!(
+            "site {site} has a leader, and this device would start a second cluster: join it with an invitation from \
+             that leader, or first run `lictor site remove {site}` to give up the site's data"
+        )));
+    }
+    Ok(())
 }

@@ -105,7 +105,9 @@ pub(super) async fn order(api: &ServerApi, request: &Request) -> Result<Response
     let order = RepairOrder { id: api.env.random.u64().max(1), action, confirmation: plan.confirmation, accessor };
     let retirement = plan
         .starts_cluster
-        .then(|| retire_clusters_op(&state, (site, &node), &servers, &order).ok_or_else(changed))
+        .then(|| {
+            retire_clusters_op(&state, (site, &node), &servers, &order, api.env.clock.wall_ms()).ok_or_else(changed)
+        })
         .transpose()?;
     let event = Change::for_site(EventKind::RepairOrdered, None, site, &format!("{} on server {node}", action.name()));
     let ops = api.store.read(|state| {

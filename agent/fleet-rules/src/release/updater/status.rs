@@ -57,6 +57,7 @@ impl Updater {
         };
         let outlook = match (wanted == running, self.next_attempt_at()) {
             (true, _) => "is trying it again".to_owned(),
+            (false, Some(_)) if running.name() == wanted.name() => "runs only a part of it".to_owned(),
             (false, Some(_)) => format!("runs {}", running.description()),
             (false, None) => format!("runs {} until the next revision", running.description()),
         };

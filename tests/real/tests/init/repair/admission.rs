@@ -42,9 +42,10 @@ fn a_wiped_till_and_a_spare_with_an_expired_invitation_are_admitted() {
 #[test]
 fn a_site_that_awaited_approval_before_a_restore_is_admitted() {
     let shop = Shop::open("");
-    shop.hub.run_ok("lictor snapshot save before.snap");
+    reboot(&shop.hub, "cp -a raft /run/backup");
+    until(&shop.hub, "lictor invite list");
     let _van = shop.add("van", 3, &format!("-join={}", shop.hub.run_ok("lictor invite -site -approve")));
-    shop.hub.run_ok("lictor snapshot restore before.snap");
+    reboot(&shop.hub, "rm -r raft; cp -a /run/backup raft");
     let device = shop.rejected("van");
     shop.refuses(&format!("site approve {device} van"), "add -label");
     shop.hub.run_ok(&format!("lictor site approve {device} -label=ring=2 van"));

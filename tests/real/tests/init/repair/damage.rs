@@ -16,18 +16,25 @@ fn write_receipts(shop: &Shop) {
 /// Runs `damage` on each `$file` in turn, and repairs the site with the first action that applies unless it heals.
 fn damage_each_file(damage: &str) {
     let shop = Shop::open("-allow-repair");
-    shop.confirm_release(":");
+    shop.confirm_release("[ $1 != agent ] || touch /run/release");
     shop.server.run_ok("lictor services register -name=pos");
     let list =
         format!("cd {DATA}; find . -type f ! -path '*damaged*' ! -name 'agent.[lp][oi][gd]' ! -name '*.corrupt'");
     let (mut done, kind) = (Vec::new(), |file: &str| file.split("snapshot").next().unwrap_or(file).to_owned());
-    while let Some(file) = shop.server.run_ok(&list).lines().find(|file| !done.contains(&kind(file))) {
+    // The record comes last: its loss puts the release on trial again, and further damage would then postpone it.
+    let order = |file: &&str| (file.ends_with("releases/record.json"), file.to_string());
+    while let Some(file) =
+        shop.server.run_ok(&list).lines().filter(|file| !done.contains(&kind(file))).min_by_key(order)
+    {
         done.push(kind(file));
-        reboot(&shop.server, &format!("file={file}; {damage}"));
+        // Otherwise this test's rapid power cuts would look like crashes that the revision causes.
+        let forget_starts = "count=./hub-definitions-guard.json; [ $file = $count ] || rm -f $count";
+        reboot(&shop.server, &format!("rm /run/release; file={file}; {forget_starts}; {damage}"));
         let repair = "{ lictor site read shop | grep 'site repair' &&
             { lictor site repair -yes -action=salvage shop || lictor site repair -yes -action=reset shop; }; false; }";
         let runs_release = "lictor site logs shop | grep '^==> box1.*release r1'";
         until(&shop.hub, &format!(": {file}; {WORKS} && {runs_release} || {repair}"));
+        until(&shop.server, &format!(": {file}; ls /run/release"));
     }
     for expected in ["node-id", "raft/journal", "identity.json", "keyring", "record.json", "config.hcl", "services/"] {
         assert!(done.iter().any(|file| file.contains(expected)), "{expected} is not in {done:?}");
@@ -61,6 +68,9 @@ fn a_repair_says_what_it_loses_asks_keeps_the_files_and_is_audited() {
     let (_till, _stolen) = (shop.add_till("till", 11), shop.add_till("stolen", 12));
     shop.refuses("site repair -yes -action=reset shop", "no server reports that it is broken");
     write_receipts(&shop);
+    // The site is now older than the rollout of the first revision.
+    shop.hub.run_ok("lictor rollout undo; lictor rollout start 1");
+    until(&shop.hub, WORKS);
     shop.server.run_ok("lictor revoke stolen");
     until(&shop.server, &format!("grep -q Revocation {DATA}/repair/identity.json"));
     reboot(&shop.server, FLIP_BIT);
@@ -72,6 +82,9 @@ fn a_repair_says_what_it_loses_asks_keeps_the_files_and_is_audited() {
     shop.server.run_ok(&format!("lictor kv get first; ls {DATA}/raft/damaged.*; grep RepairEvent /run/audit*"));
     shop.wait_for_node("till");
 
+    shop.hub.run_ok(
+        "hour=$(date -ud 12hours +%H); lictor site window write -start=$hour:00 -end=$hour:30 -time-zone=UTC closed",
+    );
     reboot(&shop.server, "truncate -s 10 raft/*");
     until(&shop.hub, "lictor site repair shop | grep \"Loses the site's own keys\"");
     shop.hub.run_ok("lictor site repair -action=reset -yes shop");
@@ -111,4 +124,30 @@ fn a_server_that_cannot_start_gets_signed_releases() {
     until(&shop.hub, "lictor site read shop | grep 'cannot start.*192.0.2.1'");
     shop.release(2, ":", r#"addresses { dns = "127.0.0.1" }"#, "-detach");
     until(&shop.hub, WORKS);
+}
+
+#[test]
+fn a_signed_fragment_permits_the_repair_of_a_server_that_is_already_damaged() {
+    let shop = Shop::open("");
+    write_receipts(&shop);
+    reboot(&shop.server, FLIP_BIT);
+    until(&shop.hub, "lictor site repair shop | grep 'does not permit repairs'");
+    shop.release(1, ":", "fleet { allow_repair = true }", "-detach");
+    until(&shop.hub, "lictor site repair shop | grep 'Loses all later writes'");
+    shop.hub.run_ok("lictor site repair -action=salvage -yes shop; lictor kv get -datacenter=shop first");
+}
+
+#[test]
+fn a_late_listen_address_does_not_count_against_a_new_revision() {
+    let shop = Shop::open("");
+    shop.hub.run_ok(
+        r#"echo 'assignment "pos" { service { name = "pos" } }' >fleet/pos.hcl; lictor fleet apply -detach fleet"#,
+    );
+    until(&shop.hub, "lictor catalog services -datacenter=shop | grep pos");
+    reboot(&shop.server, r#"echo 'addresses { dns = "192.0.2.1" }' >/etc/lictor.d/dns.hcl"#);
+    // The third of these lines follows the fourth attempt.
+    until(&shop.server, &format!("[ $(grep -c 'Error starting agent; retrying' {DATA}/agent.log) -ge 3 ]"));
+    shop.server.run_ok("ip address add 192.0.2.1/32 dev lo");
+    until(&shop.hub, WORKS);
+    assert!(!shop.server.run_ok(&format!("cat {DATA}/agent.log")).contains("restarted repeatedly"));
 }

@@ -38,4 +38,7 @@ fn servers_that_return_after_a_recovery_stop_and_can_rejoin() {
     }
     until(&shop.hub, has_three_voters);
     assert_eq!(shop.server.run_ok("lictor kv get -stale receipt"), "kept");
+
+    reboot(&shop.server, "rm -r ./*");
+    shop.refuses(&format!("site replace {} shop", shop.rejected("box1")), "would start a second cluster");
 }
