@@ -80,7 +80,11 @@ fn report_memory_shortage(api: &Api, level: Level, limit_bytes: u64) {
 fn resident_memory(status: &File) -> io::Result<ResidentMemory> {
     let mut text = [0; 4096];
     let length = status.read_at(&mut text, 0)?;
-    let text = String::from_utf8_lossy(&text[..length]);
+    parse_memory_use(&String::from_utf8_lossy(&text[..length]))
+}
+
+/// Counts swapped pages as resident, because they return whenever the agent reads its state.
+fn parse_memory_use(text: &str) -> io::Result<ResidentMemory> {
     let bytes = |field: &str| {
         let value = text.lines().find_map(|line| line.strip_prefix(field))?;
         Some(value.trim().trim_end_matches(" kB").parse::<u64>().ok()? << 10)
@@ -88,12 +92,20 @@ fn resident_memory(status: &File) -> io::Result<ResidentMemory> {
     let total_bytes =
         bytes("VmRSS:").ok_or_else(|| io::Error::other("/proc/self/status does not report memory usage (VmRSS)"))?;
     // Linux has reported this field since version 4.5.
-    Ok(ResidentMemory { total_bytes, file_bytes: bytes("RssFile:").unwrap_or(0) })
+    Ok(ResidentMemory {
+        total_bytes: total_bytes + bytes("VmSwap:").unwrap_or(0),
+        file_bytes: bytes("RssFile:").unwrap_or(0),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn swapped_pages_count_toward_the_limit() {
+        assert_eq!(parse_memory_use("VmRSS:\t 3 kB\nVmSwap:\t 4 kB\n").unwrap().total_bytes, 7 << 10);
+    }
 
     #[test]
     fn resident_memory_is_read_from_procfs() {
