@@ -32,6 +32,11 @@ pub struct HubDefinitionsStatus {
     pub blocked_checks: BTreeSet<CheckId>,
 }
 
+fn has_default_id(check: &CheckSpec) -> bool {
+    let suffix = check.id.strip_prefix(&format!("service:{}", check.service_id));
+    suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(':'))
+}
+
 impl LocalState {
     /// Registers and deregisters services and checks to match the definitions that the hub assigned. Unchanged checks
     /// are not touched.
@@ -54,7 +59,10 @@ impl LocalState {
             .iter()
             .filter(|(id, found)| found.source == DefinitionSource::Hub && !services.contains(*id));
         gone.map(|(id, _)| id.clone()).collect::<Vec<_>>().iter().for_each(|id| self.remove_service(id));
-        for spec in nested.into_iter().chain(assigned.checks.iter().cloned()) {
+        // The first check with an ID wins. Write access to one service must not suffice to displace a check of the
+        // node, or one that is named after another service.
+        nested.sort_by_key(|spec| !has_default_id(spec));
+        for spec in assigned.checks.iter().cloned().chain(nested) {
             let id = spec.id.clone();
             let result =
                 if checks.contains(&id) { Err(Refusal::DuplicateCheck) } else { self.put_check_from_hub(now, spec) };

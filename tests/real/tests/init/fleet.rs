@@ -125,3 +125,20 @@ fn a_hub_and_sites_with_client_agents_can_be_set_up_from_one_disk_image() {
     wait_for_revision(&till, "two");
     retry_script_until_success(hub, &format!("lictor catalog services -datacenter={name} | grep pos"));
 }
+
+#[test]
+fn a_check_of_a_service_cannot_displace_that_of_the_node_or_of_another_service() {
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let [hub, shop] = [("hub1", 2), ("shop", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
+    hub.run_ok(&format!("lictor init -start -datacenter=hub; {SET_TOKEN_ENV_COMMAND}"));
+    shop.run_ok(&format!("lictor init -start -join={}", hub.run_ok("lictor invite -site")));
+    hub.run_ok(
+        r#"mkdir fleet; echo 'assignment "all" {
+             service { name = "app" checks = [{ id = "disk", ttl = "1h" }, { id = "service:db", ttl = "1h" }] }
+             service { name = "db" check { ttl = "1h" notes = "kept" } }
+             check { id = "disk" name = "disk" ttl = "1h" notes = "kept" }
+           }' >fleet/all.hcl; lictor fleet apply -detach fleet"#,
+    );
+    let checks = "curl -s localhost:8500/v1/agent/checks?token=$(cat /etc/lictor.d/management.token)";
+    retry_script_until_success(&shop, &format!("[ $({checks} | grep -o kept | wc -l) = 2 ]"));
+}
