@@ -10,12 +10,13 @@ usage() {
 Usage: sh install.sh [OPTION...] [DIRECTORY_OR_URL]
 
 Installs lictor, its bundled plugins and its service from a release, by default the one in this script's directory.
-An upgrade keeps the configuration and the data, and restarts a running agent.
+An upgrade keeps the configuration and the data, and restarts a running agent if any file has changed.
 
   --flavor=full|edge       The edge binary is smaller, and cannot compile plugins. The default is the installed flavor,
                            or else edge on a host with up to 512 MiB of memory.
   --root=DIRECTORY         Install into the root file system of a disk image, and start nothing.
   --arch=x86_64|aarch64    The architecture of that image. The default is this host's.
+  --uninstall              Stop and remove lictor. Keeps the configuration, the data and the user.
 END
 }
 
@@ -23,6 +24,9 @@ SMALL_HOST_KIB=524288
 # Paths are relative to the root directory, and contain no spaces.
 CONFIG=etc/lictor.d
 FLAVOR_RECORD=usr/lib/lictor/flavor
+FILE_RECORD=usr/lib/lictor/files
+# Exists from a change of the files until the agent has been restarted.
+RESTART_MARKER=usr/lib/lictor/restart-needed
 PENDING=.lictor-new
 
 fail() {
@@ -55,12 +59,13 @@ clean_up() {
 }
 
 parse_arguments() {
-  release='' root='' architecture='' flavor=''
+  release='' root='' architecture='' flavor='' uninstalls=''
   for argument; do
     case $argument in
     --flavor=full | --flavor=edge) flavor=${argument#*=} ;;
     --root=?*) root=${argument#*=} ;;
     --arch=?*) architecture=${argument#*=} ;;
+    --uninstall) uninstalls=1 ;;
     -h | --help) usage && exit ;;
     -* | '') fail "invalid argument '$argument': see sh install.sh --help" ;;
     *)
@@ -198,6 +203,8 @@ unpack_release() {
   attempt "write to $root/usr" mkdir -p "$work/common/usr/bin" "$work/$init"
   attempt "write to $root/usr" mv "$work/$binary" "$work/common/usr/bin/lictor"
   attempt "write to $root/usr" append_line "$flavor" "$work/common/$FLAVOR_RECORD"
+  files=$(for tree in common "$init"; do (cd "$work/$tree" && find . ! -type d); done | sort)
+  attempt "write to $root/usr" append_line "$files" "$work/common/$FILE_RECORD"
 }
 
 append_line() { # LINE FILE
@@ -230,8 +237,18 @@ stage() { # FILE PATH
   [ -L "$2$PENDING" ] || attempt "write $root/$2" sync "$2$PENDING"
 }
 
+is_installed() { # FILE PATH
+  if [ -L "$1" ]; then
+    [ "$(readlink "$1")" = "$(readlink "$2")" ]
+  else
+    cmp -s "$1" "$2" 2>/dev/null && { [ ! -x "$1" ] || [ -x "$2" ]; }
+  fi
+}
+
 stage_tree() { # DIRECTORY
-  for path in $(cd "$1" && find . ! -type d | sort -r); do stage "$1/$path" "${path#./}"; done
+  for path in $(cd "$1" && find . ! -type d | sort -r); do
+    is_installed "$1/$path" "$path" || stage "$1/$path" "${path#./}"
+  done
 }
 
 # A host that has any configuration keeps it, and its data directory, as they are.
@@ -300,6 +317,7 @@ set_owners() {
 
 commit() {
   trap '' HUP INT TERM
+  [ -z "$pending" ] || attempt "write $root/$RESTART_MARKER" touch $RESTART_MARKER
   for path in $pending; do attempt "replace $root/$path" mv -f "$path$PENDING" "$path"; done
   # A renamed file keeps the SELinux label of the directory in which it was created.
   # shellcheck disable=SC2086
@@ -326,7 +344,37 @@ find_running_service() {
   esac
 }
 
+uninstall() {
+  if [ ! -f $FILE_RECORD ]; then
+    ! exists usr/bin/lictor || fail "$root/$FILE_RECORD is missing: install this release first, and then uninstall it"
+    echo "lictor is not installed."
+    return
+  fi
+  for service in lictor-init lictor; do
+    if [ -z "$root" ] && [ -d run/systemd/system ] && [ -e usr/lib/systemd/system/$service.service ]; then
+      attempt "stop $service" systemctl stop $service
+    elif [ -z "$root" ] && [ -e etc/init.d/$service ]; then
+      # procd reports an error for a service that does not run, so the agent's state is checked below.
+      /etc/init.d/$service stop >/dev/null 2>&1 || true
+    fi
+  done
+  find_running_service
+  [ -z "$restart" ] || fail "the agent is still running: stop it, and run this command again"
+  # shellcheck disable=SC2046 # Each word is a path.
+  attempt "remove lictor" rm -f $(cat $FILE_RECORD) $RESTART_MARKER etc/runlevels/*/lictor etc/rc.d/[SK]??lictor \
+    etc/systemd/system/*.wants/lictor.service
+  rm $FILE_RECORD
+  rmdir usr/lib/lictor/plugins usr/lib/lictor usr/share/lictor/systemd usr/share/lictor 2>/dev/null || true
+  [ -n "$root" ] || [ ! -d run/systemd/system ] || attempt "reload systemd's units" systemctl daemon-reload
+  echo "Uninstalled lictor. The configuration in $root/$CONFIG, the data and the user remain."
+  [ $init != none ] || echo "If an agent is running, stop it."
+}
+
 finish() {
+  if [ ! -e $RESTART_MARKER ]; then
+    echo "lictor $version ($flavor, $architecture) is already installed. Nothing was changed."
+    return
+  fi
   echo "Installed lictor $version ($flavor, $architecture) as $root/usr/bin/lictor."
   [ "$flavor" = full ] || echo "The edge binary runs only bundled and precompiled plugins. To change that, use --flavor=full."
   [ $init != none ] || echo "No service was installed, because there is no systemd, OpenRC or procd."
@@ -343,6 +391,7 @@ finish() {
     echo "  lictor init -start                     # the first server, or a hub"
     echo "  lictor init -start -join=INVITATION    # any other host; \`lictor invite\` prints an invitation"
   fi
+  rm $RESTART_MARKER
 }
 
 main() {
@@ -352,11 +401,15 @@ main() {
   work='' pending='' new_directories=''
   parse_arguments "$@"
   choose_architecture
-  locate_release
+  [ -n "$uninstalls" ] || locate_release
   enter_root
   for tool in awk gzip sha256sum tar; do has $tool || fail "installing requires $tool"; done
   reject_package
   detect_init_system
+  if [ -n "$uninstalls" ]; then
+    uninstall
+    return
+  fi
 
   trap clean_up EXIT
   trap 'exit 1' HUP INT TERM

@@ -142,6 +142,7 @@ def join_as_site(device: Device, hub: Server, invitation: str) -> None:
     passed("the same after a power cut")
 
     before = device.unit("lictor", "MainPID")
+    device.machine.shell("echo >>/usr/lib/lictor/first-boot")
     printed = device.install()
     assert device.unit("lictor", "MainPID") not in (before, "0"), printed
     until("the site after the upgrade", lambda: hub.get("catalog/nodes?dc=shop-1"))

@@ -62,6 +62,7 @@ class Installation(Case):
         self.succeeds(self.on_host())
         self.assertIn('data_dir = "/srv/lictor"', self.root.read("etc/lictor.d/lictor.hcl"))
         self.assertEqual(self.root.access("srv/lictor"), "root:root 700")
+        self.assertLessEqual({"/etc/lictor.d/", "/srv/lictor/"}, set(self.root.read("lib/upgrade/keep.d/lictor").split()))
         self.assertIn("USE_PROCD", self.root.read("etc/rc.d/S96lictor-init"))
 
     def test_an_upgrade_keeps_the_configuration_the_data_and_other_plugins(self) -> None:
@@ -84,10 +85,28 @@ class Installation(Case):
         self.root.write("run/systemd/system/unit", "")
         for script, restarts in [('[ "$2" != is-active ]', False), ("", True)]:
             self.root.mock("usr/bin/systemctl", script)
+            self.root.write("usr/bin/lictor", "older")
             self.succeeds(self.on_host())
             self.assertEqual("restart lictor" in self.root.read("calls"), restarts)
         self.root.mock("usr/bin/systemctl", '[ "$1" != restart ]')
+        self.assertIn("Nothing was changed", self.succeeds(self.on_host()))
+        self.root.write("usr/bin/lictor", "older")
         self.assertIn("the agent did not restart", self.on_host().stderr)
+        self.root.mock("usr/bin/systemctl")
+        self.assertIn("Restarted the agent", self.succeeds(self.on_host()))
+
+    def test_an_uninstall_stops_the_agent_and_keeps_what_it_did_not_install(self) -> None:
+        self.root.write("run/systemd/system/unit", "")
+        self.root.mock("usr/bin/systemctl", '[ "$2" != is-active ]')
+        self.succeeds(self.on_host())
+        kept = ["etc/lictor.d/lictor.hcl", "usr/lib/lictor/plugins/own.wasm", "var/lib/lictor/node-id"]
+        for name in [*kept, "etc/systemd/system/multi-user.target.wants/lictor.service"]:
+            self.root.write(name, "mine")
+        self.assertIn("Uninstalled", self.succeeds(self.on_host("--uninstall")))
+        self.assertIn("stop lictor\n", self.root.read("calls"))
+        left = self.root.run("find", "etc", "usr", "var", "!", "-type", "d", "-path", "*lictor*").stdout
+        self.assertEqual(sorted(left.split()), kept)
+        self.assertIn("not installed", self.succeeds(self.on_host("--uninstall")))
 
     def test_openrc_and_procd_restart_a_running_agent(self) -> None:
         self.root.add_init_system("openrc")
