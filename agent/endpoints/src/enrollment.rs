@@ -3,6 +3,7 @@
 
 use agent_cluster::ServerError;
 use agent_cluster::acl::UnknownToken;
+use agent_cluster::ca::server_certificate::cross_sign_by_former_cas;
 use agent_cluster::ca::{
     EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential, agent_certificate_names, validity_from_now,
 };
@@ -137,7 +138,14 @@ pub(crate) async fn issue_certificate(
     }
     let validity = validity_from_now(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
     let certificate = signer.sign(public_key, &names, validity)?;
-    tracing::info!(node = request.node, server = request.server, credential = grant.name(), "issued a certificate");
+    let invitation = request.invitation.as_ref().map(|invitation| format!("{:016x}", invitation.id));
+    tracing::info!(
+        node = request.node,
+        server = request.server,
+        credential = grant.name(),
+        invitation,
+        "issued a certificate"
+    );
     let hub_cas = api.store.read(|state| {
         state.hubs().filter_map(|(name, hub)| Some((name.to_owned(), hub.cas.first()?.fingerprint()))).collect()
     });
@@ -285,5 +293,7 @@ async fn sign_https_certificate(
         let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
         return Ok(signer.sign(public_key, &names, validity_from_now(now_ms, lifetime))? + root.cross_signed.as_str());
     }
-    Ok(agent_ca.sign(public_key, &names, validity_from_now(now_ms, lifetime))?)
+    let (former, validity) = (api.store.read(State::former_ca_records), validity_from_now(now_ms, lifetime));
+    let cross_signed = cross_sign_by_former_cas(&former, agent_ca, validity).map_err(unavailable_error)?;
+    Ok(agent_ca.sign(public_key, &names, validity)? + cross_signed.as_str())
 }

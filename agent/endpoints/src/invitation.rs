@@ -104,6 +104,15 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
     let until_ms = api.env.clock.wall_ms().saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     store_invitation(api, &wanted, extra, id, Digest::of(&secret), until_ms).await?;
+    let accessor = request.authorizer.resolved_token().map(|token| token.accessor.clone());
+    tracing::info!(
+        invitation = format!("{id:016x}"),
+        accessor,
+        server = wanted.server,
+        wan = wanted.wan,
+        site = wanted.site,
+        "created an invitation"
+    );
     let membership = (!wanted.site).then(|| settings_for_invitee(api, &wanted, extra));
     let (datacenter, mut addresses) = (api.identity.datacenter.clone(), wanted.addresses);
     if addresses.is_empty() && wanted.site {

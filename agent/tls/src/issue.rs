@@ -267,6 +267,10 @@ fn uri_name(uri: &str) -> Result<SanType, IssuanceError> {
 
 fn base_certificate_params(common_name: &str, validity: Validity) -> Result<CertificateParams, IssuanceError> {
     let mut wanted = CertificateParams::default();
+    // rcgen would derive the serial number from the key, which a renewal keeps. The first byte keeps it positive.
+    let mut serial = [0x40; 20];
+    ring::default_provider().secure_random.fill(&mut serial[1..]).map_err(|_| IssuanceError::Signing)?;
+    wanted.serial_number = Some(rcgen::SerialNumber::from_slice(&serial));
     wanted.distinguished_name = DistinguishedName::new();
     wanted.distinguished_name.push(DnType::CommonName, common_name);
     (wanted.not_before, wanted.not_after) =

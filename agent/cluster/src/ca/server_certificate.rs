@@ -100,16 +100,13 @@ impl CertificateInputs {
         now_ms: u64,
         lifetime: Duration,
     ) -> Result<String, OwnCertificateError> {
-        let read = |ca: &AgentCa| issue::SigningCa::read(ca.certificate.as_bytes(), ca.private_key.as_bytes());
-        let (signer, current_ca) = (read(&self.current)?, &self.current.certificate);
+        let (signer, current_ca) = (read_ca(&self.current)?, &self.current.certificate);
         let (names, validity) =
             (agent_certificate_names(node, true, datacenter, domain), validity_from_now(now_ms, lifetime));
         let mut chain = signer.sign(&key.public_key_der(), &names, validity)? + current_ca.as_str();
         // Put the cross-signed certificates before the former CAs, because some verifiers consider only the start of the
         // chain when they build certification paths.
-        for former in &self.former {
-            chain.push_str(&read(&former.ca())?.cross_sign(&signer, validity)?);
-        }
+        chain.push_str(&cross_sign_by_former_cas(&self.former, &signer, validity)?);
         for former in &self.former {
             // Send the former CA's certificate in the TLS handshake too. An agent may join with an invitation from before
             // the CA rotation. That invitation has only a digest of the former CA, so the agent must find the CA's full
@@ -118,6 +115,22 @@ impl CertificateInputs {
         }
         Ok(chain)
     }
+}
+
+fn read_ca(ca: &AgentCa) -> Result<issue::SigningCa, issue::ParseError> {
+    issue::SigningCa::read(ca.certificate.as_bytes(), ca.private_key.as_bytes())
+}
+
+/// Returns the PEM certificates with which a peer that trusts only a former CA accepts what `signer` has issued.
+///
+/// # Errors
+/// A former CA is invalid.
+pub fn cross_sign_by_former_cas(
+    former: &[FormerCa],
+    signer: &issue::SigningCa,
+    validity: issue::Validity,
+) -> Result<String, OwnCertificateError> {
+    former.iter().map(|former| Ok(read_ca(&former.ca())?.cross_sign(signer, validity)?)).collect()
 }
 
 /// Issues and renews this server's certificate. Also keeps the digest of the server's public key in the replicated

@@ -69,3 +69,25 @@ fn a_client_rejoins_after_the_hub_is_restored_on_a_new_server_with_the_same_goss
     new.run_ok(&format!("echo {token} >/etc/lictor.d/management.token; lictor join 10.88.0.3"));
     retry_script_until_success(&client, &format!("lictor kv get -token={token} key"));
 }
+
+#[test]
+fn openssl_accepts_a_renewed_https_certificate_with_the_former_ca() {
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let [hub, host] = [("hub1", 2), ("web", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
+    hub.run_ok(&format!("{START_HUB_COMMAND} -hcl='auto_encrypt {{ allow_tls = true }}'; {SET_TOKEN_ENV_COMMAND}"));
+    let own_chain = "cat /var/lib/lictor/tls/server*.pem | sed -n '/BEGIN CERT/,/END CERT/p'";
+    let (chain, serial) = (hub.run_ok(own_chain), hub.run_ok(&format!("{own_chain} | openssl x509 -noout -serial")));
+    std::fs::write(host.home().join("ca.pem"), &chain[chain.rfind("-----BEGIN").unwrap()..]).unwrap();
+    let (key, token) =
+        (hub.run_ok("grep ^encrypt /etc/lictor.d/init-secrets.hcl"), hub.run_ok("cat $CONSUL_HTTP_TOKEN_FILE"));
+    host.run_ok(&format!(
+        r#"lictor agent -data-dir=data -datacenter=hub -retry-join=10.88.0.2 -hcl='{key} ca_file = "ca.pem"
+           verify_outgoing = true verify_server_hostname = true auto_encrypt {{ tls = true }} ports {{ https = 8501 }}
+           acl {{ enabled = true tokens {{ agent = "{token}" }} }}' &>/var/lib/lictor/agent.log &"#
+    ));
+    let connect = "openssl s_client -connect 127.0.0.1:8501 -CAfile ca.pem -verify_return_error </dev/null >shown";
+    retry_script_until_success(&host, &format!("{connect} && openssl x509 <shown >before"));
+    hub.run_ok("lictor operator ca rotate");
+    retry_script_until_success(&host, &format!("{connect} && ! openssl x509 <shown | cmp before"));
+    retry_script_until_success(&hub, &format!("{own_chain} | openssl x509 -noout -serial | grep -v {serial}"));
+}
