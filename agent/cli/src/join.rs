@@ -2,6 +2,8 @@
 
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
+use agent_core::ca::invitation::looks_like_invitation;
+use agent_core::secret::HIDDEN;
 
 use super::client::Call;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -33,7 +35,9 @@ fn join(run: &mut Invocation) -> Result<(), Failure> {
         }
         match client.send_expecting_200(call) {
             Ok(_) => joined += 1,
-            Err(error) => run.eprint_line(&format!("Error joining address '{address}': {error}")),
+            Err(error) => {
+                run.eprint_line(&without_invitation(format!("Error joining address '{address}': {error}"), &address))
+            }
         }
     }
     if joined == 0 {
@@ -41,4 +45,12 @@ fn join(run: &mut Invocation) -> Result<(), Failure> {
     }
     run.print_line(&format!("Successfully joined cluster by contacting {joined} nodes."));
     Ok(())
+}
+
+/// Hides `address` if it is an invitation, also where the message quotes the request's URL.
+fn without_invitation(message: String, address: &str) -> String {
+    if !looks_like_invitation(address) {
+        return message;
+    }
+    message.replace(address.trim(), HIDDEN).replace(&escape_path(address), HIDDEN)
 }

@@ -205,9 +205,13 @@ impl Default for FleetSettings {
 }
 
 impl FleetSettings {
-    /// Applies `HTTPS_PROXY` and `NO_PROXY`.
+    /// Applies `HTTPS_PROXY` and `NO_PROXY`, unless a proxy is configured.
     pub fn with_proxy_from_env(self) -> FleetSettings {
-        FleetSettings { proxy: ProxySettings::from_env(), ..self }
+        if self.proxy == ProxySettings::default() {
+            FleetSettings { proxy: ProxySettings::from_env(), ..self }
+        } else {
+            self
+        }
     }
 }
 

@@ -55,11 +55,22 @@ pub struct ProxySettings {
 impl ProxySettings {
     /// Reads `HTTPS_PROXY` and `NO_PROXY`. If a variable is unset or empty, its lowercase form is read instead.
     pub fn from_env() -> ProxySettings {
+        let [url, no_proxy] = ProxySettings::environment_variables();
+        ProxySettings::new(&url, &no_proxy)
+    }
+
+    /// Returns the two values that [`ProxySettings::from_env`] reads.
+    pub fn environment_variables() -> [String; 2] {
         let read = |names: [&str; 2]| {
             let value = names.into_iter().filter_map(std::env::var_os).find(|value| !value.is_empty());
             value.unwrap_or_default().to_string_lossy().into_owned()
         };
-        ProxySettings::new(&read(["HTTPS_PROXY", "https_proxy"]), &read(["NO_PROXY", "no_proxy"]))
+        [["HTTPS_PROXY", "https_proxy"], ["NO_PROXY", "no_proxy"]].map(read)
+    }
+
+    /// Returns true if the proxy's URL is malformed.
+    pub fn is_malformed(&self) -> bool {
+        matches!(self.proxy, Some(Err(_)))
     }
 
     /// Creates the settings. `url` is empty or `[http://][USER:PASSWORD@]HOST[:PORT]`. `no_proxy` is a comma-separated

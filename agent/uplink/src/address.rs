@@ -23,3 +23,9 @@ impl AllowList {
         }
     }
 }
+
+/// Converts the IPv4-mapped address, as which a dual-stack socket reports an IPv4 peer.
+pub(crate) fn unmapped(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}

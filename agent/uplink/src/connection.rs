@@ -17,7 +17,7 @@ use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use crate::address::AllowList;
+use crate::address::{AllowList, unmapped};
 use crate::liveness::Silence;
 use crate::priority::{TrafficClass, TunnelTracker, build_prioritized_stream};
 use crate::{ConnectionOutcome, StreamError};
@@ -208,7 +208,7 @@ impl Uplink {
 
     /// The current address of the other side, or the proxy's address if the connection goes through a proxy.
     pub fn address(&self) -> SocketAddr {
-        self.shared.connection.remote_address()
+        unmapped(self.shared.connection.remote_address())
     }
 
     /// Returns the connection's traffic counters.

@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::address::AllowList;
+use crate::address::{AllowList, unmapped};
 use crate::config::{Config, PENDING_CONNECTIONS_MAX};
 use crate::connection::{NetworkPath, Uplink};
 use crate::dial::Dialer;
@@ -91,7 +91,7 @@ impl QuicEndpoint {
         let listener = self.config.env.network.listen(&ListenAddress::Tcp(address)).await?;
         let (tx, allowed) = (self.tcp_tx.clone(), self.config.allowed.clone());
         let admit = move |_: &mut JoinSet<()>, stream, from: Option<SocketAddr>| {
-            let Some(from) = from else { return };
+            let Some(from) = from.map(unmapped) else { return };
             match allowed.check(from) {
                 // If the queue is full, the connection is closed and the site retries later.
                 Ok(()) => _ = tx.try_send((IncomingTransport::Tcp(stream), from)),
@@ -160,7 +160,7 @@ impl QuicEndpoint {
         loop {
             tokio::task::coop::consume_budget().await;
             let incoming = self.endpoint.accept().await?;
-            let from = incoming.remote_address();
+            let from = unmapped(incoming.remote_address());
             if let Err(cause) = self.config.allowed.check(from) {
                 tracing::debug!("rejected a WAN connection: {cause}");
                 incoming.refuse();

@@ -40,7 +40,7 @@ impl CertificateFile {
     }
 
     /// The certificate that a server issued for itself.
-    pub(crate) fn for_server(data_dir: &Path) -> CertificateFile {
+    pub fn for_server(data_dir: &Path) -> CertificateFile {
         CertificateFile { path: data_dir.join("tls").join("server.pem") }
     }
 

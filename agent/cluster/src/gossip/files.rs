@@ -135,9 +135,7 @@ impl GossipFiles {
                 return Vec::new();
             }
         };
-        // Skip other lines, because Consul writes this file as a log with several kinds of lines.
-        let living = text.lines().filter_map(|line| line.strip_prefix("alive: "));
-        living.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect()
+        parse_peers(&text)
     }
 
     fn store_peers(&self, text: Option<&str>) -> io::Result<()> {
@@ -146,6 +144,18 @@ impl GossipFiles {
             None => mirrored::remove(&self.peers),
         }
     }
+}
+
+fn parse_peers(text: &str) -> Vec<SocketAddr> {
+    // Skip other lines, because Consul writes this file as a log with several kinds of lines.
+    let living = text.lines().filter_map(|line| line.strip_prefix("alive: "));
+    living.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect()
+}
+
+/// Returns the members that the agent in `data_dir` last knew. Does blocking I/O, but repairs and logs nothing.
+pub fn known_members(data_dir: &Path) -> Vec<SocketAddr> {
+    let bytes = agent_runtime::durable_file::read_bounded(&GossipFiles::in_data_dir(data_dir).peers);
+    parse_peers(&String::from_utf8_lossy(&bytes.unwrap_or_default()))
 }
 
 /// Saves the peers on every change, until the channel closes. The file is left unchanged if the agent loses all its

@@ -42,7 +42,8 @@ use self::latest_value::LatestValue;
 
 pub use addresses::resolve;
 pub use files::{
-    KeyError, KeyringError, KeyringParseError, decode_key, encode_key, has_keyring, replace_keyring, save_keyring,
+    KeyError, KeyringError, KeyringParseError, decode_key, encode_key, has_keyring, known_members, replace_keyring,
+    save_keyring,
 };
 pub use handle::{GossipError, GossipHandle, JoinError, Roster};
 pub use settings::{MemberIdentity, PoolSettings, RetryJoin};

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use agent_compat::goflag::ParsedFlags;
@@ -21,11 +22,11 @@ const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Waits until there is a new advertise address, and returns it so that the agent can restart with that address.
 /// `given` holds the agent's flags, and `network` is the agent's current network configuration.
-pub async fn wait_for_new_address(given: &ParsedFlags, network: &NetworkConfig) -> IpAddr {
+pub async fn wait_for_new_address(given: &ParsedFlags, network: &NetworkConfig, data_dir: Option<PathBuf>) -> IpAddr {
     if network.is_fallback {
         wait_for_first_address(given).await
     } else {
-        wait_for_replacement_address(given, network.advertise).await
+        wait_for_replacement_address(given, network.advertise, data_dir).await
     }
 }
 
@@ -41,11 +42,15 @@ async fn wait_for_first_address(given: &ParsedFlags) -> IpAddr {
 
 /// Waits until the host loses `current`, and returns the replacement. Never resolves if the advertise address is set
 /// explicitly.
-async fn wait_for_replacement_address(given: &ParsedFlags, current: IpAddr) -> IpAddr {
+async fn wait_for_replacement_address(given: &ParsedFlags, current: IpAddr, data_dir: Option<PathBuf>) -> IpAddr {
     let mut addresses = HostAddressWatcher::listen();
     loop {
-        // Keep the advertised address while the host has it, even if the host gains another address.
-        let is_gone = spawn_blocking(move || is_address_unassigned(current)).await.unwrap_or(false);
+        // Keep the advertised address while the host has it, unless the members' interface has come up late.
+        let data_dir = data_dir.clone();
+        let is_misplaced = move |path: PathBuf| config::are_members_on_another_interface(&path, current);
+        let is_gone = spawn_blocking(move || is_address_unassigned(current) || data_dir.is_some_and(is_misplaced))
+            .await
+            .unwrap_or(false);
         if is_gone && let Some(address) = resolve_advertise_address(given).await.filter(|address| *address != current) {
             return address;
         }

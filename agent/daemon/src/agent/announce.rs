@@ -10,8 +10,8 @@ use super::host_addresses::HostAddressWatcher;
 use crate::auto_join::server_mdns_attributes;
 
 /// Answers multicast DNS queries for this server, whose gossip address is `gossip`. Runs until the future is dropped.
-pub(super) async fn run(api: Arc<ServerApi>, gossip: SocketAddr) {
-    let announcement = match Announcement::new(&api.identity.node_id, gossip) {
+pub(super) async fn run(api: Arc<ServerApi>, gossip: SocketAddr, bind: SocketAddr) {
+    let announcement = match Announcement::new(&api.identity.node_id, gossip, bind.ip().is_unspecified()) {
         Ok(announcement) => announcement,
         Err(error) => return tracing::error!(%error, "could not announce this server over multicast DNS"),
     };

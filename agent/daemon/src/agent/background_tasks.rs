@@ -61,7 +61,11 @@ impl BackgroundTasks {
             self.spawn_until_stopped(crate::backup::run(Arc::clone(server), backup.clone()));
         }
         if let (true, Api::Server(server)) = (settings.config.server.announce, &**api) {
-            self.spawn_until_stopped(announce::run(Arc::clone(server), settings.gossip.advertise));
+            self.spawn_until_stopped(announce::run(
+                Arc::clone(server),
+                settings.gossip.advertise,
+                settings.gossip.bind,
+            ));
         }
         if settings.config.runs_sidecars {
             self.run_proxies(api, |api, tasks| Box::pin(sidecars::supervise(api, tasks)));

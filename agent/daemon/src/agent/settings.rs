@@ -264,7 +264,10 @@ pub(crate) fn wan_settings(config: &Config) -> WanSettings {
     let port = config.network.ports.serf_wan.filter(|_| config.server.enabled).unwrap_or(0);
     let sources = config.wan.replicate.iter().map(|rule| &rule.datacenter).chain([&config.access.primary]);
     let needs_ipv6 = config.network.bind.is_unspecified() && config.wan.advertise.is_some_and(|ip| ip.is_ipv6());
-    let default_bind = if needs_ipv6 { std::net::Ipv6Addr::UNSPECIFIED.into() } else { config.network.bind };
+    // A hub's name may have an IPv6 address, which some sites depend on.
+    let is_dual_stack_hub = config.network.may_use_dual_stack && !config.wan.fleet.addresses.is_empty();
+    let default_bind =
+        if needs_ipv6 || is_dual_stack_hub { std::net::Ipv6Addr::UNSPECIFIED.into() } else { config.network.bind };
     WanSettings {
         sources: sources.filter(|name| !name.is_empty()).cloned().collect(),
         bind: SocketAddr::new(config.wan.bind.unwrap_or(default_bind), port),

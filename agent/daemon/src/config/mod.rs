@@ -39,7 +39,7 @@ mod wan;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use agent_compat::go::{error_list, json_error};
 use agent_compat::hcl;
@@ -227,6 +227,13 @@ pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
     // that the address can be bound.
     let is_there = !network.is_fallback && UdpSocket::bind((network.bind, 0)).is_ok();
     is_there.then_some(network.advertise)
+}
+
+/// Returns true if the known members share a subnet with another address of this host, but not with `advertised`.
+/// Does blocking I/O.
+pub(crate) fn are_members_on_another_interface(data_dir: &Path, advertised: IpAddr) -> bool {
+    let beside = network::interfaces_beside_members(data_dir.to_str(), &interfaces::all());
+    !beside.is_empty() && beside.iter().all(|own| own.address != advertised)
 }
 
 /// Validates the files as if an agent were started with them and no other flags. On an error, `lictor validate` prints

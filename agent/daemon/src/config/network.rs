@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use agent_cluster::gossip::known_members;
+use agent_compat::cidr::Cidr;
 use agent_core::host_address::{self, AdvertiseAddressChoice};
 use agent_dns::EncryptedDnsAddresses;
+use agent_local::persist::adoption::own_directory;
 use agent_runtime::interfaces::{self, Interface};
 
 use super::ConfigError;
@@ -31,8 +34,9 @@ pub(super) fn read_network_settings(
     if let Some(text) = document.text("serf_lan") {
         fallbacks.loopback_fallback("serf_lan", text);
     }
+    let beside_members = interfaces_beside_members(document.text("data_dir"), host);
     let AdvertiseAddressChoice { address: advertise, is_fallback } =
-        choose_advertise_address(reader, bind, &mut fallbacks)?;
+        choose_advertise_address(reader, bind, &beside_members, &mut fallbacks)?;
     if is_fallback {
         warnings.push(format!(
             "this host has no routable address: advertising {advertise} until a routable address is available. To \
@@ -77,6 +81,8 @@ pub(super) fn read_network_settings(
         bind,
         advertise,
         is_fallback,
+        may_use_dual_stack: bind.is_unspecified()
+            && std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "0"),
         http,
         https,
         http_extra_loopback,
@@ -132,6 +138,7 @@ fn read_address_list(
 fn choose_advertise_address(
     reader: &SettingsReader<'_>,
     bind: IpAddr,
+    beside_members: &[Interface],
     fallbacks: &mut AddressFallbacks<'_>,
 ) -> Result<AdvertiseAddressChoice, ConfigError> {
     let written = |address| AdvertiseAddressChoice { address, is_fallback: false };
@@ -150,10 +157,18 @@ fn choose_advertise_address(
     if !bind.is_unspecified() {
         return Ok(written(bind));
     }
-    Ok(host_address::choose_advertise_address(
-        &interfaces::advertise_address_candidates(fallbacks.host),
-        bind.is_ipv4(),
-    ))
+    let choose =
+        |host| host_address::choose_advertise_address(&interfaces::advertise_address_candidates(host), bind.is_ipv4());
+    // The default route may move to a modem, whose address the members cannot reach.
+    Ok(Some(choose(beside_members)).filter(|choice| !choice.is_fallback).unwrap_or_else(|| choose(fallbacks.host)))
+}
+
+/// Returns the host's addresses that share a subnet with a member that the agent last knew.
+pub(super) fn interfaces_beside_members(data_dir: Option<&str>, host: &[Interface]) -> Vec<Interface> {
+    let data_dir = data_dir.filter(|path| !path.is_empty()).map(|path| own_directory(path.into()));
+    let members = data_dir.map(|path| known_members(&path)).unwrap_or_default();
+    let has_member = |subnet: Cidr| members.iter().any(|member| subnet.contains(member.ip()));
+    host.iter().filter(|own| Cidr::new(own.address, own.prefix).is_some_and(has_member)).cloned().collect()
 }
 
 fn read_ports(reader: &mut SettingsReader<'_>) -> Ports {

@@ -159,7 +159,7 @@ static SCHEMA_ROWS: &[SchemaRow] = &[
     SchemaRow("", Text, Ignored, &["discovery_max_stale=0s"]),
     SchemaRow("", Any, Used, &["watches", "replicate"]),
     // Site connections.
-    SchemaRow("wan", Text, Used, &["keep_alive", "hub_policy", "next_ca_file"]),
+    SchemaRow("wan", Text, Used, &["keep_alive", "hub_policy", "next_ca_file", "proxy", "no_proxy"]),
     SchemaRow("wan", List, Used, &["addresses"]),
     SchemaRow("wan", Int, Used, &["extra_tcp_port"]),
     SchemaRow("remote_write", Text, Used, &["url", "username", "credential_file", "ca_file"]),

@@ -155,6 +155,8 @@ pub struct NetworkConfig {
     pub advertise: IpAddr,
     /// Whether `bind` and `advertise` are temporary fallbacks, used until the host has a routable address.
     pub is_fallback: bool,
+    /// Whether `bind` is a wildcard, and a socket that is bound to `::` accepts both IPv4 and IPv6.
+    pub may_use_dual_stack: bool,
     /// The HTTP listen addresses; empty if disabled.
     pub http: Vec<ListenAddress>,
     /// The HTTPS listen addresses; empty if disabled.

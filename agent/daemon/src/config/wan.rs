@@ -10,6 +10,7 @@ use agent_core::fleet::PinnedCa;
 use agent_core::replication::keys::{KeyReplicationRule, validate_rules};
 use agent_fleet::FleetSettings;
 use agent_runtime::interfaces::Interface;
+use agent_tls::proxy::ProxySettings;
 
 use super::address;
 use super::build::SettingsReader;
@@ -92,16 +93,13 @@ fn read_fleet_settings(reader: &mut SettingsReader<'_>) -> FleetSettings {
         }
         Some(PinnedCa::new(certificates.first()?))
     });
-    let remote_write = super::remote_write::read_remote_write_settings(reader);
-    FleetSettings {
-        keep_alive,
-        hub_policy,
-        addresses,
-        extra_tcp_port,
-        next_ca,
-        remote_write,
-        ..FleetSettings::default()
+    let [url, no_proxy] = ["wan.proxy", "wan.no_proxy"].map(|key| document.text(key).unwrap_or_default());
+    let proxy = ProxySettings::new(url, no_proxy);
+    if proxy.is_malformed() {
+        report("proxy", "must have the form http://[USER:PASSWORD@]HOST:PORT");
     }
+    let remote_write = super::remote_write::read_remote_write_settings(reader);
+    FleetSettings { keep_alive, hub_policy, addresses, extra_tcp_port, next_ca, proxy, remote_write }
 }
 
 /// Reads the `replicate` blocks.

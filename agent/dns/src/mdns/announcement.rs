@@ -1,6 +1,6 @@
 //! Encodes the mDNS records that describe a server, and recognizes the queries for those records. Performs no I/O.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use hickory_proto::op::{Header, Message, MessageType, OpCode, Query};
 use hickory_proto::rr::rdata::{PTR, SRV, TXT};
@@ -27,6 +27,7 @@ pub struct Announcement {
     instance: Name,
     host: Name,
     gossip: SocketAddr,
+    listens_on_all_links: bool,
 }
 
 impl Announcement {
@@ -35,13 +36,14 @@ impl Announcement {
     ///
     /// # Errors
     /// The ID is not valid in a DNS name.
-    pub fn new(node_id: &str, gossip: SocketAddr) -> Result<Announcement, String> {
+    pub fn new(node_id: &str, gossip: SocketAddr, listens_on_all_links: bool) -> Result<Announcement, String> {
         let name = |text: &str| Name::from_ascii(text).map_err(|error| format!("invalid name {text:?}: {error}"));
         Ok(Announcement {
             service: name(SERVER_SERVICE_TYPE)?,
             instance: name(&format!("lictor-{node_id}.{SERVER_SERVICE_TYPE}"))?,
             host: name(&format!("lictor-{node_id}.local."))?,
             gossip,
+            listens_on_all_links,
         })
     }
 
@@ -56,6 +58,19 @@ impl Announcement {
         questions.find(|question| self.has_answer(question)).map(|question| (metadata.id, question))
     }
 
+    /// The address to announce on a link that has the addresses `link`, if the server can be reached there.
+    pub(super) fn address_on(&self, link: &[IpAddr]) -> Option<IpAddr> {
+        let is_usable = |own: &IpAddr| match own {
+            IpAddr::V4(_) => self.gossip.is_ipv4(),
+            IpAddr::V6(own) => self.gossip.is_ipv6() && !own.is_unicast_link_local(),
+        };
+        if link.contains(&self.gossip.ip()) || !self.listens_on_all_links {
+            Some(self.gossip.ip())
+        } else {
+            link.iter().copied().find(is_usable)
+        }
+    }
+
     fn has_answer(&self, question: &Query) -> bool {
         let address = if self.gossip.is_ipv4() { RecordType::A } else { RecordType::AAAA };
         let (instance, host) = (&self.instance, &self.host);
@@ -65,7 +80,12 @@ impl Announcement {
     }
 
     /// Encodes a response with all records. A unicast response repeats the ID and the question of its query.
-    pub(super) fn response(&self, mut attributes: Vec<String>, unicast: Option<(u16, Query)>) -> Option<Vec<u8>> {
+    pub(super) fn response(
+        &self,
+        address: IpAddr,
+        mut attributes: Vec<String>,
+        unicast: Option<(u16, Query)>,
+    ) -> Option<Vec<u8>> {
         let mut message = Message::response(unicast.as_ref().map_or(0, |(id, _)| *id), OpCode::Query);
         message.metadata.authoritative = true;
         message.add_queries(unicast.map(|(_, question)| question));
@@ -74,7 +94,7 @@ impl Announcement {
             (&self.service, RData::PTR(PTR(self.instance.clone()))),
             (&self.instance, RData::SRV(SRV::new(0, 0, self.gossip.port(), self.host.clone()))),
             (&self.instance, RData::TXT(TXT::try_new(attributes.into_iter().map(String::into_bytes)).ok()?)),
-            (&self.host, RData::from(self.gossip.ip())),
+            (&self.host, RData::from(address)),
         ];
         message.add_answers(records.map(|(name, data)| Record::from_rdata(name.clone(), TTL, data)));
         message.to_vec().ok()
@@ -95,12 +115,23 @@ mod tests {
     }
 
     #[test]
+    fn each_link_gets_its_own_address() {
+        let [modem, lan, ipv6] = ["100.70.0.2", "192.168.1.2", "fd00::2"].map(|text| text.parse().unwrap());
+        let server = Announcement::new("7a1a", SocketAddr::new(modem, 8301), true).unwrap();
+        assert_eq!(
+            [&[ipv6, lan][..], &[lan, modem], &[ipv6]].map(|link| server.address_on(link)),
+            [Some(lan), Some(modem), None]
+        );
+    }
+
+    #[test]
     fn a_server_is_discovered_from_a_single_mdns_response() {
         let address = SocketAddr::from(([10, 0, 0, 1], 8301));
-        let (server, mut client) = (Announcement::new("7a1a", address).unwrap(), browser(SERVER_SERVICE_TYPE));
+        let (server, mut client) = (Announcement::new("7a1a", address, true).unwrap(), browser(SERVER_SERVICE_TYPE));
         let question =
             server.find_question(&client.build_query_packets(true)[0]).expect("the query is for the service");
-        let response = server.response(vec!["dc=shop".to_owned(), "x".repeat(256)], Some(question)).unwrap();
+        let response =
+            server.response(address.ip(), vec!["dc=shop".to_owned(), "x".repeat(256)], Some(question)).unwrap();
         client.receive(&response);
         assert_eq!(client.instances(), [Instance { addresses: vec![address], attributes: vec!["dc=shop".to_owned()] }]);
 

@@ -59,7 +59,8 @@ pub async fn respond(env: &Env, announcement: &Announcement, attributes: impl Fn
             }
             _ => continue,
         };
-        if let Some(response) = announcement.response(attributes(), unicast)
+        if let Some(address) = announcement.address_on(&Vec::from_iter(state.addresses.iter().map(IfAddr::ip)))
+            && let Some(response) = announcement.response(address, attributes(), unicast)
             && let Err(error) = socket.send_to(&response, to).await
         {
             tracing::debug!(%error, "could not answer a multicast DNS query");

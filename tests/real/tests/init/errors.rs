@@ -133,3 +133,36 @@ fn rerunning_init_keeps_the_configured_release_keys() {
     }
     assert_fails_cleanly(&pinned, &format!("{init} -release-key={other}"), "without the release key");
 }
+
+#[test]
+fn a_playbook_can_run_twice_but_a_changed_flag_is_not_ignored() {
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
+    let init = "lictor init -start -datacenter=hub -address=10.88.0.2 -address=hub.example.com:443 -bind=10.88.0.2";
+    let printed = hub.run_ok(&format!("{init} 2>&1; {init}; {SET_TOKEN_ENV_COMMAND}"));
+    assert!(printed.contains("does not listen on port 443"), "{printed}");
+    for (flag, value) in [("address", "other"), ("bind", "10.88.0.9"), ("hcl", "log_json=true")] {
+        assert_fails_cleanly(&hub, &format!("{init} -{flag}={value}"), &format!("without this -{flag}"));
+    }
+    let invite = |flags: &str| hub.run_ok(&format!("lictor invite {flags}"));
+    for (name, number, flags) in [("client1", 3, ""), ("shop-1", 4, "-site")] {
+        let host = internet.add(Machine::boot(name, Some(&image)), number);
+        host.run_ok(&format!("lictor init -join={}; lictor init -join={}", invite(flags), invite(flags)));
+        assert_fails_cleanly(&host, &format!("lictor init -join={}", invite("-server")), "already initialized");
+    }
+}
+
+#[test]
+fn an_invitation_is_logged_by_its_id_and_never_quoted() {
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let [hub, host] = [("hub1", 2), ("hub2", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
+    hub.run_ok(&format!("lictor init -start; {SET_TOKEN_ENV_COMMAND}"));
+    let invitation = hub.run_ok("lictor invite -server");
+    host.run_ok(&format!("lictor init -join={invitation}"));
+    let id = hub.run_ok("lictor invite list | awk 'NR == 2 { print $1 }'");
+    for line in [format!("created an invitation.*{id} accessor=."), format!("node=hub2 server=true.*{id}")] {
+        retry_script_until_success(&hub, &format!("grep '{line}' /var/lib/lictor/agent.log"));
+    }
+    let error = host.run_ok(&format!("! lictor join -wan {invitation} 2>&1"));
+    assert!(error.contains("Error joining") && !error.contains(&invitation[20..60]), "{error}");
+}

@@ -6,6 +6,7 @@ mod federation;
 mod fleet;
 mod forward;
 mod getting_started;
+mod networks;
 mod recovery;
 mod repair;
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::error::InitError;
 use super::plan::{Options, Plan, SERVICE_CONFIG_DIR};
 use super::render::{GENERATED_FILES, GeneratedFile, MAIN_FILE};
+use super::repeated;
 
 /// The file in the data directory that holds the [`InitRecord`].
 const INIT_RECORD_FILE: &str = "init.json";
@@ -71,23 +72,16 @@ pub(super) fn find_initialized_host(options: &Options) -> Result<Option<Initiali
     let host = load_initialized_host(options)?;
     let (data_dir, identity) = (host.data_dir.clone(), &host.config.identity);
     let Some(record) = InitRecord::read(&data_dir)? else { return Err(InitError::MissingData { file, data_dir }) };
-    let agrees = options.invitation.as_ref().is_none_or(|invitation| Some(invitation.id) == record.invitation_id)
-        && options.datacenter.as_ref().is_none_or(|name| *name == identity.datacenter)
+    let agrees = options.invitation.as_ref().is_none_or(|invitation| {
+        Some(invitation.id) == record.invitation_id || repeated::has_joined_issuer(&host, invitation)
+    }) && options.datacenter.as_ref().is_none_or(|name| *name == identity.datacenter)
         && options.node.as_ref().is_none_or(|name| *name == identity.node_name)
         && options.data_dir.as_ref().is_none_or(|path| Path::new(path) == data_dir)
         && options.is_server.is_none_or(|is_server| is_server == record.is_server);
     if !agrees {
         return Err(InitError::InitializedDifferently { datacenter: identity.datacenter.clone(), file, data_dir });
     }
-    if options.allows_repair && !host.config.fleet.allow_repair {
-        return Err(InitError::Flags(
-            "this host was initialized without -allow-repair: set fleet.allow_repair in init.hcl",
-        ));
-    }
-    match options.release_keys.iter().find(|key| !host.config.release_keys.contains(key)) {
-        Some(&key) => Err(InitError::UnpinnedReleaseKey { key, file }),
-        None => Ok(Some(host)),
-    }
+    repeated::require_flags_in_effect(options, &host, file).map(|()| Some(host))
 }
 
 /// Returns the user ID and group ID under which the agent runs, or `None` if the agent runs under the caller's account.

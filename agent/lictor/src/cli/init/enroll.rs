@@ -12,10 +12,12 @@ use agent_cluster::wan::ServerIdentity;
 use agent_cluster::wan::first_contact::{FederationError, redeem_wan_invitation};
 use agent_core::acl::secondary_tokens::SecondaryTokens;
 use agent_core::ca::invitation::Invitation;
+use agent_core::host_address::choose_advertise_address;
 use agent_daemon::auto_join::find_site_servers;
 use agent_daemon::config::Config;
 use agent_fleet::first_contact::{FirstContactError, NewSite, SiteAdmission, redeem_site_invitation};
 use agent_runtime::env::Env;
+use agent_runtime::interfaces;
 
 use super::directories::InitTransaction;
 use super::error::InitError;
@@ -23,6 +25,8 @@ use super::plan::{EnrollmentKind, Plan};
 
 /// The result of enrollment.
 pub(super) struct Enrollment {
+    /// Whether the datacenter's agents reach each other only over IPv6.
+    pub needs_ipv6: bool,
     pub datacenter: String,
     /// The tokens that the primary has created for a new secondary.
     pub tokens: Option<SecondaryTokens>,
@@ -38,8 +42,12 @@ pub(super) fn enroll(
 ) -> Result<Enrollment, InitError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| FirstContactError::Local(error.to_string()))?;
-    let enrollment =
-        |awaited_fingerprint| Enrollment { datacenter: plan.datacenter.clone(), tokens: None, awaited_fingerprint };
+    let enrollment = |awaited_fingerprint| Enrollment {
+        needs_ipv6: needs_ipv6(plan),
+        datacenter: plan.datacenter.clone(),
+        tokens: None,
+        awaited_fingerprint,
+    };
     let result = runtime.block_on(async {
         match &plan.kind {
             EnrollmentKind::FirstServer => create_ca(env, plan).map(|_| enrollment(None)),
@@ -117,5 +125,18 @@ async fn join_site(env: &Env, plan: &Plan, config: &Config, invitation: &Invitat
     let request =
         JoinRequest { node: &plan.node, domain: &config.dns.domain, invitation, site, data_dir: &plan.data_dir };
     let SiteJoinOutcome { site, is_pending, fingerprint } = site_client::join(env, request, &servers).await?;
-    Ok(Enrollment { datacenter: site, tokens: None, awaited_fingerprint: is_pending.then_some(fingerprint) })
+    Ok(Enrollment {
+        needs_ipv6: servers.iter().all(|server| server.is_ipv6()),
+        datacenter: site,
+        tokens: None,
+        awaited_fingerprint: is_pending.then_some(fingerprint),
+    })
+}
+
+fn needs_ipv6(plan: &Plan) -> bool {
+    if let EnrollmentKind::Member(invitation, _) = &plan.kind {
+        return invitation.servers.iter().all(|server| server.address.is_ipv6());
+    }
+    let host = interfaces::advertise_address_candidates(&interfaces::all());
+    choose_advertise_address(&host, true).is_fallback && !choose_advertise_address(&host, false).is_fallback
 }

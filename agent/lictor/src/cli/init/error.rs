@@ -61,11 +61,16 @@ pub(super) enum InitError {
     )]
     MissingData { file: PathBuf, data_dir: PathBuf },
     #[error(
-        "this host is already initialized in datacenter {datacenter}, with other flags or another invitation. To start \
-         over, stop the agent, remove {} and empty {}",
+        "this host is already initialized in datacenter {datacenter}, with other flags or another invitation. To keep \
+         it there, omit those flags. To start over, stop the agent, remove {} and empty {}",
         file.display(), data_dir.display()
     )]
     InitializedDifferently { datacenter: String, file: PathBuf, data_dir: PathBuf },
+    #[error(
+        "this host is already initialized without this -{flag}: change {setting} in {}, and restart the agent",
+        file.display()
+    )]
+    ChangedFlag { flag: &'static str, setting: &'static str, file: PathBuf },
     #[error("-release-key: {0}")]
     ReleaseKey(#[from] InvalidReleaseKey),
     #[error(

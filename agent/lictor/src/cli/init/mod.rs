@@ -15,6 +15,7 @@ mod error;
 mod next_steps;
 mod plan;
 mod render;
+mod repeated;
 mod service;
 
 use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -103,6 +104,7 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
         }
     };
     invocation.print_line(&next_steps::summary(&host, enrollment.is_some()));
+    next_steps::address_warnings(&host).iter().for_each(|warning| invocation.eprint_line(warning));
     // A host that boots from a disk image runs `init` at each boot, for as long as the invitation file exists. So erase
     // that file only after the agent's service is enabled. If `init` is interrupted earlier, the next boot runs it
     // again.
@@ -115,9 +117,15 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
              until it expires, or until you run `lictor invite cancel`."
         ));
     }
+    let is_new = enrollment.is_some();
     let awaited_fingerprint = enrollment.and_then(|enrollment| enrollment.awaited_fingerprint);
     if options.starts && awaited_fingerprint.is_none() {
         service::wait_until_ready(&host, invocation.reachability)?;
+        match service::wait_for_wan(&host, invocation.reachability, is_new) {
+            // An established site works without its hub, or may still await approval.
+            Err(error) if !is_new => invocation.eprint_line(&format!("Warning: {error}")),
+            result => result?,
+        }
     }
     invocation.print_line(&next_steps::instructions(&host, options.starts, awaited_fingerprint.as_deref()));
     Ok(())
@@ -129,10 +137,12 @@ fn initialize(options: &Options) -> Result<Enrollment, InitError> {
     let mut secrets = render::Secrets::generate(&env, &plan);
     let config = plan.validate(&render::files(&plan, &secrets))?;
     secrets.adopt_gossip_key(&config);
+    plan.separate_own_address(&config);
     let mut transaction = InitTransaction::begin(&plan, &render::files(&plan, &secrets))?;
     let enrollment = enroll::enroll(&env, &plan, &config, &mut transaction)?;
     secrets.issued.clone_from(&enrollment.tokens);
     plan.datacenter.clone_from(&enrollment.datacenter);
+    plan.bind = plan.bind.take().or(enrollment.needs_ipv6.then(|| "::".to_owned()));
     transaction.commit(&plan, &render::files(&plan, &secrets))?;
     Ok(enrollment)
 }

@@ -1,6 +1,7 @@
 //! What `init` prints for the operator.
 
 use agent_core::ca::invitation::Invitation;
+use agent_tls::HostPort;
 
 use super::directories::InitializedHost;
 use super::render::{AGENT_TOKEN_FILE, MAIN_FILE, MANAGEMENT_TOKEN_FILE};
@@ -103,4 +104,22 @@ fn shell_quote(path: &std::path::Path) -> String {
         true => text.into_owned(),
         false => format!("'{}'", text.replace('\'', r"'\''")),
     }
+}
+
+/// Describes what the addresses of a hub still need, because `init` cannot test them from outside.
+pub(super) fn address_warnings(host: &InitializedHost) -> Vec<String> {
+    let (fleet, port) = (&host.config.wan.fleet, host.config.network.ports.serf_wan);
+    let is_first_server = host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists();
+    let warning = |address: &String| match HostPort::parse(address, agent_core::wan::dialing::PORT)?.port {
+        dialed if ![port, fleet.extra_tcp_port].contains(&Some(dialed)) => Some(format!(
+            "Warning: sites dial {address}, but the agent does not listen on port {dialed}. Forward that port to the \
+             WAN port, or set wan.extra_tcp_port = {dialed} in {MAIN_FILE}."
+        )),
+        _ if is_first_server => None,
+        _ => Some(format!(
+            "Warning: sites dial {address}. Unless wan.addresses leads to every server, the loss of one server can \
+             take the sites offline."
+        )),
+    };
+    fleet.addresses.iter().filter_map(warning).collect()
 }

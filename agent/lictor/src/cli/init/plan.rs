@@ -1,6 +1,7 @@
 //! Decides this host's role and settings from the flags, the invitation and the existing configuration. Writes nothing.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use agent_compat::goflag::ParsedFlags;
@@ -11,6 +12,8 @@ use agent_daemon::config::{self, Config};
 use agent_runtime::durable_file::read_bounded;
 use agent_runtime::env::hostname;
 use agent_runtime::host_memory;
+use agent_tls::HostPort;
+use agent_tls::proxy::ProxySettings;
 
 use super::error::InitError;
 use super::render::{GENERATED_FILES, GeneratedFile};
@@ -215,8 +218,12 @@ pub(super) struct Plan {
     pub is_datacenter_chosen: bool,
     pub bind: Option<String>,
     pub wan_addresses: Vec<String>,
+    /// Replaces `wan_addresses` if those name only this server.
+    pub own_wan_address: Option<IpAddr>,
     /// The keys that may sign releases. They come only from the flags, because the hub must not choose them.
     pub release_keys: Vec<ReleaseKey>,
+    /// The proxy variables to keep for a site's server.
+    pub proxy: Option<[String; 2]>,
     pub uses_edge_profile: bool,
     pub allows_repair: bool,
     pub hcl: Option<String>,
@@ -237,8 +244,8 @@ impl Plan {
             return Err(InitError::Flags("-allow-repair applies only to the nodes of a site: remove it"));
         }
         let other_files = operator_config_files(&options.config_dir)?;
-        let keys = ["data_dir", "node_name", "datacenter", "bind_addr", "profile"];
-        let [data_dir, node, datacenter, bind, profile] = config::read_string_settings(&other_files, keys)?;
+        let keys = ["data_dir", "node_name", "datacenter", "bind_addr", "profile", "wan.proxy"];
+        let [data_dir, node, datacenter, bind, profile, proxy] = config::read_string_settings(&other_files, keys)?;
         let choose = |flag, given: &Option<String>, key, written: Option<String>| match (given.clone(), written) {
             (Some(given), Some(written)) if given != written => {
                 Err(InitError::FlagConflict { flag, given, key, written, directory: options.config_dir.clone() })
@@ -260,6 +267,9 @@ impl Plan {
             is_datacenter_chosen: datacenter.is_some(),
             datacenter: kind.datacenter(datacenter, &node)?,
             bind: choose("bind", &options.bind, "bind_addr", bind)?,
+            proxy: (kind.is_server() && kind.is_site_node() && proxy.is_none())
+                .then(ProxySettings::environment_variables)
+                .filter(|[url, _]| !url.is_empty() && !ProxySettings::new(url, "").is_malformed()),
             uses_edge_profile: profile.is_none() && is_small_host(),
             release_keys: options.release_keys.clone(),
             hcl: options.hcl.clone(),
@@ -267,8 +277,18 @@ impl Plan {
             kind,
             node,
             wan_addresses,
+            own_wan_address: None,
             other_files,
         })
+    }
+
+    /// Keeps later servers from inheriting this server's IP address. Sites then learn the addresses of all servers.
+    pub(super) fn separate_own_address(&mut self, config: &Config) {
+        if let [only] = &self.wan_addresses[..]
+            && let Some(own) = as_own_wan_address(config, only)
+        {
+            (self.wan_addresses, self.own_wan_address) = (Vec::new(), Some(own));
+        }
     }
 
     /// The directory in which a hub's templates may write.
@@ -324,7 +344,7 @@ fn first_overridden_setting(kind: &EnrollmentKind, own: &Config, merged: &Config
     overridden.into_iter().find_map(|(setting, is_overridden)| is_overridden.then_some(setting))
 }
 
-fn operator_config_files(directory: &Path) -> Result<Vec<PathBuf>, InitError> {
+pub(super) fn operator_config_files(directory: &Path) -> Result<Vec<PathBuf>, InitError> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(InitError::failed_to_write(directory))?,
@@ -333,6 +353,13 @@ fn operator_config_files(directory: &Path) -> Result<Vec<PathBuf>, InitError> {
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_other).collect();
     files.sort();
     Ok(files)
+}
+
+/// Returns the IP address in `text`, if this server advertises it to other datacenters.
+pub(super) fn as_own_wan_address(config: &Config, text: &str) -> Option<IpAddr> {
+    let given = HostPort::parse(text, agent_core::wan::dialing::PORT)?;
+    let own = config.wan.advertise.unwrap_or(config.network.advertise);
+    given.ip().filter(|ip| *ip == own && config.network.ports.serf_wan == Some(given.port))
 }
 
 fn is_small_host() -> bool {

@@ -74,7 +74,7 @@ pub(super) fn files(plan: &Plan, secrets: &Secrets) -> Vec<GeneratedFile> {
     let issued = secrets.issued.as_ref().map(|tokens| &tokens.management);
     let texts = [
         (MAIN_FILE, Some(main_file_text(plan))),
-        (SECRETS_FILE, Some(secrets_file(secrets))),
+        (SECRETS_FILE, Some(secrets_file(secrets) + &proxy_section(plan))),
         (EXTRA_HCL_FILE, plan.hcl.as_ref().map(line)),
         (MANAGEMENT_TOKEN_FILE, secrets.cluster.as_ref().map(|(token, _)| line(issued.unwrap_or(token)))),
         (AGENT_TOKEN_FILE, Some(line(&secrets.agent_token))),
@@ -98,6 +98,8 @@ fn main_file_text(plan: &Plan) -> String {
         Some(acl_section(plan)),
         Some(TLS_SECTION.to_owned()),
         retry_join_section(plan),
+        Some("# At its start, the agent joins the members that it last knew.\nrejoin_after_leave = true\n".to_owned()),
+        plan.own_wan_address.map(|own| format!("# Sites dial this server here.\nadvertise_addr_wan = \"{own}\"\n")),
         (!plan.wan_addresses.is_empty()).then(|| {
             format!(
                 "# The addresses that sites dial.\nwan {{\n  addresses = {}\n}}\n",
@@ -187,12 +189,7 @@ fn retry_join_section(plan: &Plan) -> Option<String> {
         EnrollmentKind::SiteClient(_) => Vec::new(),
     };
     entries.extend(plan.kind.is_site_node().then(|| MDNS_PROVIDER.to_owned()));
-    Some(format!(
-        "# The servers to join. The agent also tries the members that it knew when it stopped.\n\
-         retry_join         = {}\n\
-         rejoin_after_leave = true\n",
-        format_hcl_list(entries)
-    ))
+    Some(format!("# The servers to join.\nretry_join = {}\n", format_hcl_list(entries)))
 }
 
 fn fleet_section(plan: &Plan) -> String {
@@ -236,6 +233,16 @@ fleet {{
 {invitation}}}
 "#,
         format_hcl_list([plan.template_dir().to_string_lossy()])
+    )
+}
+
+fn proxy_section(plan: &Plan) -> String {
+    let Some([url, no_proxy]) = &plan.proxy else { return String::new() };
+    format!(
+        "\n# From HTTPS_PROXY and NO_PROXY, which a service does not inherit.\n\
+         wan {{\n  proxy    = {}\n  no_proxy = {}\n}}\n",
+        quote(url),
+        quote(no_proxy)
     )
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use agent_api::{Address, Target};
 use agent_cli::client::{AgentReachability, Call, Client};
+use agent_core::ca::invitation::looks_like_invitation;
 use agent_runtime::env::ListenAddress;
 use rustix::fs::{Mode, OFlags};
 use serde_json::Value;
@@ -173,9 +174,25 @@ pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &AgentReach
             manager.log_viewer_command(host)
         )));
     }
-    // Ignore a timeout here, because a site works without a connection to its hub.
-    poll_until(HUB_CONNECT_TIMEOUT, || host.config.wan.join.is_empty() || api.is_connected_to_hub());
     Ok(())
+}
+
+/// Waits until a site or secondary is connected. `is_new` says that `init` has just reached the other side itself.
+pub(super) fn wait_for_wan(
+    host: &InitializedHost,
+    reachability: &AgentReachability,
+    is_new: bool,
+) -> Result<(), InitError> {
+    let Some(address) = host.config.network.http.first() else { return Ok(()) };
+    let api = LocalApi { host, address, reachability };
+    let has_invitation = host.config.wan.join.iter().any(|entry| looks_like_invitation(entry));
+    if !has_invitation
+        || poll_until(if is_new { AGENT_READY_TIMEOUT } else { HUB_CONNECT_TIMEOUT }, || api.is_connected_to_hub())
+    {
+        return Ok(());
+    }
+    let log = ServiceManagerKind::detect(host).log_viewer_command(host);
+    Err(InitError::Start(format!("this agent is not connected to its hub or primary. For its log, run: {log}")))
 }
 
 #[expect(
