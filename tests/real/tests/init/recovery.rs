@@ -76,6 +76,7 @@ fn openssl_accepts_a_renewed_https_certificate_with_the_former_ca() {
     let [hub, host] = [("hub1", 2), ("web", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     hub.run_ok(&format!("{START_HUB_COMMAND} -hcl='auto_encrypt {{ allow_tls = true }}'; {SET_TOKEN_ENV_COMMAND}"));
     let own_chain = "cat /var/lib/lictor/tls/server*.pem | sed -n '/BEGIN CERT/,/END CERT/p'";
+    retry_script_until_success(&hub, &format!("{own_chain} | openssl x509 -noout"));
     let (chain, serial) = (hub.run_ok(own_chain), hub.run_ok(&format!("{own_chain} | openssl x509 -noout -serial")));
     std::fs::write(host.home().join("ca.pem"), &chain[chain.rfind("-----BEGIN").unwrap()..]).unwrap();
     let (key, token) =
