@@ -311,7 +311,8 @@ set_owners() {
   [ -n "$data" ] || return 0
   attempt "set the owner of $root/$CONFIG" chown "0:$group" $CONFIG "$CONFIG/lictor.hcl$PENDING"
   attempt "set the owner of $root/$data" chown "$user:$group" $data
-  chmod 750 $CONFIG
+  # The set-group-ID bit keeps new files readable under a umask of 027.
+  chmod 2750 $CONFIG
   chmod 700 $data
 }
 

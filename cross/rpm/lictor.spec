@@ -49,5 +49,5 @@ fi
 /usr/share/zsh/site-functions/_lictor
 /usr/share/fish/vendor_completions.d/lictor.fish
 /usr/share/man/man1/*
-%dir %attr(0750, root, lictor) /etc/lictor.d
+%dir %attr(2750, root, lictor) /etc/lictor.d
 %config(noreplace) %attr(0640, root, lictor) /etc/lictor.d/lictor.hcl

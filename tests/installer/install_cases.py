@@ -23,7 +23,7 @@ class Installation(Case):
             "usr/bin/lictor": "root:root 755",
             "usr/lib/lictor/plugins": "root:root 755",
             f"usr/lib/lictor/plugins/http-json.{ARCHITECTURE}.cwasm": "root:root 644",
-            "etc/lictor.d": "root:lictor 750",
+            "etc/lictor.d": "root:lictor 2750",
             "etc/lictor.d/lictor.hcl": "root:lictor 640",
             "var/lib/lictor": "lictor:lictor 700",
         }.items():

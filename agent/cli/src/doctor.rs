@@ -35,8 +35,8 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Find problems with an agent and its host",
     about: "Checks a running agent, its host and its connection to the servers, and prints each\n\
         problem with its remedy. It changes nothing, and works without a leader.\n\n\
-        The checks are quorum, failure-tolerance, rpc, gossip, wan, replication, migration, clock,\n\
-        certificates, acl, encryption, settings, disk, shortages, backups, discovery,\n\
+        The checks are quorum, failure-tolerance, server-loss, rpc, gossip, wan, replication,\n\
+        migration, clock, certificates, acl, encryption, settings, disk, shortages, backups, discovery,\n\
         templates, plugins and notifiers.\n\n\
         With ACLs enabled, this requires agent:read. The wan and replication checks also require\n\
         operator:read, and member names require node:read. The agent recovery token sees everything.\n\

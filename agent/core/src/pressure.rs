@@ -135,6 +135,27 @@ impl ResidentMemory {
     }
 }
 
+/// Estimates how much memory the agent can use under strict overcommit.
+///
+/// The kernel also charges stacks, untouched pages and other processes, so a fixed limit is not safe. The charge alone
+/// does not tell either, because memory stays charged while the allocator keeps it for reuse.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CommitBudget {
+    /// The largest size of the heap, less what has been unmapped since.
+    reusable_bytes: u64,
+    mapped_bytes: u64,
+}
+
+impl CommitBudget {
+    /// Returns the heap's limit, given the size of the agent's writable mappings and what the kernel can still commit.
+    pub fn heap_limit(&mut self, heap_bytes: u64, mapped_bytes: u64, uncommitted_bytes: u64) -> u64 {
+        let unmapped = std::mem::replace(&mut self.mapped_bytes, mapped_bytes).saturating_sub(mapped_bytes);
+        self.reusable_bytes = self.reusable_bytes.saturating_sub(unmapped).max(heap_bytes);
+        // Growth stops at 75%, and thus while twice the heap is left for a backup or a list of all keys.
+        self.reusable_bytes + uncommitted_bytes / 6
+    }
+}
+
 /// The memory use at which each load shedding level starts, in percent of the memory limit.
 const LEVEL_THRESHOLDS: [(Level, u64); 3] = [(Level::Caches, 75), (Level::BlockingQueries, 85), (Level::Requests, 95)];
 
@@ -159,6 +180,11 @@ impl MemoryPressure {
         self.level
     }
 
+    /// Changes the limit, from the next measurement on.
+    pub fn set_limit(&mut self, limit_bytes: u64) {
+        self.limit_bytes = limit_bytes;
+    }
+
     /// Records the memory use (see [`ResidentMemory::bytes_counted_toward_limit`]). Returns the new level if the level
     /// changed.
     pub fn record_memory_use(&mut self, used_bytes: u64) -> Option<Level> {
@@ -175,6 +201,19 @@ impl MemoryPressure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_commit_budget_stops_growth_in_time_and_counts_freed_memory() {
+        let (mut budget, mut pressure) = (CommitBudget::default(), MemoryPressure::new(81));
+        // The first figures are from a device that can commit 108 MiB, whose agent aborted with a heap of 50 MiB.
+        for (used, mapped, uncommitted, rejects) in
+            [(2, 24, 79, false), (12, 51, 52, false), (21, 64, 40, true), (9, 64, 40, false), (9, 45, 8, true)]
+        {
+            pressure.set_limit(budget.heap_limit(used, mapped, uncommitted));
+            pressure.record_memory_use(used);
+            assert_eq!(pressure.level().rejects_state_growth(), rejects, "{used} {mapped}");
+        }
+    }
 
     #[test]
     fn the_pressure_level_rises_with_memory_use_and_falls_with_hysteresis() {

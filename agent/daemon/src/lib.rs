@@ -40,3 +40,5 @@ pub mod plugin_updates;
 pub mod release;
 pub mod release_package;
 mod repair;
+
+pub use repair::files::stored_hub_cas;

@@ -8,9 +8,10 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use agent_core::pressure::{Level, MemoryPressure, ResidentMemory};
+use agent_core::pressure::{CommitBudget, Level, MemoryPressure, ResidentMemory};
 use agent_core::shortage::Resource;
 use agent_endpoints::Api;
+use agent_runtime::host_memory;
 use tokio::time::{MissedTickBehavior, interval};
 
 /// How often memory is measured.
@@ -25,7 +26,8 @@ pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl 
             return;
         }
     };
-    let mut pressure = MemoryPressure::new(limit_bytes);
+    let meminfo = host_memory::read().commit_limit.and_then(|_| File::open("/proc/meminfo").ok());
+    let (mut pressure, mut budget) = (MemoryPressure::new(limit_bytes), CommitBudget::default());
     let mut ticks = interval(MEASUREMENT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -33,13 +35,22 @@ pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl 
             _ = ticks.tick() => {}
             () = api.shedding.wait_for_input_burst() => {}
         }
-        let used_bytes = match resident_memory(&status) {
-            Ok(resident) => resident.bytes_counted_toward_limit(limit_bytes),
+        let (used_bytes, heap_bytes) = match read_text(&status).and_then(|text| parse_memory_use(&text)) {
+            Ok(resident) => (
+                resident.bytes_counted_toward_limit(limit_bytes),
+                resident.total_bytes.saturating_sub(resident.file_bytes),
+            ),
             Err(error) => {
                 tracing::error!(%error, "could not measure the agent's memory usage for limits.memory");
                 continue;
             }
         };
+        let charge = meminfo.as_ref().and_then(|meminfo| read_commit_charge(&status, meminfo));
+        let heap_limit = charge.map(|(mapped, left)| budget.heap_limit(heap_bytes, mapped, left));
+        // Mapped files are not charged, so the limit is as far away as that of the heap, in percent.
+        let scaled = heap_limit.and_then(|limit| limit.saturating_mul(used_bytes).checked_div(heap_bytes));
+        let limit_bytes = scaled.map_or(limit_bytes, |scaled| scaled.min(limit_bytes));
+        pressure.set_limit(limit_bytes);
         if let Some(level) = pressure.record_memory_use(used_bytes) {
             api.shedding.set_shedding_level(level);
             report_memory_shortage(api, level, limit_bytes);
@@ -76,19 +87,23 @@ fn report_memory_shortage(api: &Api, level: Level, limit_bytes: u64) {
     api.shortages.set(Resource::Memory, effect.map(describe));
 }
 
-/// Returns the process's resident memory. Reading from procfs does no disk I/O, so it does not block.
-fn resident_memory(status: &File) -> io::Result<ResidentMemory> {
+/// Reading from procfs does no disk I/O, so it does not block.
+fn read_text(file: &File) -> io::Result<String> {
     let mut text = [0; 4096];
-    let length = status.read_at(&mut text, 0)?;
-    parse_memory_use(&String::from_utf8_lossy(&text[..length]))
+    let length = file.read_at(&mut text, 0)?;
+    Ok(String::from_utf8_lossy(&text[..length]).into_owned())
+}
+
+/// Returns the size of this process's writable mappings, and how much more the kernel can commit.
+fn read_commit_charge(status: &File, meminfo: &File) -> Option<(u64, u64)> {
+    let text = read_text(status).ok()? + read_text(meminfo).ok()?.as_str();
+    let bytes = |field| host_memory::field_bytes(&text, field);
+    Some((bytes("VmData:")?, bytes("CommitLimit:")?.saturating_sub(bytes("Committed_AS:")?)))
 }
 
 /// Counts swapped pages as resident, because they return whenever the agent reads its state.
 fn parse_memory_use(text: &str) -> io::Result<ResidentMemory> {
-    let bytes = |field: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(field))?;
-        Some(value.trim().trim_end_matches(" kB").parse::<u64>().ok()? << 10)
-    };
+    let bytes = |field| host_memory::field_bytes(text, field);
     let total_bytes =
         bytes("VmRSS:").ok_or_else(|| io::Error::other("/proc/self/status does not report memory usage (VmRSS)"))?;
     // Linux has reported this field since version 4.5.
@@ -109,7 +124,7 @@ mod tests {
 
     #[test]
     fn resident_memory_is_read_from_procfs() {
-        let resident = resident_memory(&File::open("/proc/self/status").unwrap()).unwrap();
+        let resident = parse_memory_use(&read_text(&File::open("/proc/self/status").unwrap()).unwrap()).unwrap();
         assert!(resident.total_bytes > 100 << 10);
         assert!(resident.file_bytes > 0 && resident.file_bytes < resident.total_bytes, "{resident:?}");
     }

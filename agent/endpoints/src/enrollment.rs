@@ -1,9 +1,12 @@
 //! The server side of enrollment: authorizes a certificate request, and signs the certificate.
 //! The rules are in [`agent_core::ca::eligibility`] and [`agent_core::ca::node_keys`].
 
+use std::net::IpAddr;
+use std::time::Duration;
+
 use agent_cluster::ServerError;
 use agent_cluster::acl::UnknownToken;
-use agent_cluster::ca::server_certificate::cross_sign_by_former_cas;
+use agent_cluster::ca::server_certificate::path_through_former_cas;
 use agent_cluster::ca::{
     EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential, agent_certificate_names, validity_from_now,
 };
@@ -19,15 +22,21 @@ use agent_core::ca::server_names::ServerNames;
 use agent_core::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::document::DocumentBody;
+use agent_fleet_rules::history::{ChangeOrigin, add_history_events};
+use agent_gossip::Status;
 use agent_tls::issue::{CertificateNames, IssuanceError, ParseError, SigningCa};
 use agent_tls::{SignerError, public_key_digest, verify_and_get_signer_names};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use tokio::time::timeout;
 
 use crate::ServerApi;
 use crate::read::{Consistency, barrier};
+
+/// How long the holder of a node name may take to accept a connection.
+const NAME_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a server issued no certificate. The requesting agent logs the message.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +57,8 @@ pub(crate) enum EnrollError {
     NoCa,
     #[error("the mesh CA has no active root certificate")]
     NoMeshRoot,
+    #[error("an agent named {node} is running at {address}: choose another name with -node, or stop that agent")]
+    NameInUse { node: String, address: IpAddr },
     #[error(transparent)]
     InvalidCa(#[from] ParseError),
     #[error(transparent)]
@@ -244,12 +255,30 @@ async fn redeem_invitation(
         // If this node has redeemed the invitation before, `used` is `None`. Stop here in that case. The code below
         // lifts any revocation of the node, and a revoked node must not get back in by reusing its old invitation.
         let Some(used) = used.map_err(EnrollError::Refused)? else { return Ok(()) };
+        require_unused_name(api, node).await?;
         let mut ops = api.store.read(|state| admit_node_ops(state, node, authority));
         ops.push(store_invitation_op(invited.id, &DocumentBody { known: used, ..known.content }, known.index));
+        let ops = api.store.read(|state| add_history_events(state, ops, &ChangeOrigin::hub(now_ms)));
         if api.server().write_documents(ops).await? {
             return Ok(());
         }
     }
+}
+
+/// Fails if another agent of this name responds. Gossip alone does not tell, because it notices a failure late.
+async fn require_unused_name(api: &ServerApi, node: NodeKey<'_>) -> Result<(), EnrollError> {
+    let roster = api.gossip.roster();
+    let holder = roster
+        .members
+        .iter()
+        .find(|member| member.status == Status::Alive && member.profile.name.eq_ignore_ascii_case(node.node));
+    if let Some(address) = holder.map(|member| member.profile.address)
+        && api.store.read(|state| state.is_name_of_another_key(node))
+        && let Ok(Ok(_)) = timeout(NAME_PROBE_TIMEOUT, api.env.network.connect(address)).await
+    {
+        return Err(EnrollError::NameInUse { node: node.node.to_owned(), address: address.ip() });
+    }
+    Ok(())
 }
 
 /// Verifies that the certificate being renewed belongs to this client, and returns its key and issuer. Returns `None`
@@ -289,11 +318,11 @@ async fn sign_https_certificate(
         let root = mesh.active_root().ok_or(EnrollError::NoMeshRoot)?;
         // After a rotation of the mesh CA, the old root stays trusted only for the TTL of a leaf certificate. This
         // certificate must therefore not be valid for longer than that TTL.
-        let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
+        let lifetime = lifetime.min(Duration::from_millis(mesh.leaf_ttl_ms()));
         let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
         return Ok(signer.sign(public_key, &names, validity_from_now(now_ms, lifetime))? + root.cross_signed.as_str());
     }
     let (former, validity) = (api.store.read(State::former_ca_records), validity_from_now(now_ms, lifetime));
-    let cross_signed = cross_sign_by_former_cas(&former, agent_ca, validity).map_err(unavailable_error)?;
+    let cross_signed = path_through_former_cas(&former, agent_ca, validity).map_err(unavailable_error)?;
     Ok(agent_ca.sign(public_key, &names, validity)? + cross_signed.as_str())
 }

@@ -14,7 +14,6 @@ use agent_core::ca::invitation_options::InvitationOptions;
 use agent_core::digest::Digest;
 use agent_core::fleet::invitation::{SiteInvitation, become_hub_op, cancel_invitation_op};
 use agent_core::level::SAFE_ROLLOUTS_LEVEL;
-use agent_core::state::Command;
 use agent_core::state::document::DocumentBody;
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
@@ -28,7 +27,7 @@ use serde_json::{Map, Value};
 
 use super::routes::{Route, ServingLocation, route};
 use super::{AgentIdentity, ServerApi};
-use crate::fleet::site::update_documents_with_retry;
+use crate::fleet::history::update_documents_and_record_history;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/operator/invitation" => create)
@@ -103,7 +102,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let random = || api.env.random.u64();
     let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
     let until_ms = api.env.clock.wall_ms().saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    store_invitation(api, &wanted, extra, id, Digest::of(&secret), until_ms).await?;
+    store_invitation(api, request, &wanted, extra, id, Digest::of(&secret), until_ms).await?;
     let accessor = request.authorizer.resolved_token().map(|token| token.accessor.clone());
     tracing::info!(
         invitation = format!("{id:016x}"),
@@ -165,6 +164,7 @@ fn settings_for_invitee(api: &ServerApi, wanted: &InvitationRequest, extra: Extr
 
 async fn store_invitation(
     api: &ServerApi,
+    request: &Request,
     wanted: &InvitationRequest,
     extra @ ExtraOptions { clients, .. }: ExtraOptions,
     id: u64,
@@ -175,10 +175,8 @@ async fn store_invitation(
         let (server, site) = (wanted.server, wanted.wan);
         let replicates = settings_for_invitee(api, wanted, extra).primary == api.identity.datacenter;
         let stored = StoredInvitation { secret, server, site, replicates, until_ms, used_by: None, used_for: None };
-        return api
-            .write(Command::Documents(vec![store_invitation_op(id, &DocumentBody::new(stored), 0)]))
-            .await
-            .map(drop);
+        let op = store_invitation_op(id, &DocumentBody::new(stored), 0);
+        return update_documents_and_record_history(api, request, |_| Ok([op.clone()])).await;
     }
     let stored = SiteInvitation {
         secret,
@@ -201,7 +199,7 @@ async fn store_invitation(
         })?;
     }
     let key = std::array::from_fn(|_| api.env.random.u64());
-    update_documents_with_retry(api, |state| {
+    update_documents_and_record_history(api, request, |state| {
         Ok(become_hub_op(state, key).into_iter().chain([stored.clone().into_put_op(id)]))
     })
     .await
@@ -235,7 +233,10 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 async fn cancel_invitation(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let unknown = || ApiError::not_found("there is no invitation with this ID: run `lictor invite list`");
     let id = u64::from_str_radix(request.path_after_route(), 16).map_err(|_| unknown())?;
-    update_documents_with_retry(api, |state| Ok([cancel_invitation_op(state, id).ok_or_else(unknown)?])).await?;
+    update_documents_and_record_history(api, request, |state| {
+        Ok([cancel_invitation_op(state, id).ok_or_else(unknown)?])
+    })
+    .await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 

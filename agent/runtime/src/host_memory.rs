@@ -11,13 +11,16 @@ pub fn read() -> HostMemory {
     HostMemory { address_space: getrlimit(Resource::As).current, ..read_memory_limits_under(Path::new("/")) }
 }
 
+/// Parses a line such as `MemTotal: 1024 kB` from a file of procfs.
+pub fn field_bytes(text: &str, field: &str) -> Option<u64> {
+    let kib = text.lines().find_map(|line| line.strip_prefix(field)?.trim().strip_suffix(" kB"))?;
+    Some(kib.parse::<u64>().ok()? << 10)
+}
+
 fn read_memory_limits_under(root: &Path) -> HostMemory {
     let text = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let meminfo = text(Path::new("proc/meminfo"));
-    let bytes = |field: &str| {
-        let kib = meminfo.lines().find_map(|line| line.strip_prefix(field)?.trim().strip_suffix(" kB"))?;
-        Some(kib.parse::<u64>().ok()? << 10)
-    };
+    let bytes = |field| field_bytes(&meminfo, field);
     let is_strict = text(Path::new("proc/sys/vm/overcommit_memory")).trim() == "2";
     let commit_limit = bytes("CommitLimit:").filter(|_| is_strict);
     let mut limits = Vec::new();

@@ -8,6 +8,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use agent_compat::cidr::Cidr;
 use agent_core::host_address::HostAddress;
 use if_addrs::IfAddr;
 
@@ -61,6 +62,17 @@ pub fn all() -> Vec<Interface> {
     let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
     let default_route = default_route_interface(&routes);
     found.iter().map(|found| Interface::from_if_addrs(found, default_route)).collect()
+}
+
+/// Returns the MAC address of the interface whose subnet contains `neighbor`.
+pub fn mac_address_toward(neighbor: IpAddr) -> Option<[u8; 6]> {
+    let has_neighbor =
+        |own: &Interface| Cidr::new(own.address, own.prefix).is_some_and(|subnet| subnet.contains(neighbor));
+    let name = all().into_iter().find(has_neighbor)?.name;
+    nix::ifaddrs::getifaddrs()
+        .ok()?
+        .filter(|found| found.interface_name == name)
+        .find_map(|found| found.address?.as_link_addr()?.addr())
 }
 
 /// Returns the first IPv4 address of an interface.

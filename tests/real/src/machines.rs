@@ -238,16 +238,13 @@ fn answer_queries(socket: &UdpSocket, names: &[(&str, u8)]) {
         let Some(query) = request.queries.first().cloned() else { continue };
         let mut response = Message::response(request.metadata.id, request.metadata.op_code);
         response.metadata.recursion_available = true;
-        match names.iter().find(|(name, _)| query.name().to_lowercase().to_ascii() == format!("{name}.")) {
-            Some((_, number)) if query.query_type() == RecordType::A => {
-                response.add_answer(Record::from_rdata(
-                    query.name().clone(),
-                    60,
-                    RData::A(public_address(*number).into()),
-                ));
-            }
-            Some(_) => {}
-            None => response.metadata.response_code = ResponseCode::NXDomain,
+        let wanted = query.name().to_lowercase().to_ascii();
+        let known: Vec<_> = names.iter().filter(|(name, _)| wanted == format!("{name}.")).collect();
+        if known.is_empty() {
+            response.metadata.response_code = ResponseCode::NXDomain;
+        }
+        for (_, number) in known.into_iter().filter(|_| query.query_type() == RecordType::A) {
+            response.add_answer(Record::from_rdata(query.name().clone(), 60, RData::A(public_address(*number).into())));
         }
         response.add_query(query);
         let _ = socket.send_to(&response.to_vec().expect("a small message"), client);

@@ -53,12 +53,13 @@ fn a_healthy_secured_cluster_has_no_problems() {
             connect {{ enabled = true }}
             template {{ contents = "ok" destination = "{data}/rendered" }}"#
         );
-        let arguments: Vec<_> = flags.iter().map(ToString::to_string).chain([config]).collect();
+        let backup = flags.contains(&"-server").then(|| "-hcl=backup { retain = 1 }".to_owned());
+        let arguments: Vec<_> = flags.iter().map(ToString::to_string).chain([config]).chain(backup).collect();
         Agent::start_on_host(network.host(index), &[], &arguments)
     };
     let first = network.host(0);
     let key = expect_success(run_lictor(first, &["keygen"]));
-    let mut agents = vec![start(0, &["-server", "-bootstrap", "-encrypt", key.trim(), "-hcl=backup { retain = 1 }"])];
+    let mut agents = vec![start(0, &["-server", "-bootstrap", "-encrypt", key.trim()])];
     for (index, role) in [(1, "-server"), (2, "-server"), (3, "-server=false")] {
         let invite = || Some(run_lictor(first, &["invite", role])).filter(|output| output.status.success());
         let invitation = expect_success(poll_until(AGENT_TIMEOUT, "invitation", invite));

@@ -151,8 +151,12 @@ fn the_history_records_which_token_changed_a_site() {
     poll_until(AGENT_TIMEOUT, "the approval", || hub.try_run("site approve", &["shop-1"]).0.then_some(()));
     hub.run("site label", &["shop-1", "ring=0"]);
     hub.run("site remove", &["shop-1"]);
-    let expected =
-        ["token site-approved shop-1: device", "token site-labeled shop-1: ring=0", "token site-removed shop-1"];
+    let expected = [
+        "token invitation-created",
+        "token site-approved shop-1: device",
+        "token site-labeled shop-1: ring=0",
+        "token site-removed shop-1",
+    ];
     assert_lines_start_with(&hub.history(&[]), &expected);
     assert!(!hub.agent.run_cli(&["fleet", "history"]).0, "the history needs a token");
 }
@@ -172,7 +176,10 @@ fn a_restore_keeps_the_events_that_are_newer_than_the_backup() {
     assert_eq!(status().get("Hold"), Some(&Value::Null));
     let applied = ["token revision-stored", "token rollout-started"];
     let restored = ["token hub-restored delivery is on hold", "token restore-confirmed"];
-    assert_lines_start_with(&hub.history(&[]), &[applied, applied, restored].concat());
+    assert_lines_start_with(
+        &hub.history(&[]),
+        &[&["token invitation-created"][..], &applied, &applied, &restored].concat(),
+    );
 }
 
 #[test]
@@ -185,6 +192,7 @@ fn maintenance_window_changes_and_overrides_are_listed_in_the_history() {
     hub.apply(&keys_block_with_price(1), &["-emergency", "-detach"]);
     assert_eq!(request(hub.agent.address, "DELETE", &path, b"").status, 200);
     let expected = [
+        "token invitation-created",
         "token window-changed night: daily 02:00-04:00 in UTC, for all sites",
         "token revision-stored",
         "token rollout-started",

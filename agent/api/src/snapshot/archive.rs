@@ -6,6 +6,7 @@
 use std::io::{self, BufReader, ErrorKind, Read, Take, Write};
 
 use agent_core::digest::Digest;
+use agent_core::state::inspect::{SnapshotRecord, for_each_record};
 use agent_core::state::restore::SAVED_STATE_BYTES_MAX;
 use agent_core::state::{State, snapshot};
 use flate2::bufread::MultiGzDecoder;
@@ -194,8 +195,14 @@ pub fn verify_checksums(from: impl Read) -> Result<Value, String> {
 /// # Errors
 /// The archive is damaged, or was saved by Consul or a newer version.
 pub fn verify(from: impl Read) -> Result<u64, String> {
+    verify_and_inspect(from, |_| ())
+}
+
+/// Like [`verify`], and passes each record to `each`. Only for the agent itself.
+#[doc(hidden)]
+pub fn verify_and_inspect(from: impl Read, each: impl FnMut(&SnapshotRecord)) -> Result<u64, String> {
     let archive = scan(from, |mut state, _| {
-        let records = snapshot::validate_records(&mut state).map_err(|error| error.to_string())?;
+        let records = for_each_record(&mut state, each).map_err(|error| error.to_string())?;
         match discard(&mut state)? {
             0 => Ok(records),
             extra => Err(format!("could not read the snapshot: found {extra} unexpected bytes after the last record")),

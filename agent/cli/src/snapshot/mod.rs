@@ -54,6 +54,7 @@ pub const COMMANDS: &[Command] = &[
             A restored hub changes no site until you run `lictor fleet apply` or `lictor rollout confirm`.",
         examples: &["snapshot restore backup.snap"],
         http: RequestScope::Servers,
+        flags: &[FlagSpec::bool("force", "Restore the snapshot of a hub or site under another datacenter name.")],
         run: Some(restore),
         ..COMMAND_DEFAULTS
     },
@@ -162,7 +163,9 @@ fn build_filename_suffix(client: &Client, parts: &str) -> Result<String, String>
 fn restore(run: &mut Invocation) -> Result<(), Failure> {
     let archive = open(&file_argument(run)?)?;
     let (progress, line) = Progress::start_drawing();
-    let answer = run.client()?.upload(Call::new("PUT", "/v1/snapshot"), archive, progress);
+    let call = Call::new("PUT", "/v1/snapshot");
+    let call = if run.flags.bool("force") { call.with("force", "true") } else { call };
+    let answer = run.client()?.upload(call, archive, progress);
     let answer = answer.map_err(|error| Failure::new(format!("Error restoring snapshot: {error}")))?;
     drop(line);
     run.print_line("Restored snapshot");

@@ -59,6 +59,11 @@ pub fn generate_ca(env: &Env, datacenter: &str) -> Result<AgentCa, IssuanceError
     Ok(AgentCa { certificate: issued.certificate, private_key: issued.key })
 }
 
+/// Returns the datacenter for which [`generate_ca`] has made `ca`.
+pub fn datacenter_of_ca(ca: &AgentCa) -> Option<String> {
+    Some(issue::mesh::common_name(&ca.certificate)?.strip_prefix("lictor ")?.split_once(' ')?.0.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -122,15 +122,27 @@ fn read_ca(ca: &AgentCa) -> Result<issue::SigningCa, issue::ParseError> {
 }
 
 /// Returns the PEM certificates with which a peer that trusts only a former CA accepts what `signer` has issued.
-///
-/// # Errors
-/// A former CA is invalid.
-pub fn cross_sign_by_former_cas(
+/// Each is one step from `signer`, so that an agent that has withdrawn one CA needs none of its certificates.
+fn cross_sign_by_former_cas(
     former: &[FormerCa],
     signer: &issue::SigningCa,
     validity: issue::Validity,
 ) -> Result<String, OwnCertificateError> {
     former.iter().map(|former| Ok(read_ca(&former.ca())?.cross_sign(signer, validity)?)).collect()
+}
+
+/// Returns such certificates for HTTPS clients. They form a single path, because OpenSSL tries no second issuer.
+///
+/// # Errors
+/// A former CA is invalid.
+pub fn path_through_former_cas(
+    former: &[FormerCa],
+    signer: &issue::SigningCa,
+    validity: issue::Validity,
+) -> Result<String, OwnCertificateError> {
+    let issuers = former.iter().map(|former| read_ca(&former.ca())).collect::<Result<Vec<_>, _>>()?;
+    let subjects = std::iter::once(signer).chain(&issuers);
+    issuers.iter().zip(subjects).map(|(issuer, subject)| Ok(issuer.cross_sign(subject, validity)?)).collect()
 }
 
 /// Issues and renews this server's certificate. Also keeps the digest of the server's public key in the replicated

@@ -131,6 +131,13 @@ impl Notifiers {
         self.activity().attempts.get(name).copied().unwrap_or_default()
     }
 
+    /// Whether a notifier's settings cannot work on this server, or its last delivery from here has failed.
+    pub fn has_failure(&self) -> bool {
+        let has_problem = |settings| self.sender.as_ref().is_none_or(|sender| sender.problem(settings).is_some());
+        let declared = self.declarations();
+        declared.values().any(has_problem) || self.activity().progress.values().any(|it| !it.last_error.is_empty())
+    }
+
     fn activity(&self) -> MutexGuard<'_, NotifierActivity> {
         self.activity.lock()
     }

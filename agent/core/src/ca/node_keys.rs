@@ -19,7 +19,7 @@ use crate::digest::Digest;
 use crate::state::State;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::document::DocumentBody;
-use crate::state::tables::{Collection, DocumentOp, UnixMs};
+use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 use crate::watch::Topic;
 
 const ID_PREFIX: &str = "node/";
@@ -155,6 +155,17 @@ impl State {
     pub fn is_recorded_as_server(&self, node: &str) -> Option<bool> {
         let record = load(self, node);
         (record.index > 0).then_some(record.content.known.server)
+    }
+
+    /// The index at which a node first got a certificate.
+    pub fn node_record_index(&self, node: &str) -> Option<Index> {
+        Some(self.document(Collection::Authority, &node_document_id(node)).value?.create_index)
+    }
+
+    /// Whether the node's name belongs to another key, and is not revoked.
+    pub fn is_name_of_another_key(&self, NodeKey { node, key, .. }: NodeKey<'_>) -> bool {
+        let keys = load(self, node).content.known.keys;
+        !keys.is_empty() && !keys.contains(&key) && !self.is_revoked(node)
     }
 
     /// The nodes whose latest certificate comes from this CA.

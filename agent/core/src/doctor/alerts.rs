@@ -11,7 +11,8 @@ const STUCK_QUEUE_AGE_MS: u64 = 10 * 60_000;
 pub(super) fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
     for status in &facts.notifiers {
         let NotifierStatus { name, queued, last_error, servers, .. } = status;
-        if status.plugin.is_none() && !servers.is_empty() {
+        // With several servers, `server-loss` reports this.
+        if facts.server_names.len() < 2 && status.plugin.is_none() && !servers.is_empty() {
             findings.add(
                 Warning,
                 format!("Notifier {name} is configured on {}, but not on this server.", format_truncated_list(servers)),

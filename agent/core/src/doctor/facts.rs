@@ -1,9 +1,12 @@
 //! The input of the checks: an agent's measurements of itself, its host and its servers.
 
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use crate::alert::status::NotifierStatus;
 use crate::shortage::ResourceShortage;
@@ -60,6 +63,8 @@ pub struct Facts {
     pub plugins: Vec<PluginFacts>,
     /// The notifiers. Empty on a client agent.
     pub notifiers: Vec<NotifierStatus>,
+    /// The node name of each Raft member, by RPC address. Empty on a client agent.
+    pub server_names: BTreeMap<SocketAddr, String>,
 }
 
 /// The parts of the configuration that the checks need. Updated on every reload.
@@ -112,6 +117,31 @@ pub struct ServerStatus {
     /// How far the server's clock is ahead of the agent's, in milliseconds. The value is a range, because the
     /// measurement is uncertain by the round-trip time. `None` for a server older than 0.7.
     pub clock_offset_ms: Option<RangeInclusive<i64>>,
+    /// `None` for a server older than 0.9.
+    pub duties: Option<ServerDuties>,
+}
+
+/// The work that a server does only if its own configuration asks for it.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServerDuties {
+    /// Whether it saves scheduled backups.
+    pub backups: bool,
+    /// Whether it sends measured values by remote write.
+    pub remote_write: bool,
+    /// Whether it accepts sites at `wan.extra_tcp_port`.
+    pub extra_tcp_port: bool,
+    /// Whether one of its notifiers reports an error.
+    pub has_failing_notifier: bool,
+}
+
+/// The addresses that a hub's sites dial.
+#[derive(Clone, Debug, Default)]
+pub struct HubAddresses {
+    /// The IP addresses to which they resolve on this host.
+    pub resolved: BTreeSet<IpAddr>,
+    /// The node name of the server that has an IP address.
+    pub owners: BTreeMap<IpAddr, String>,
 }
 
 /// The state of the LAN gossip pool.
@@ -147,6 +177,10 @@ pub struct FederationFacts {
     /// Whether this hub has stopped sending desired state to its sites because the hub was restored. Delivery resumes
     /// only after an operator acts.
     pub is_delivery_on_hold: bool,
+    /// Where `wan.addresses` leads; `None` unless that is set, on a hub with several servers.
+    pub hub_addresses: Option<HubAddresses>,
+    /// Without `wan.addresses`: the IDs of long-lived site invitations that predate all servers but one.
+    pub early_invitations: Vec<String>,
 }
 
 /// A failed component and the cause.

@@ -9,6 +9,7 @@ mod cluster;
 mod facts;
 mod host;
 mod security;
+mod server_loss;
 #[cfg(test)]
 mod tests;
 
@@ -16,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 pub use facts::{
     AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, DiscovererFacts, Disk,
-    Facts, FederationFacts, GossipFacts, PluginFacts, ServerProbeResult, ServerStatus, TemplateReadFailure,
-    UnrenderedTemplate,
+    Facts, FederationFacts, GossipFacts, HubAddresses, PluginFacts, ServerDuties, ServerProbeResult, ServerStatus,
+    TemplateReadFailure, UnrenderedTemplate,
 };
 
 // Version 0.7 exposed this through `agent-api`.
@@ -30,9 +31,10 @@ const LISTED_NAMES_MAX: usize = 10;
 type CheckFn = fn(&Facts, &mut Findings<'_>);
 
 /// All checks, each with the name that identifies it in reports and in the `-skip` flag.
-const CHECKS: [(&str, CheckFn); 19] = [
+const CHECKS: [(&str, CheckFn); 20] = [
     ("quorum", cluster::check_quorum),
     ("failure-tolerance", cluster::check_failure_tolerance),
+    ("server-loss", server_loss::check_server_loss),
     ("rpc", cluster::check_rpc),
     ("gossip", cluster::check_gossip),
     ("wan", cluster::check_wan),

@@ -18,6 +18,7 @@ fn healthy_server_probes(count: u8) -> Vec<ServerProbeResult> {
         is_import_pending: false,
         voters: voters.clone(),
         clock_offset_ms: Some(0..=0),
+        duties: Some(ServerDuties::default()),
     };
     voters
         .iter()
@@ -214,4 +215,38 @@ fn a_resource_shortage_is_reported_with_its_cause() {
         crate::shortage::ResourceShortage { resource: crate::shortage::Resource::Disk, detail: "no space".into() };
     let report = expect_problems(&[("shortages", Critical)], |facts| facts.shortages.push(shortage));
     assert_eq!(report.problems[0].message, "Resource shortage (disk): no space.");
+}
+
+#[test]
+fn work_that_depends_on_one_of_several_servers_is_reported() {
+    let expect = |text: &str, change: &dyn Fn(&mut Facts)| {
+        let report = expect_problems(&[("server-loss", Warning)][..usize::from(!text.is_empty())], |facts| {
+            facts.server_names =
+                facts.servers.iter().zip(["a", "b", "c"]).map(|(server, name)| (server.address, name.into())).collect();
+            facts.node = "a".into();
+            change(facts);
+        });
+        assert!(report.problems.iter().all(|problem| problem.message.contains(text)), "{report:#?}");
+        report.skipped.len()
+    };
+    let backups = Some(ServerDuties { backups: true, ..ServerDuties::default() });
+    expect("backups stop if server b", &|facts| server_status_mut(facts, 1).duties = backups);
+    assert_eq!(expect("", &|facts| (0..2).for_each(|index| server_status_mut(facts, index).duties = backups)), 0);
+    assert_eq!(expect("", &|facts| server_status_mut(facts, 1).duties = None), 1);
+    let notifier =
+        NotifierStatus { plugin: Some("webhook".into()), servers: vec!["a".into(), "c".into()], ..Default::default() };
+    expect("leads: b.", &|facts| facts.notifiers = vec![notifier.clone()]);
+
+    for (resolved, text, skipped) in
+        [("10.0.0.1 fd00::1", "if server a", 0), ("10.0.0.1 10.0.0.2", "", 0), ("192.0.2.1", "", 1)]
+    {
+        let addresses = HubAddresses {
+            resolved: resolved.split(' ').map(|ip| ip.parse().unwrap()).collect(),
+            owners: [([10, 0, 0, 1].into(), "a".into()), ([10, 0, 0, 2].into(), "b".into())].into(),
+        };
+        assert_eq!(
+            expect(text, &|facts| facts.federation.as_mut().unwrap().hub_addresses = Some(addresses.clone())),
+            skipped
+        );
+    }
 }

@@ -39,6 +39,9 @@ pub enum EventKind {
     ClientRemoved,
     PortForwarded,
     RepairOrdered,
+    InvitationCreated,
+    InvitationUsed,
+    InvitationCanceled,
 }
 
 impl EventKind {
@@ -74,6 +77,9 @@ impl EventKind {
             EventKind::ClientRemoved => "client agent removed",
             EventKind::PortForwarded => "port forwarded",
             EventKind::RepairOrdered => "repair ordered",
+            EventKind::InvitationCreated => "invitation created",
+            EventKind::InvitationUsed => "invitation used",
+            EventKind::InvitationCanceled => "invitation canceled",
         }
     }
 }

@@ -7,7 +7,7 @@ use super::{LabelError, Labels, check_labels, decode, encode, is_name_byte, load
 use crate::ca::enrollment::{INVITATION_RETENTION_MS, VersionedRecord};
 use crate::digest::Digest;
 use crate::state::State;
-use crate::state::tables::{Collection, DocumentOp, UnixMs};
+use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 use crate::watch::Topic;
 
 const INVITATION_DOCUMENT_PREFIX: &str = "invitation/";
@@ -137,6 +137,11 @@ impl State {
     pub fn site_invitations(&self) -> impl Iterator<Item = (&str, SiteInvitation)> {
         let documents = self.documents_with_id_prefix(Collection::Site, INVITATION_DOCUMENT_PREFIX);
         documents.filter_map(|(id, document)| Some((id, decode(document)?.content.known)))
+    }
+
+    /// The index at which one of the [`State::site_invitations`] was created.
+    pub fn site_invitation_index(&self, id: &str) -> Option<Index> {
+        Some(self.document(Collection::Site, &format!("{INVITATION_DOCUMENT_PREFIX}{id}")).value?.create_index)
     }
 
     /// The key that signs admission tickets, with which sites prove that this hub has admitted them. `None` unless this

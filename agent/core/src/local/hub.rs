@@ -62,11 +62,19 @@ impl LocalState {
         // The first check with an ID wins. Write access to one service must not suffice to displace a check of the
         // node, or one that is named after another service.
         nested.sort_by_key(|spec| !has_default_id(spec));
-        for spec in assigned.checks.iter().cloned().chain(nested) {
+        for mut spec in assigned.checks.iter().cloned().chain(nested) {
+            if checks.contains(&spec.id) {
+                refused.push((spec.id.clone(), Refusal::DuplicateCheck));
+                if spec.service_id.is_empty() {
+                    continue;
+                }
+            }
+            // The loser runs under another ID, or else its service would pass without it.
+            while checks.contains(&spec.id) {
+                spec.id = format!("service:{}:{}", spec.service_id, spec.id);
+            }
             let id = spec.id.clone();
-            let result =
-                if checks.contains(&id) { Err(Refusal::DuplicateCheck) } else { self.put_check_from_hub(now, spec) };
-            match result {
+            match self.put_check_from_hub(now, spec) {
                 Ok(()) => _ = checks.insert(id),
                 Err(refusal) => refused.push((id, refusal)),
             }

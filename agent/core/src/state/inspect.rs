@@ -61,6 +61,14 @@ impl SnapshotRecord {
         if let Record::Kv(entry) = &self.0 { Some(&entry.key) } else { None }
     }
 
+    /// Returns the record's document, if it is one.
+    pub fn document(&self) -> Option<&Document> {
+        match &self.0 {
+            Record::Document(document) => Some(document),
+            _ => None,
+        }
+    }
+
     /// The content as JSON, including secrets. `None` for indexes and for chunks of files.
     pub fn data(&self) -> Option<Value> {
         Some(match &self.0 {

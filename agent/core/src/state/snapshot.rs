@@ -91,14 +91,6 @@ pub(super) fn read_and_map_records(
     Ok(restore.state)
 }
 
-/// Checks that every record can be decoded, without building the state. Returns the number of records.
-///
-/// # Errors
-/// The same errors as [`read`].
-pub fn validate_records(from: &mut impl Read) -> Result<u64, DecodeError> {
-    read_records(from, |_| Ok(()))
-}
-
 /// Estimates the memory of a state from its stored size and its number of records, in bytes.
 pub fn memory_estimate(size_bytes: u64, records: u64) -> u64 {
     size_bytes.saturating_add(records.saturating_mul(RECORD_OVERHEAD_BYTES))

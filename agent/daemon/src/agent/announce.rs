@@ -15,7 +15,14 @@ pub(super) async fn run(api: Arc<ServerApi>, gossip: SocketAddr, bind: SocketAdd
         Ok(announcement) => announcement,
         Err(error) => return tracing::error!(%error, "could not announce this server over multicast DNS"),
     };
-    let attributes = || server_mdns_attributes(&api.identity.datacenter, api.identity.rpc_port, &api.fleet.hubs());
+    let attributes = || {
+        server_mdns_attributes(
+            &api.identity.node_name,
+            &api.identity.datacenter,
+            api.identity.rpc_port,
+            &api.fleet.hubs(),
+        )
+    };
     let mut addresses = HostAddressWatcher::listen();
     loop {
         tokio::select! {

@@ -67,6 +67,7 @@ fn run_in_this_process(given: &ParsedFlags, name: &str) -> Result<u8, String> {
         }
         loaded => (loaded?, true),
     };
+
     let (mut prepared, runtime, log) = prepare_startup(loaded, is_config_complete, name)?;
     if let Some(data_dir) = &prepared.loaded.config.data_dir {
         crash_log::start(data_dir, prepared.loaded.config.fleet.allow_diagnostics);
@@ -198,7 +199,12 @@ async fn run_agent(
         end = match result {
             Ok(Some(started)) => break started,
             Ok(None) => Some(ExitReason::Stopped),
-            Err(failure) => retries.wait_after(failure, &mut signals).await?,
+            Err(failure) => {
+                let data_dir = loaded.config.data_dir.as_deref().filter(|_| failure.concerns_data);
+                let remedy = data_dir.and_then(data_directory::explain_denied_access);
+                let explained = remedy.map(|remedy| StartFailure::of_setup(format!("{remedy} ({})", failure.message)));
+                retries.wait_after(explained.unwrap_or(failure), &mut signals).await?
+            }
         };
     };
     let StartupConfig {

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::TcpListener;
+use std::path::{Path, PathBuf};
 
 use agent_local::persist::RecordStore;
 use agent_local::persist::adoption::ConsulDirectory;
@@ -51,4 +52,26 @@ fn require_stopped_consul(config: &Config) -> io::Result<()> {
         }
         _ => Ok(()),
     }
+}
+
+/// The agent needs these entries of its data directory, and the files in them.
+const ESSENTIAL_ENTRIES: [&str; 7] = ["node-id", "raft", "serf", "tls", "repair", "services", "checks"];
+
+/// Returns the remedy if another user's files lock the agent out, which must not be mistaken for damage. Performs blocking I/O.
+pub(super) fn explain_denied_access(data_dir: &Path) -> Option<String> {
+    let entries = ESSENTIAL_ENTRIES.map(|name| data_dir.join(name));
+    let files = entries.iter().flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
+    let is_denied = |path: &PathBuf| {
+        // Only Raft changes files in place.
+        let is_written = path.parent().is_some_and(|parent| parent.ends_with("raft")) && path.is_file();
+        let opened = std::fs::File::options().read(true).write(is_written).open(path);
+        !path.ends_with("lost+found") && opened.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+    };
+    let denied = entries.iter().cloned().chain(files).find(is_denied)?;
+    Some(format!(
+        "permission denied on {}, as happens after another user has run the agent: run `chown -R {} {}` as root",
+        denied.display(),
+        rustix::process::geteuid().as_raw(),
+        data_dir.display()
+    ))
 }

@@ -123,8 +123,12 @@ impl MainLoop {
         let (arguments, network) = (self.given.clone(), self.config.network.clone());
         let mut joining =
             std::pin::pin!(retry_join_until_exhausted(agent.gossip().clone(), retry_join, network.is_fallback));
-        let mut other_address =
-            std::pin::pin!(address::wait_for_new_address(&arguments, &network, self.config.data_dir.clone()));
+        let mut other_address = std::pin::pin!(address::wait_for_new_address(
+            &arguments,
+            &network,
+            self.config.data_dir.clone(),
+            agent.gossip().clone()
+        ));
         let mut other_ca = agent.wait_for_new_ca(reenrollment);
         let mut broken = agent.wait_for_raft_failure();
         let end = loop {

@@ -7,7 +7,7 @@ mod site_servers;
 use agent_core::auto_join::Provider;
 use agent_runtime::env::BoxFuture;
 
-pub use site_servers::{FindServersError, find_site_servers, server_mdns_attributes};
+pub use site_servers::{FindServersError, SiteServers, find_site_servers, server_mdns_attributes};
 
 /// The addresses that a provider currently lists.
 pub fn discover(provider: Provider) -> BoxFuture<'static, Result<Vec<String>, String>> {

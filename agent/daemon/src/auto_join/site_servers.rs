@@ -11,6 +11,15 @@ use agent_dns::mdns::{self, Instance, SERVER_SERVICE_TYPE};
 /// How long responses are collected. The query is sent twice in this time.
 const MDNS_BROWSE_DURATION: Duration = Duration::from_secs(3);
 
+/// The servers of one site.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct SiteServers {
+    /// Their RPC addresses.
+    pub addresses: Vec<SocketAddr>,
+    /// Their node names, in lowercase. A server of version 0.8 announces none.
+    pub names: Vec<String>,
+}
+
 /// Why the servers of a site were not found.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -26,27 +35,28 @@ pub enum FindServersError {
     SeveralSites(String),
 }
 
-/// The `key=value` strings with which a server announces its datacenter, its RPC port and its hubs.
-pub fn server_mdns_attributes(datacenter: &str, rpc_port: u16, hubs: &[String]) -> Vec<String> {
-    vec![format!("dc={datacenter}"), format!("port={rpc_port}"), format!("hub={}", hubs.join(","))]
+/// The `key=value` strings with which a server announces its name, its datacenter, its RPC port and its hubs.
+pub fn server_mdns_attributes(node: &str, datacenter: &str, rpc_port: u16, hubs: &[String]) -> Vec<String> {
+    vec![
+        format!("dc={datacenter}"),
+        format!("port={rpc_port}"),
+        format!("hub={}", hubs.join(",")),
+        format!("node={node}"),
+    ]
 }
 
-/// Returns the RPC addresses of the servers that claim to belong to a site of `hub`. If `site` is given, only the
+/// Returns the servers that claim to belong to a site of `hub`. If `site` is given, only the
 /// servers of that site are returned.
 ///
 /// # Errors
 /// There is no such server, or `site` is `None` and the servers belong to several sites.
-pub async fn find_site_servers(hub: &str, site: Option<&str>) -> Result<Vec<SocketAddr>, FindServersError> {
+pub async fn find_site_servers(hub: &str, site: Option<&str>) -> Result<SiteServers, FindServersError> {
     let query = MdnsQuery { name: SERVER_SERVICE_TYPE.to_owned(), timeout: MDNS_BROWSE_DURATION, v4: true, v6: true };
     select_site_servers(&mdns::browse_instances(&query).await.map_err(FindServersError::Multicast)?, hub, site)
 }
 
-fn select_site_servers(
-    instances: &[Instance],
-    hub: &str,
-    site: Option<&str>,
-) -> Result<Vec<SocketAddr>, FindServersError> {
-    let (mut sites, mut servers) = (BTreeSet::new(), BTreeSet::new());
+fn select_site_servers(instances: &[Instance], hub: &str, site: Option<&str>) -> Result<SiteServers, FindServersError> {
+    let (mut sites, mut servers, mut names) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     for instance in instances {
         let port = instance.attribute("port").and_then(|port| port.parse().ok());
         if let (Some(datacenter), Some(hubs), Some(port)) = (instance.attribute("dc"), instance.attribute("hub"), port)
@@ -55,6 +65,7 @@ fn select_site_servers(
             && site.is_none_or(|site| site.eq_ignore_ascii_case(datacenter))
         {
             sites.insert(datacenter);
+            names.extend(instance.attribute("node").map(str::to_lowercase));
             servers.extend(instance.addresses.iter().map(|address| SocketAddr::new(address.ip(), port)));
         }
     }
@@ -65,7 +76,7 @@ fn select_site_servers(
         let wanted = site.map_or_else(|| format!("a site of hub {hub}"), |site| format!("site {site} of hub {hub}"));
         return Err(FindServersError::NoServer(wanted));
     }
-    Ok(servers.into_iter().collect())
+    Ok(SiteServers { addresses: servers.into_iter().collect(), names })
 }
 
 #[cfg(test)]
@@ -75,13 +86,13 @@ mod tests {
     fn server(host: u8, datacenter: &str, hubs: &[&str]) -> Instance {
         let hubs: Vec<String> = hubs.iter().map(|hub| (*hub).to_owned()).collect();
         let addresses = vec![([10, 0, 0, host], 8301).into()];
-        Instance { addresses, attributes: server_mdns_attributes(datacenter, 8300, &hubs) }
+        Instance { addresses, attributes: server_mdns_attributes("Box", datacenter, 8300, &hubs) }
     }
 
     #[test]
     fn finding_site_servers_needs_a_site_name_if_the_lan_has_several_sites() {
         let lan = [server(1, "shop", &["other", "hub"]), server(2, "office", &[]), server(3, "bakery", &["hub"])];
-        let shop = Ok(vec![SocketAddr::from(([10, 0, 0, 1], 8300))]);
+        let shop = Ok(SiteServers { addresses: vec![([10, 0, 0, 1], 8300).into()], names: vec!["box".into()] });
         assert_eq!(select_site_servers(&lan[..2], "hub", None), shop);
         assert_eq!(select_site_servers(&lan, "hub", Some("Shop")), shop);
         assert_eq!(

@@ -96,7 +96,12 @@ fn files_at(path: &Path, inline: Option<&Path>) -> Result<Vec<PathBuf>, ConfigEr
 pub(super) fn read_config_text(file: &Path) -> Result<String, ConfigError> {
     let name = file.display();
     let failed = |error: std::io::Error| {
-        ConfigError::new(format!("config: ReadFile failed on {name}: open {name}: {}", go_io_error_text(&error)))
+        let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
+        let remedy = if is_denied { " (let the agent's user read the file, with chgrp and chmod g+r)" } else { "" };
+        ConfigError::new(format!(
+            "config: ReadFile failed on {name}: open {name}: {}{remedy}",
+            go_io_error_text(&error)
+        ))
     };
     let size = std::fs::metadata(file).map_err(failed)?.len();
     if size > hcl::SIZE_BYTES_MAX as u64 {

@@ -166,7 +166,9 @@ fn choose_advertise_address(
 /// Returns the host's addresses that share a subnet with a member that the agent last knew.
 pub(super) fn interfaces_beside_members(data_dir: Option<&str>, host: &[Interface]) -> Vec<Interface> {
     let data_dir = data_dir.filter(|path| !path.is_empty()).map(|path| own_directory(path.into()));
-    let members = data_dir.map(|path| known_members(&path)).unwrap_or_default();
+    let mut members = data_dir.map(|path| known_members(&path)).unwrap_or_default();
+    // Virtual machines often all have the same address on their NAT interface.
+    members.retain(|member| host.iter().all(|own| own.address != member.ip()));
     let has_member = |subnet: Cidr| members.iter().any(|member| subnet.contains(member.ip()));
     host.iter().filter(|own| Cidr::new(own.address, own.prefix).is_some_and(has_member)).cloned().collect()
 }

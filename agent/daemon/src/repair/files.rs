@@ -2,8 +2,9 @@
 
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use agent_core::fleet::PinnedCa;
 use agent_fleet_rules::repair::{RepairOrder, SiteIdentity};
 use agent_runtime::{durable_file, mirrored};
 use serde::de::DeserializeOwned;
@@ -77,4 +78,11 @@ impl RepairFiles {
         let path = self.path::<T>();
         blocking(move || mirrored::remove(&path)).await
     }
+}
+
+/// Returns the CAs of `hub` that the server in `data_dir` trusts. Performs blocking I/O, and writes nothing.
+pub fn stored_hub_cas(data_dir: &Path, hub: &str) -> Vec<PinnedCa> {
+    let bytes = durable_file::read_bounded(&RepairFiles { data_dir: data_dir.to_owned() }.path::<SiteIdentity>());
+    let identity: SiteIdentity = serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default();
+    identity.to_state().hubs().filter(|(name, _)| *name == hub).flat_map(|(_, hub)| hub.cas).collect()
 }

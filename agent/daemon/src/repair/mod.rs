@@ -11,7 +11,7 @@
 
 mod connection;
 mod data;
-mod files;
+pub(crate) mod files;
 mod monitor;
 mod requests;
 

@@ -11,6 +11,7 @@
 //! ordinary request, so it is authorized and routed like any other request, even if it is for another datacenter.
 
 pub mod file;
+mod origin;
 mod restore;
 mod restore_parts;
 mod save;

@@ -6,7 +6,7 @@ use std::io::{Cursor, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::snapshot::archive::{self, StateReader};
+use agent_api::snapshot::archive::StateReader;
 use agent_api::snapshot::compress::compress;
 use agent_core::state::restore::SAVED_STATE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
@@ -20,6 +20,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::file::ArchiveSpool;
+use super::origin::{require_same_datacenter, verify_and_find_origin};
 use super::restore_parts::{self, RESTORE_PART_BYTES, RestorePartPosition};
 use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
@@ -35,8 +36,9 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Restores an archive from memory. An archive is in memory if it is small, or if an agent of version 0.6 forwarded it.
 pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = request.body.clone();
-    let opened = run_blocking(move || Ok((archive::verify(&body[..])?, StateReader::open(Cursor::new(body))?)));
-    let (records, mut state) = opened.await?;
+    let opened = run_blocking(move || Ok((verify_and_find_origin(&body[..])?, StateReader::open(Cursor::new(body))?)));
+    let ((records, origin), mut state) = opened.await?;
+    require_same_datacenter(api, request, origin.as_deref())?;
     let mut position = first_part_position(api, &state, records);
     let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
@@ -54,11 +56,12 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     let spool = spool_upload(api, body).await?;
     let opened = run_blocking(move || {
         let mut spool = spool.flush_and_rewind()?;
-        Ok((archive::verify(&mut spool)?, StateReader::open(spool.flush_and_rewind()?)?))
+        Ok((verify_and_find_origin(&mut spool)?, StateReader::open(spool.flush_and_rewind()?)?))
     });
-    let (records, mut state) = opened.await?;
+    let ((records, origin), mut state) = opened.await?;
     let mut position = first_part_position(api, &state, records);
-    let query = request.raw_query.as_deref().unwrap_or_default();
+    let origin = origin.map(|name| format!("origin={name}&")).unwrap_or_default();
+    let query = &(origin + request.raw_query.as_deref().unwrap_or_default());
     let cancellation =
         build_request_with_caller_token(request, Method::DELETE, &position.to_request_target(query), Vec::new())?;
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };

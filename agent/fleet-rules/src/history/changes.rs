@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use agent_core::ca::enrollment::StoredInvitation;
 use agent_core::fleet::desired::RevisionHeader;
 use agent_core::fleet::history::EventKind;
+use agent_core::fleet::invitation::SiteInvitation;
 use agent_core::fleet::policy::{self, SitePolicy};
 use agent_core::fleet::registry::{Device, Site};
 use agent_core::fleet::rollout::{Phase, Rollout, Stage};
@@ -33,6 +35,7 @@ pub(super) fn diff_states(before: &State, after: &State) -> Vec<Change> {
     if policy::last_change_index(before) != policy::last_change_index(after) {
         changes.extend(policy_changes(before, after));
     }
+    changes.extend(invitation_changes(before, after));
     // The ID of a site's record ends with the site's name.
     let ids = before.documents.changed_ids(&after.documents, Collection::Site);
     for name in ids.filter_map(|id| id.rsplit('/').next()).collect::<BTreeSet<_>>() {
@@ -46,6 +49,40 @@ pub(super) fn diff_states(before: &State, after: &State) -> Vec<Change> {
         changes.extend(found.map(|(kind, text)| Change::for_site(kind, None, name, &text)));
     }
     changes
+}
+
+fn invitation_changes(before: &State, after: &State) -> Vec<Change> {
+    let ids = [Collection::Invitation, Collection::Site]
+        .into_iter()
+        .flat_map(|collection| before.documents.changed_ids(&after.documents, collection));
+    let ids: BTreeSet<u64> = ids.filter_map(|id| u64::from_str_radix(id.rsplit('/').next()?, 16).ok()).collect();
+    let change = |id| {
+        let (kind, text) = match [before, after].map(|state| describe_invitation(state, id)) {
+            [None, Some((invitee, _))] => (EventKind::InvitationCreated, format!("for {invitee}")),
+            [Some((invitee, _)), None] => (EventKind::InvitationCanceled, format!("for {invitee}")),
+            [Some((_, None)), Some((invitee, Some(node)))] => {
+                (EventKind::InvitationUsed, format!("{node} joined as {invitee}"))
+            }
+            _ => return None,
+        };
+        Some(Change::for_whole_fleet(kind, None, &format!("{id:016x}: {text}")))
+    };
+    ids.into_iter().filter_map(change).collect()
+}
+
+/// Returns whom an invitation admits, and the node that has used it.
+fn describe_invitation(state: &State, id: u64) -> Option<(String, Option<String>)> {
+    if let Some(record) = state.site_invitation(id) {
+        let SiteInvitation { uses, names, .. } = record.content.known;
+        return Some((format!("{} named {names}", format_site_count(uses)), None));
+    }
+    let StoredInvitation { site, server, used_for, .. } = state.invitation(id)?.content.known;
+    let invitee = match (site, server) {
+        (true, _) => "a datacenter",
+        (false, true) => "a server",
+        (false, false) => "a client agent",
+    };
+    Some((invitee.to_owned(), used_for))
 }
 
 fn describe_stored_revision(header: &RevisionHeader) -> Change {

@@ -43,8 +43,9 @@ const FLEET_WIDE_EVENTS: HistorySection = HistorySection { prefix: "fleet-histor
 const SITE_REGISTRY_EVENTS: HistorySection = HistorySection { prefix: "fleet-history/registry/", events_max: 200 };
 const SITE_FAILURE_EVENTS: HistorySection = HistorySection { prefix: "fleet-history/failures/", events_max: 200 };
 const PORT_FORWARD_EVENTS: HistorySection = HistorySection { prefix: "fleet-history/forwards/", events_max: 200 };
-const SECTIONS: [HistorySection; 4] =
-    [FLEET_WIDE_EVENTS, SITE_REGISTRY_EVENTS, SITE_FAILURE_EVENTS, PORT_FORWARD_EVENTS];
+const INVITATION_EVENTS: HistorySection = HistorySection { prefix: "fleet-history/invitations/", events_max: 500 };
+const SECTIONS: [HistorySection; 5] =
+    [FLEET_WIDE_EVENTS, SITE_REGISTRY_EVENTS, SITE_FAILURE_EVENTS, PORT_FORWARD_EVENTS, INVITATION_EVENTS];
 
 impl HistorySection {
     fn of(change: &Change) -> HistorySection {
@@ -53,6 +54,9 @@ impl HistorySection {
                 SITE_FAILURE_EVENTS
             }
             EventKind::PortForwarded => PORT_FORWARD_EVENTS,
+            EventKind::InvitationCreated | EventKind::InvitationUsed | EventKind::InvitationCanceled => {
+                INVITATION_EVENTS
+            }
             _ if change.site.is_some() => SITE_REGISTRY_EVENTS,
             _ => FLEET_WIDE_EVENTS,
         }

@@ -12,6 +12,8 @@ use agent_core::ca::invitation::looks_like_invitation;
 use agent_daemon::agent;
 use agent_daemon::config::{self, Config, Format};
 
+use super::init::account::require_readable_config;
+
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
@@ -72,6 +74,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let config::LoadedConfig { config, mut warnings, definitions, templates, .. } =
         config::validate(&paths, format).map_err(|error| invalid(error.message_with_hints()))?;
     warnings.extend(missing_certificate_warnings(&config));
+    warnings.extend(paths.iter().filter_map(|path| Some(require_readable_config(path).err()?.to_string())));
     warnings.extend(templates.iter().flat_map(agent_template::validate::collect_template_warnings));
     warnings.extend(agent_daemon::plugin_updates::validate::unloadable_plugin_warnings(&config));
     warnings.extend(agent_daemon::plugin_updates::validate::undeclared_plugin_warnings(&config, &definitions));

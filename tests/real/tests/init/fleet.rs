@@ -67,7 +67,10 @@ fn assert_has_no_copy_of(machine: &Machine, invitation: &str) {
 #[test]
 fn a_hub_and_sites_with_client_agents_can_be_set_up_from_one_disk_image() {
     let count: u8 = std::env::var("SHOPS").map_or(2, |count| count.parse().unwrap());
-    let (internet, installed) = (SimulatedInternet::with_names(&[("hub.example.com", 2)]), disk_image_with_lictor());
+    let (internet, installed) = (
+        SimulatedInternet::with_names(&[("hub.example.com", 2), ("hub.example.com", 3), ("hub.example.com", 4)]),
+        disk_image_with_lictor(),
+    );
     let hubs = [2, 3, 4].map(|number| internet.add(Machine::boot(&format!("hub{number}"), Some(&installed)), number));
     let hub = &hubs[0];
     hub.run_ok(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {SET_TOKEN_ENV_COMMAND}"));
@@ -135,10 +138,12 @@ fn a_check_of_a_service_cannot_displace_that_of_the_node_or_of_another_service()
     hub.run_ok(
         r#"mkdir fleet; echo 'assignment "all" {
              service { name = "app" checks = [{ id = "disk", ttl = "1h" }, { id = "service:db", ttl = "1h" }] }
+             service { name = "cache" check { id = "custom" ttl = "1h" } }
+             service { name = "web" check { id = "custom" ttl = "1h" notes = "kept" } }
              service { name = "db" check { ttl = "1h" notes = "kept" } }
              check { id = "disk" name = "disk" ttl = "1h" notes = "kept" }
            }' >fleet/all.hcl; lictor fleet apply -detach fleet"#,
     );
     let checks = "curl -s localhost:8500/v1/agent/checks?token=$(cat /etc/lictor.d/management.token)";
-    retry_script_until_success(&shop, &format!("[ $({checks} | grep -o kept | wc -l) = 2 ]"));
+    retry_script_until_success(&shop, &format!("[ $({checks} | grep -o kept | wc -l) = 3 ]"));
 }

@@ -27,7 +27,7 @@ fn count_commands(script: &str) -> usize {
 }
 
 /// Starts a webhook receiver, and returns the requests that it gets.
-fn receive_alerts(listener: TcpListener) -> mpsc::Receiver<String> {
+pub(super) fn receive_alerts(listener: TcpListener) -> mpsc::Receiver<String> {
     let (tx, rx) = mpsc::channel();
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {

@@ -6,6 +6,8 @@ mod federation;
 mod fleet;
 mod forward;
 mod getting_started;
+mod growth;
+mod mistakes;
 mod networks;
 mod recovery;
 mod repair;

@@ -10,6 +10,10 @@ use super::{SET_TOKEN_ENV_COMMAND, disk_image_with_lictor, kill_agent, retry_scr
 
 const REACHES_SHOP: &str = "lictor kv put -datacenter=shop probe";
 
+const USE_MODEM: &str =
+    "ip link add wwan0 up type veth peer name cell; ip link set cell up; ip address add 100.70.0.2/24 dev wwan0
+         ip route replace default via 100.70.0.1; ip route add 10.88.0.0/24 via 192.168.1.1";
+
 fn start_hub(hub: &Machine) -> String {
     hub.run_ok(&format!("lictor init -start -datacenter=hub -address=10.88.0.2; {SET_TOKEN_ENV_COMMAND}"));
     hub.run_ok("lictor invite -site -clients=1")
@@ -24,10 +28,7 @@ fn a_server_that_reboots_on_its_modem_keeps_its_tills() {
     server.run_ok(&format!("lictor init -start -join={invitation}; {SET_TOKEN_ENV_COMMAND}"));
     till.run_ok(&format!("lictor init -start -role=client -join={invitation}"));
     until(&server, "grep till /var/lib/lictor/serf/local.snapshot");
-    server.run_ok(
-        "ip link add wwan0 up type veth peer name cell; ip link set cell up; ip address add 100.70.0.2/24 dev wwan0
-         ip route replace default via 100.70.0.1; ip route add 10.88.0.0/24 via 192.168.1.1",
-    );
+    server.run_ok(USE_MODEM);
     let write = format!("lictor kv put -token={} sale", server.run_ok("cat $CONSUL_HTTP_TOKEN_FILE"));
     for before in [":", "ip address flush dev eth0"] {
         [&server, &till].into_iter().for_each(kill_agent);
@@ -36,6 +37,39 @@ fn a_server_that_reboots_on_its_modem_keeps_its_tills() {
         till.run_ok("lictor init -start");
         until(&till, &write);
     }
+}
+
+#[test]
+fn a_server_that_was_set_up_on_its_modem_admits_tills_with_its_own_host_name() {
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let (hub, lan) = (internet.add(Machine::boot("hub", Some(&image)), 2), internet.add_lan(10));
+    let [server, first, second] = [2, 3, 4].map(|at| lan.add(Machine::boot("shop", Some(&image)), at));
+    start_hub(&hub);
+    let invitation = hub.run_ok("lictor invite -site -clients=2");
+    server.run_ok(&format!("{USE_MODEM}; lictor init -start -join={invitation}; {SET_TOKEN_ENV_COMMAND}"));
+    for till in [&first, &second] {
+        until(&hub, REACHES_SHOP);
+        till.run_ok(&format!("lictor init -start -role=client -join={invitation}"));
+    }
+    until(&server, "[ $(lictor members | grep -c '^shop.* 192.168.1.*alive') = 3 ]");
+    hub.run_ok("lictor operator ca rotate");
+    first.run_ok(&format!("lictor init -role=client -join={}", hub.run_ok("lictor invite -site -clients=1")));
+}
+
+#[test]
+fn virtual_machines_do_not_advertise_the_nat_address_that_they_share() {
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let [hub, first, second] =
+        [("hub", 2), ("v1", 3), ("v2", 4)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
+    start_hub(&hub);
+    for machine in [&first, &second] {
+        machine.run_ok(
+            "ip link add nat0 up type veth peer name host; ip link set host up
+             ip address add 10.0.2.15/24 dev nat0; ip route replace default via 10.0.2.2",
+        );
+        machine.run_ok(&format!("lictor init -start -join={}", hub.run_ok("lictor invite")));
+    }
+    until(&hub, "[ $(lictor members | grep -c ' 10.88.0.*alive') = 3 ]");
 }
 
 #[test]
@@ -101,12 +135,14 @@ fn sites_outlive_the_first_server_of_a_hub_which_can_rejoin_after_leaving() {
     let [first, second, third, shop] = [("hub1", 2), ("hub2", 3), ("hub3", 4), ("shop", 5)]
         .map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     shop.run_ok(&format!("lictor init -start -join={}", start_hub(&first)));
+    first.run_ok("lictor invite -site -ttl=8760h");
     for server in [&second, &third] {
         server.run_ok(&format!("lictor init -start -join={}", first.run_ok("lictor invite -server")));
     }
     second.run_ok(&format!("export CONSUL_HTTP_TOKEN={}", first.run_ok("cat $CONSUL_HTTP_TOKEN_FILE")));
     let has_three_voters = "[ $(lictor operator raft list-peers | grep -c ' true ') = 3 ]";
     until(&second, has_three_voters);
+    assert!(second.run_ok("! lictor doctor").contains("site invitations are older"));
     until(&shop, "grep -q '10.88.0.[34]:8302' /var/lib/lictor/raft/*");
     first.run_ok("lictor leave; flock /var/lib/lictor/crash-guard true");
     until(&second, REACHES_SHOP);

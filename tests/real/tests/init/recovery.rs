@@ -31,6 +31,7 @@ fn an_old_ca_cannot_be_removed_until_an_offline_site_has_reconnected() {
     kill_agent(&site);
     site.run_ok("lictor init -start");
     retry_script_until_success(&hub, "lictor catalog nodes -datacenter=shop");
+    join_with_invitation(&site, &hub, "-site");
 }
 
 #[test]
@@ -87,8 +88,10 @@ fn openssl_accepts_a_renewed_https_certificate_with_the_former_ca() {
            acl {{ enabled = true tokens {{ agent = "{token}" }} }}' &>/var/lib/lictor/agent.log &"#
     ));
     let connect = "openssl s_client -connect 127.0.0.1:8501 -CAfile ca.pem -verify_return_error </dev/null >shown";
-    retry_script_until_success(&host, &format!("{connect} && openssl x509 <shown >before"));
-    hub.run_ok("lictor operator ca rotate");
-    retry_script_until_success(&host, &format!("{connect} && ! openssl x509 <shown | cmp before"));
+    for _ in 0..3 {
+        retry_script_until_success(&host, &format!("{connect} && openssl x509 <shown >before"));
+        hub.run_ok("lictor operator ca rotate");
+        retry_script_until_success(&host, &format!("{connect} && ! openssl x509 <shown | cmp before"));
+    }
     retry_script_until_success(&hub, &format!("{own_chain} | openssl x509 -noout -serial | grep -v {serial}"));
 }

@@ -9,7 +9,7 @@ mod denials;
 mod local;
 mod servers;
 
-use agent_core::doctor::{ComponentFailure, Facts, FederationFacts, GossipFacts, Report, diagnose};
+use agent_core::doctor::{ComponentFailure, Facts, FederationFacts, GossipFacts, HubAddresses, Report, diagnose};
 use agent_core::migration::unmigrated_nodes;
 use agent_core::state::State;
 use agent_core::wan;
@@ -34,16 +34,18 @@ async fn show_doctor_report(api: &Api, request: &Request) -> Result<Response, Ap
 /// Runs all checks for a caller that has `agent:read`. `is_recovery` is set for the agent recovery token.
 pub(crate) async fn run_checks(api: &Api, authorizer: &Authorizer, is_recovery: bool) -> Result<Report, ApiError> {
     let config = api.adjustable.load().summary.clone();
-    let (servers, gossip, disks) = tokio::join!(
+    let (servers, hub_addresses, gossip, disks) = tokio::join!(
         servers::probe_rpc(api),
+        servers::resolve_hub_addresses(api),
         gossip_facts(api, authorizer),
         local::measure_disks(config.directories.clone())
     );
     let may_read = |resource: Resource<'_>| is_recovery || authorizer.allows(Access::Read, resource);
-    let federation = may_read(Resource::Operator).then(|| federation_facts(api));
+    let federation = may_read(Resource::Operator).then(|| federation_facts(api, hub_addresses));
     let mut facts = Facts { servers, gossip: gossip?, disks, federation, ..local::collect_local_facts(api, config) };
     denials::add_denied_updates(&mut facts, &api.local.view(), may_read);
     if let Api::Server(server) = api {
+        facts.server_names = server.consensus.servers().into_iter().map(|peer| (peer.address, peer.node)).collect();
         facts.unmigrated_nodes =
             server.store.read(unmigrated_nodes).iter().map(|name| visible_node_name(authorizer, name)).collect();
     }
@@ -70,7 +72,7 @@ async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<GossipFacts,
     })
 }
 
-fn federation_facts(api: &Api) -> FederationFacts {
+fn federation_facts(api: &Api, hub_addresses: Option<HubAddresses>) -> FederationFacts {
     let Api::Server(server) = api else { return FederationFacts::default() };
     let mut failures = server.wan.failures();
     let mut unreachable = Vec::new();
@@ -111,6 +113,8 @@ fn federation_facts(api: &Api) -> FederationFacts {
     });
     FederationFacts {
         unreachable,
+        early_invitations: servers::early_invitations(server),
+        hub_addresses,
         replication: replication.chain(diverging).collect(),
         is_site: !server.fleet.hubs().is_empty(),
         offline_sites: server

@@ -4,14 +4,16 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use agent_cluster::gossip::roster;
 use agent_cluster::rpc::{HttpHead, RequestHead};
-use agent_core::doctor::{ServerProbeResult, ServerStatus};
+use agent_core::doctor::{HubAddresses, ServerDuties, ServerProbeResult, ServerStatus};
 use agent_core::leader::reconcile::GossipPresence;
 use agent_gossip::Status;
 use agent_http::message::{ApiError, Request, Response};
+use agent_tls::HostPort;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::StatusCode;
@@ -38,6 +40,8 @@ struct ServerStatusView {
     is_import_pending: bool,
     voters: Vec<SocketAddr>,
     time_ms: u64,
+    #[serde(default)]
+    duties: Option<ServerDuties>,
 }
 
 impl ServerStatusView {
@@ -48,7 +52,18 @@ impl ServerStatusView {
             is_import_pending: server.store.is_import_pending(),
             voters: server.consensus.servers().iter().filter(|peer| peer.voter).map(|peer| peer.address).collect(),
             time_ms: server.env.clock.wall_ms(),
+            duties: Some(ServerDuties {
+                backups: server.backup.load().is_some(),
+                remote_write: server.fleet.settings().remote_write.is_some(),
+                extra_tcp_port: server.fleet.settings().extra_tcp_port.is_some(),
+                has_failing_notifier: server.notifiers.has_failure(),
+            }),
         }
+    }
+
+    fn into_status(self, clock_offset_ms: RangeInclusive<i64>) -> ServerStatus {
+        let ServerStatusView { has_leader, is_site, is_import_pending, voters, duties, time_ms: _ } = self;
+        ServerStatus { has_leader, is_site, is_import_pending, voters, duties, clock_offset_ms: Some(clock_offset_ms) }
     }
 }
 
@@ -67,10 +82,7 @@ pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbeResult> {
     let (mut probes, mut others) = (Vec::new(), BTreeSet::new());
     for server in known {
         if let (Api::Server(own), true) = (api, server.id == *own_id) {
-            let ServerStatusView { has_leader, is_site, is_import_pending, voters, .. } =
-                ServerStatusView::from_server(own);
-            let status =
-                Ok(ServerStatus { has_leader, is_site, is_import_pending, voters, clock_offset_ms: Some(0..=0) });
+            let status = Ok(ServerStatusView::from_server(own).into_status(0..=0));
             probes.push(ServerProbeResult { address: server.address, is_self: true, status });
             others.extend(own.consensus.servers().iter().filter(|peer| peer.id != *own_id).map(|peer| peer.address));
         } else if matches!(server.presence, GossipPresence::Alive | GossipPresence::Failed) {
@@ -88,12 +100,10 @@ async fn probe(api: &Api, address: SocketAddr) -> ServerProbeResult {
 
 async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, String> {
     let sent_ms = api.env.clock.wall_ms();
-    if let Some(ServerStatusView { has_leader, is_site, is_import_pending, voters, time_ms }) =
-        get(api, address, "/v1/status/server").await?
-    {
-        let offset = |own_ms: u64| time_ms.wrapping_sub(own_ms).cast_signed();
-        let clock_offset_ms = Some(offset(api.env.clock.wall_ms())..=offset(sent_ms));
-        return Ok(ServerStatus { has_leader, is_site, is_import_pending, voters, clock_offset_ms });
+    if let Some(view) = get::<ServerStatusView>(api, address, "/v1/status/server").await? {
+        let [least, most] =
+            [api.env.clock.wall_ms(), sent_ms].map(|own_ms| view.time_ms.wrapping_sub(own_ms).cast_signed());
+        return Ok(view.into_status(least..=most));
     }
     // The server lacks `/v1/status/server`, so it is older than 0.7. Treat the server's Raft peers as the voters,
     // although the peer list also includes servers that are not yet voters.
@@ -105,6 +115,7 @@ async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, 
         is_import_pending: false,
         voters,
         clock_offset_ms: None,
+        duties: None,
     })
 }
 
@@ -153,4 +164,45 @@ pub(super) async fn servers_with_unreachable_gossip(api: &Api) -> Vec<String> {
         }
     }
     join_all(probes).await.into_iter().flatten().collect()
+}
+
+/// Resolves the addresses that sites dial.
+pub(super) async fn resolve_hub_addresses(api: &Api) -> Option<HubAddresses> {
+    let Api::Server(own) = api else { return None };
+    let (dialed, servers) = (&own.fleet.settings().addresses, own.consensus.servers());
+    if dialed.is_empty() || servers.len() < 2 {
+        return None;
+    }
+    let lookups = dialed.iter().map(|text| async move {
+        let address = HostPort::parse(text, agent_core::wan::dialing::PORT)?;
+        timeout(SERVER_PROBE_TIMEOUT, api.env.network.look_up(&address.host.to_str(), address.port)).await.ok()?.ok()
+    });
+    let resolved = join_all(lookups).await.into_iter().flatten().flatten().map(|address| address.ip()).collect();
+    let suffix = format!(".{}", api.identity.datacenter);
+    let on_wan = own
+        .wan
+        .members()
+        .into_iter()
+        .filter_map(|(member, _)| Some((member.address.ip(), member.name.strip_suffix(&suffix)?.to_owned())));
+    Some(HubAddresses {
+        resolved,
+        owners: on_wan.chain(servers.into_iter().map(|server| (server.address.ip(), server.node))).collect(),
+    })
+}
+
+/// See [`agent_core::doctor::FederationFacts::early_invitations`].
+pub(super) fn early_invitations(api: &ServerApi) -> Vec<String> {
+    if !api.fleet.settings().addresses.is_empty() {
+        return Vec::new();
+    }
+    let (state, tomorrow_ms) = (api.store.snapshot(), api.env.clock.wall_ms() + 24 * 3_600_000);
+    let joined: Vec<_> =
+        api.consensus.servers().iter().filter_map(|server| state.node_record_index(&server.node)).collect();
+    let is_early = |id: &str| {
+        state.site_invitation_index(id).is_some_and(|created| {
+            joined.iter().filter(|index| **index <= created).count() < 2 && joined.iter().any(|index| *index > created)
+        })
+    };
+    let usable = state.site_invitations().filter(|(_, it)| it.used < it.uses && it.until_ms > tomorrow_ms);
+    usable.filter(|(id, _)| is_early(id)).map(|(id, _)| id.to_owned()).collect()
 }

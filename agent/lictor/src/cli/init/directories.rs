@@ -6,12 +6,12 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use agent_daemon::config::{self, Config};
-use agent_runtime::accounts::{look_up_group_id, look_up_user_id};
 use agent_runtime::durable_file::{add_file_name_to_error, read_bounded, remove_durably, replace_secret};
 use serde::{Deserialize, Serialize};
 
+use super::account::{change_owner_of_tree, service_account};
 use super::error::InitError;
-use super::plan::{Options, Plan, SERVICE_CONFIG_DIR};
+use super::plan::{Options, Plan};
 use super::render::{GENERATED_FILES, GeneratedFile, MAIN_FILE};
 use super::repeated;
 
@@ -23,9 +23,6 @@ const AGENT_DATA_DIR_ENTRIES: [&str; 2] = ["raft", "node-id"];
 
 /// The subdirectories of the data directory in which enrollment stores credentials.
 const CREDENTIAL_DIRECTORIES: [&str; 2] = ["tls", "serf"];
-
-/// The user and group of the packaged services.
-const SERVICE_ACCOUNT: &str = "lictor";
 
 /// Identifies the `init` request that obtained the credentials in a data directory. With this record, a repeated `init`
 /// can resume an interrupted run.
@@ -84,13 +81,6 @@ pub(super) fn find_initialized_host(options: &Options) -> Result<Option<Initiali
     repeated::require_flags_in_effect(options, &host, file).map(|()| Some(host))
 }
 
-/// Returns the user ID and group ID under which the agent runs, or `None` if the agent runs under the caller's account.
-pub(super) fn service_account(config_dir: &Path) -> Option<(u32, u32)> {
-    // The account may not exist. OpenWrt has none, because its service manager runs the agent as root.
-    let ids = look_up_user_id(SERVICE_ACCOUNT).ok().flatten().zip(look_up_group_id(SERVICE_ACCOUNT).ok().flatten());
-    ids.filter(|_| rustix::process::geteuid().is_root() && config_dir == Path::new(SERVICE_CONFIG_DIR))
-}
-
 /// The changes of an unfinished `init`. Dropping the transaction undoes them.
 pub(super) struct InitTransaction {
     config_dir: PathBuf,
@@ -110,7 +100,7 @@ impl InitTransaction {
         let (config_dir, data_dir) = (plan.config_dir.clone(), plan.data_dir.clone());
         let mut transaction =
             InitTransaction { config_dir, data_dir, created: Vec::new(), lock: None, discards_credentials: false };
-        transaction.create_directory(&plan.config_dir, 0o750)?;
+        transaction.create_directory(&plan.config_dir, 0o2750)?;
         let lock = fs::File::open(&plan.config_dir).map_err(InitError::failed_to_write(&plan.config_dir))?;
         // Check for the main file again, because another `init` may have finished since the first check.
         if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) || plan.config_dir.join(MAIN_FILE).exists() {
@@ -241,16 +231,6 @@ impl Drop for InitTransaction {
 
 fn sync(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
-}
-
-/// Changes the owner durably. Follows no symbolic link.
-fn change_owner_of_tree(path: &Path, user: u32, group: u32) -> io::Result<()> {
-    let kind = fs::symlink_metadata(path)?.file_type();
-    if kind.is_dir() {
-        fs::read_dir(path)?.try_for_each(|entry| change_owner_of_tree(&entry?.path(), user, group))?;
-    }
-    lchown(path, Some(user), Some(group))?;
-    if kind.is_dir() || kind.is_file() { sync(path) } else { Ok(()) }
 }
 
 /// Unlinks a file that contains a secret, and then overwrites its blocks. Unlinking comes first so that a power cut

@@ -34,14 +34,28 @@ pub(super) struct Enrollment {
     pub awaited_fingerprint: Option<String>,
 }
 
+fn new_runtime() -> Result<tokio::runtime::Runtime, FirstContactError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| FirstContactError::Local(error.to_string()))
+}
+
+/// For a client agent of a site: looks for its servers on the LAN.
+pub(super) fn find_servers(plan: &mut Plan) -> Result<(), InitError> {
+    if let EnrollmentKind::SiteClient(invitation) = &plan.kind {
+        let site = plan.is_datacenter_chosen.then_some(plan.datacenter.as_str());
+        let servers = new_runtime()?.block_on(find_site_servers(&invitation.datacenter, site))?;
+        plan.use_site_servers(servers);
+    }
+    Ok(())
+}
+
 pub(super) fn enroll(
     env: &Env,
     plan: &Plan,
     config: &Config,
     transaction: &mut InitTransaction,
 ) -> Result<Enrollment, InitError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| FirstContactError::Local(error.to_string()))?;
+    let runtime = new_runtime()?;
     let enrollment = |awaited_fingerprint| Enrollment {
         needs_ipv6: needs_ipv6(plan),
         datacenter: plan.datacenter.clone(),
@@ -121,10 +135,10 @@ async fn join_hub(
 
 async fn join_site(env: &Env, plan: &Plan, config: &Config, invitation: &Invitation) -> Result<Enrollment, InitError> {
     let site = plan.is_datacenter_chosen.then_some(plan.datacenter.as_str());
-    let servers = find_site_servers(&invitation.datacenter, site).await?;
+    let servers = &plan.site_servers;
     let request =
         JoinRequest { node: &plan.node, domain: &config.dns.domain, invitation, site, data_dir: &plan.data_dir };
-    let SiteJoinOutcome { site, is_pending, fingerprint } = site_client::join(env, request, &servers).await?;
+    let SiteJoinOutcome { site, is_pending, fingerprint } = site_client::join(env, request, servers).await?;
     Ok(Enrollment {
         needs_ipv6: servers.iter().all(|server| server.is_ipv6()),
         datacenter: site,

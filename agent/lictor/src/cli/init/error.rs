@@ -14,6 +14,8 @@ use agent_fleet::first_contact::FirstContactError;
 pub(super) enum InitError {
     #[error("init takes only flags: pass an invitation as -join=INVITATION, in quotes if it spans several lines")]
     PositionalArgument,
+    #[error(transparent)]
+    Unreadable(#[from] super::account::UnreadableConfig),
     #[error("{0}")]
     Flags(&'static str),
     #[error("{0}")]

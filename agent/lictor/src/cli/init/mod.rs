@@ -9,6 +9,7 @@
 //! 4. `directories` renames the staged files. The host is initialized once `init.hcl` exists.
 //! 5. `service` starts the agent.
 
+pub(super) mod account;
 mod directories;
 mod enroll;
 mod error;
@@ -96,6 +97,7 @@ fn failure(error: &InitError) -> Failure {
 
 fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
     let options = Options::from_flags(&invocation.flags)?;
+    account::require_readable_config(&options.config_dir)?;
     let (host, enrollment) = match directories::find_initialized_host(&options)? {
         Some(host) => (host, None),
         None => {
@@ -126,6 +128,8 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
             Err(error) if !is_new => invocation.eprint_line(&format!("Warning: {error}")),
             result => result?,
         }
+        let warnings = service::doctor_warnings(&host, invocation.reachability);
+        warnings.iter().for_each(|warning| invocation.eprint_line(warning));
     }
     invocation.print_line(&next_steps::instructions(&host, options.starts, awaited_fingerprint.as_deref()));
     Ok(())
@@ -134,6 +138,7 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
 fn initialize(options: &Options) -> Result<Enrollment, InitError> {
     let env = Env::real();
     let mut plan = Plan::new(options)?;
+    enroll::find_servers(&mut plan)?;
     let mut secrets = render::Secrets::generate(&env, &plan);
     let config = plan.validate(&render::files(&plan, &secrets))?;
     secrets.adopt_gossip_key(&config);

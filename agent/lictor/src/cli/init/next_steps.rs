@@ -56,6 +56,10 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
             format!("This device needs approval. Its fingerprint is {fingerprint}. At the hub, run:"),
             commands,
         ));
+        steps.push((
+            "If it has the name of another device by mistake, start over with a name of its own:".to_owned(),
+            vec![format!("pass {} to init", if host.config.server.enabled { "-datacenter" } else { "-node" })],
+        ));
     }
     if host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists() && hub_name(host).is_none() {
         let invite = [

@@ -1,17 +1,19 @@
 //! Decides this host's role and settings from the flags, the invitation and the existing configuration. Writes nothing.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use agent_compat::goflag::ParsedFlags;
 use agent_core::ca::enrollment::check_node_name;
 use agent_core::ca::invitation::{Invitation, Invitee, InviteeSettings, check_site_eligibility};
 use agent_core::fleet::release::ReleaseKey;
+use agent_daemon::auto_join::SiteServers;
 use agent_daemon::config::{self, Config};
 use agent_runtime::durable_file::read_bounded;
 use agent_runtime::env::hostname;
 use agent_runtime::host_memory;
+use agent_runtime::interfaces::mac_address_toward;
 use agent_tls::HostPort;
 use agent_tls::proxy::ProxySettings;
 
@@ -216,6 +218,10 @@ pub(super) struct Plan {
     pub datacenter: String,
     /// Whether a flag or a file has named the datacenter.
     pub is_datacenter_chosen: bool,
+    /// Whether a flag or a file has named the node.
+    is_node_chosen: bool,
+    /// For a client agent of a site: the RPC addresses of its servers.
+    pub site_servers: Vec<SocketAddr>,
     pub bind: Option<String>,
     pub wan_addresses: Vec<String>,
     /// Replaces `wan_addresses` if those name only this server.
@@ -253,7 +259,8 @@ impl Plan {
             (given, written) => Ok(given.or(written)),
         };
         let data_dir = choose("data-dir", &options.data_dir, "data_dir", data_dir)?;
-        let node = choose("node", &options.node, "node_name", node)?.unwrap_or_else(hostname);
+        let node = choose("node", &options.node, "node_name", node)?;
+        let (is_node_chosen, node) = (node.is_some(), node.unwrap_or_else(hostname));
         check_node_name(&node).map_err(InitError::NodeName)?;
         let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
         let datacenter = choose("datacenter", &options.datacenter, "datacenter", datacenter)?;
@@ -265,6 +272,8 @@ impl Plan {
             config_dir: options.config_dir.clone(),
             data_dir: data_dir.as_deref().unwrap_or(DATA_DIR_DEFAULT).into(),
             is_datacenter_chosen: datacenter.is_some(),
+            is_node_chosen,
+            site_servers: Vec::new(),
             datacenter: kind.datacenter(datacenter, &node)?,
             bind: choose("bind", &options.bind, "bind_addr", bind)?,
             proxy: (kind.is_server() && kind.is_site_node() && proxy.is_none())
@@ -289,6 +298,17 @@ impl Plan {
         {
             (self.wan_addresses, self.own_wan_address) = (Vec::new(), Some(own));
         }
+    }
+
+    /// A device that has its server's host name got it from a disk image, and is named after its MAC address too.
+    pub(super) fn use_site_servers(&mut self, SiteServers { addresses, names }: SiteServers) {
+        if !self.is_node_chosen
+            && names.contains(&self.node.to_lowercase())
+            && let Some([.., a, b, c]) = addresses.iter().find_map(|server| mac_address_toward(server.ip()))
+        {
+            self.node = format!("{}-{a:02x}{b:02x}{c:02x}", self.node);
+        }
+        self.site_servers = addresses;
     }
 
     /// The directory in which a hub's templates may write.

@@ -1,11 +1,14 @@
 //! Decides whether an initialized host already is what a repeated `init` asks for.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use agent_cluster::ca::certificate_file::CertificateFile;
 use agent_cluster::ca::reenrollment::is_for_another_ca;
 use agent_core::ca::invitation::{Invitation, Invitee};
+use agent_core::digest::Digest;
+use agent_core::wan::dialing::PORT;
 use agent_daemon::config;
+use agent_tls::HostPort;
 
 use super::directories::InitializedHost;
 use super::error::InitError;
@@ -18,6 +21,15 @@ pub(super) fn has_joined_issuer(
     invitation: &Invitation,
 ) -> bool {
     match invitation.membership.as_ref().map(|membership| &membership.invitee) {
+        None if trusts_current_ca_of_hub(data_dir, invitation) => true,
+        // A site's client agent learns of the hub's new CA only once a day, and depends only on its site.
+        None if !config.server.enabled
+            && config.fleet.invitation.as_ref().is_some_and(|known| {
+                known.datacenter == invitation.datacenter && known.addresses == invitation.addresses
+            }) =>
+        {
+            invitation.is_site
+        }
         None | Some(Invitee::Datacenter) => {
             let known = config.wan.join.iter().filter_map(|entry| Invitation::parse(entry).ok());
             known
@@ -30,6 +42,13 @@ pub(super) fn has_joined_issuer(
                 && files.iter().filter_map(|file| file.load().ok()?).any(|held| !is_for_another_ca(invitation, &held))
         }
     }
+}
+
+/// The configuration has only the CA from before the hub's rotations.
+fn trusts_current_ca_of_hub(data_dir: &Path, invitation: &Invitation) -> bool {
+    let cas = agent_daemon::stored_hub_cas(data_dir, &invitation.datacenter);
+
+    invitation.is_site && cas.iter().any(|ca| Digest::of(&ca.der()) == invitation.authority)
 }
 
 /// Fails if a flag asks for a setting that the host lacks. `init` does not rewrite `file`, which operators may edit.
@@ -52,7 +71,7 @@ pub(super) fn require_flags_in_effect(
     let [bind] = config::read_string_settings(&files, ["bind_addr"])?;
     let is_dialed = |address: &String| match &host.config.wan.fleet.addresses[..] {
         [] => as_own_wan_address(&host.config, address).is_some(),
-        listed => listed.contains(address),
+        listed => listed.iter().any(|own| HostPort::parse(own, PORT) == HostPort::parse(address, PORT)),
     };
     let flags = [
         ("address", "wan.addresses", options.addresses.iter().all(is_dialed)),

@@ -10,11 +10,13 @@ use std::time::Duration;
 use agent_api::{Address, Target};
 use agent_cli::client::{AgentReachability, Call, Client};
 use agent_core::ca::invitation::looks_like_invitation;
+use agent_core::doctor;
 use agent_runtime::env::ListenAddress;
 use rustix::fs::{Mode, OFlags};
 use serde_json::Value;
 
-use super::directories::{InitializedHost, service_account};
+use super::account::{change_owner_of_tree, service_account};
+use super::directories::InitializedHost;
 use super::error::InitError;
 use super::plan::SERVICE_CONFIG_DIR;
 use super::render::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE};
@@ -148,6 +150,8 @@ fn start_in_background(host: &InitializedHost) -> io::Result<u32> {
     // The agent's scripts must not inherit the operator's token.
     command.env_remove("CONSUL_HTTP_TOKEN").env_remove("CONSUL_HTTP_TOKEN_FILE");
     if let Some((user, group)) = service_account(&host.config_dir) {
+        // Files belong to root if root has run the agent, or has repaired its data.
+        change_owner_of_tree(&host.data_dir.canonicalize()?, user, group)?;
         command.uid(user).gid(group);
     }
     let id = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?.id();
@@ -193,6 +197,17 @@ pub(super) fn wait_for_wan(
     }
     let log = ServiceManagerKind::detect(host).log_viewer_command(host);
     Err(InitError::Start(format!("this agent is not connected to its hub or primary. For its log, run: {log}")))
+}
+
+/// Returns a warning for each missing certificate and each thing that depends on one server, as `doctor` finds them.
+pub(super) fn doctor_warnings(host: &InitializedHost, reachability: &AgentReachability) -> Vec<String> {
+    let Some(address) = host.config.network.http.first().filter(|_| host.config.server.enabled) else {
+        return Vec::new();
+    };
+    let report = LocalApi { host, address, reachability }.get(AGENT_TOKEN_FILE, "/v1/agent/doctor");
+    let report: doctor::Report = report.and_then(|json| serde_json::from_value(json).ok()).unwrap_or_default();
+    let relevant = report.problems.iter().filter(|problem| ["server-loss", "certificates"].contains(&&*problem.check));
+    relevant.map(|problem| format!("Warning: {} {}", problem.message, problem.remedy)).collect()
 }
 
 #[expect(
