@@ -80,6 +80,25 @@ pub struct SiteDetails {
     pub report: Option<ReportDetails>,
 }
 
+/// A site with the fields that version 0.9 has added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct SiteWithHealth {
+    /// The earlier fields.
+    #[serde(flatten)]
+    pub site: SiteDetails,
+    /// Like `Health`, but `unknown` unless the site is online and has reported, and `incomplete` instead of `passing`
+    /// while all nodes of one kind are missing. Empty from an older hub.
+    pub current_health: String,
+    /// The number of warnings in the last report, including those that are not listed.
+    pub warning_count: u32,
+    /// The checks in the warning state.
+    pub warnings: Vec<Problem>,
+    /// The nodes that have left or are in maintenance mode, each with the time at which the hub learned of it.
+    pub missing_nodes: BTreeMap<String, String>,
+}
+
 /// The maintenance window of a site. The window is currently closed if `opens` or `error` is set, and open otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

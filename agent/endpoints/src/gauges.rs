@@ -134,6 +134,8 @@ pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<G
             ("site.behind", Some(site.is_behind_desired_revision().into())),
             ("site.checks_critical", site.last_report().map(|report| report.checks_critical.into())),
             ("site.problems", site.last_report().map(|report| report.problem_count.into())),
+            ("site.warnings", site.last_report().map(|report| report.details.warning_count.into())),
+            ("site.missing_nodes", site.report.as_ref().map(|stored| stored.departures.len() as u64)),
             ("site.report_age", site.report.as_ref().map(|stored| stored.age_seconds(now_ms))),
             ("site.bytes", fleet.connections.bytes_exchanged_with_site(&site.name)),
         ];

@@ -12,12 +12,14 @@ import { linkTo } from './route.js';
  * @typedef {{ Received: string, AppliedRevision: number, Converged: boolean, Rejected: { Revision: number, Error: string } | null,
  *   Reverted: { Revision: number, Reason: string } | null, CanRevert: boolean,
  *   ServiceCount: number, Services: { Name: string, Passing: number, Warning: number, Critical: number }[],
- *   ProblemCount: number, Problems: { Kind: string, Node: string, Service: string, Name: string, Detail: string }[] }} Report
+ *   ProblemCount: number, Problems: Problem[] }} Report
  */
+/** @typedef {{ Kind: string, Node: string, Service: string, Name: string, Detail: string }} Problem */
 /**
  * @typedef {{ Name: string, Status: 'online' | 'offline' | 'pending' | 'removed', Since: string | null, Labels: Record<string, string>,
  *   Device: Device | null, Pending: Device[], HubServer: string | null, Transport: string | null, ClockSkewMs: number | null,
  *   KeepAliveSeconds?: number | null, BytesThisMonth?: number | null,
+ *   CurrentHealth?: string, WarningCount?: number, Warnings?: Problem[], MissingNodes?: Record<string, string>,
  *   Duplicate: string | null, Health: string, DesiredRevision: number | null, Behind: boolean, Report: Report | null,
  *   Window: { Name: string, Opens: string | null, Error: string | null, Waiting: boolean } | null }} Site
  */
@@ -86,7 +88,7 @@ export const linkToHistory = (query = {}) => linkTo('history', '', { ...query, d
 export const linkToRollout = () => linkTo('rollout', '', { dc: '' });
 
 /** @param {Site} site */
-export const conditionOf = site => (site.Status === 'offline' ? 'offline' : site.Status === 'online' ? site.Health : 'unknown');
+export const conditionOf = site => (site.Status === 'offline' ? 'offline' : site.Status === 'online' ? site.CurrentHealth ?? site.Health : 'unknown');
 
 /** @param {Site} site */
 export const labelsOf = site => Object.entries(site.Labels).map(([key, value]) => `${key}=${value}`);

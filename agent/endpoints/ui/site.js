@@ -58,13 +58,16 @@ function Known({ site, route, path }) {
 
 /** @param {{ site: Site, at: number, route: Route }} props */
 function Details({ site, at, route }) {
-  const { Report: report, Device: device, Duplicate: duplicate } = site;
+  const { Report: report, Device: device, Duplicate: duplicate, WarningCount: warningCount = 0 } = site;
+  const missing = Object.entries(site.MissingNodes ?? {}).map(([node, since]) => `${node} for ${duration(at - Date.parse(since))}`);
   return html`
     ${duplicate && html`<p class="note warning">A second device at ${duplicate} uses the key of this site. Its data directory may have been copied.</p>`}
     ${report && site.Status !== 'online' && html`<p class="note warning">This is the last report before the site went offline. It may be out of date.</p>`}
     ${deliveryNotes(site).map(({ condition, title, detail }) => html`<div class="note ${condition}"><b>${title}</b><pre>${detail}</pre></div>`)}
     ${device && html`<${Facts} ...${{ site, device, at }} />`}
-    ${report && report.ProblemCount > 0 && html`<${Problems} report=${report} />`}
+    ${report && report.ProblemCount > 0 && html`<${Problems} problems=${report.Problems} count=${report.ProblemCount} condition="failing" />`}
+    ${warningCount > 0 && html`<${Problems} problems=${site.Warnings} count=${warningCount} condition="warning" />`}
+    ${missing.length > 0 && html`<p class="note">Missing or in maintenance: ${missing.join(', ')}.</p>`}
     ${device && html`<${Values} site=${site.Name} route=${route} />`}
     ${report && html`<${Services} report=${report} dc=${site.Status === 'online' ? site.Name : ''} />`}
     ${site.Pending.length > 0 && html`<section aria-label="Pending devices"><h2>Pending devices</h2><${PendingDevices} sites=${[site]} /></section>`}`;
@@ -95,12 +98,12 @@ function Facts({ site: { Report: report, DesiredRevision: desired, Behind: isBeh
   </dl>`;
 }
 
-/** @param {{ report: Report }} props */
-const Problems = ({ report: { Problems: problems, ProblemCount: count } }) => html`<section aria-label="Problems">
-  <h2>${many(count, 'problem')}</h2>
+/** @param {{ problems: Report['Problems'], count: number, condition: 'failing' | 'warning' }} props */
+const Problems = ({ problems, count, condition }) => html`<section aria-label=${condition === 'warning' ? 'Warnings' : 'Problems'}>
+  <h2>${many(count, condition === 'warning' ? 'warning' : 'problem')}</h2>
   <div class="causes">
-    ${problems.map(({ Kind: kind, Node: node, Service: service, Name: name, Detail: detail }) => html`<div class="cause failing">
-      <${State} of="failing" />
+    ${problems.map(({ Kind: kind, Node: node, Service: service, Name: name, Detail: detail }) => html`<div class="cause ${condition}">
+      <${State} of=${condition} />
       <h3>${service || name || node}</h3>
       <p>${kind === 'node' ? 'the node is unreachable' : `${kind}${service && ` ${name}`}${node && ` on ${node}`}`}</p>
       ${detail && html`<pre>${detail}</pre>`}
@@ -147,7 +150,8 @@ function Values({ site, route }) {
   const found = all.filter(series => !hasSearch || contains([series.Name, ...Object.values(series.Labels)], route.query.get('find') ?? ''));
   return all.length > 0 && html`<section aria-label="Values">
     <h2>${many(all.length, 'value')}</h2>
-    ${data.Dropped > 0 && html`<p class="note warning">Limits on traffic or memory have dropped ${many(data.Dropped, 'sample')}.</p>`}
+    ${data.Dropped > 0 && html`<p class="note warning">The site, the hub or the receiver has dropped ${many(data.Dropped, 'sample')}.</p>`}
+    ${data.GapSeconds > 0 && html`<p class="note">Values are missing for ${duration(data.GapSeconds * 1000)} in total.</p>`}
     ${hasSearch && html`<div class="tools"><${Search} route=${route} what="Find a value" /></div>`}
     <ul class="rows">${groupByCheck(found.slice(0, PLOTS_SHOWN)).map(([title, group]) => html`<li class="row">
       <b>${title}</b>

@@ -76,8 +76,8 @@
 //!
 //! **Values.** Each node samples the metrics that its site's `values` blocks select, and sends them to the site's
 //! leader. The leader keeps a backlog, and sends batches within a byte budget on one stream (`fleet_rules::values`). A
-//! batch has ages instead of times. Hub servers share recent values in memory, and only the server that received a
-//! batch forwards it by remote write, after any older samples of that site in another server's queue. A block travels
+//! batch is dated by the site's estimate of the hub's clock. Hub servers share recent values in memory. The server that
+//! received a batch forwards it by remote write, and only then lets the site forget it. A block travels
 //! as a key of the bundle, so version 0.7 accepts it.
 //!
 //! **Release.** A signed manifest travels as a key of the bundle, and each node verifies it (`core::fleet::release`).

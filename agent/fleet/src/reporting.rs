@@ -19,7 +19,7 @@ use agent_core::fleet::wire::SiteRequest;
 use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL};
 use agent_core::state::State;
 use agent_core::state::catalog::SERF_HEALTH;
-use agent_core::state::tables::{Collection, Status as CheckStatus, fold_case};
+use agent_core::state::tables::{Check, Collection, Status as CheckStatus, fold_case};
 use agent_core::watch::Topic;
 use agent_fleet_rules::report::{PacingDecision, ReportPacer, ReportUpdate};
 use agent_gossip::{Member, Status};
@@ -50,7 +50,7 @@ pub struct ReceivedNodeStatuses {
     context: Arc<Context>,
     /// The Raft term, and the node statuses that were received during that term.
     table: Mutex<(u64, NodeStatuses)>,
-    changed: watch::Sender<()>,
+    pub(crate) changed: watch::Sender<()>,
 }
 
 /// A guard that marks a node's status request as ended in the leader's table of node statuses. It does so on drop, so
@@ -155,6 +155,12 @@ impl ReceivedNodeStatuses {
         true
     }
 
+    /// See [`NodeStatuses::withdrawn_checks`].
+    pub(crate) fn withdrawn_checks(&self) -> Vec<Check> {
+        self.with_statuses_of_term(self.context.consensus.leadership().term, |table| table.withdrawn_checks())
+            .unwrap_or_default()
+    }
+
     /// Returns the state of each of the site's nodes, except those that have left the gossip pool. The `bool` is true
     /// if a node's status may still time out, so that its state would change without any new event.
     ///
@@ -217,6 +223,9 @@ impl Fleet {
             self.receiver.site_limits().borrow().as_ref().filter(|_| is_provider).map(|limits| limits.summary.clone());
         report.details.keep_alive_s =
             self.dialer.keep_alive_intervals.borrow().get(hub).and_then(|interval| interval.as_secs().try_into().ok());
+        if is_provider && *self.outbox.is_over_budget.borrow() {
+            report.add_budget_warning(&self.context.identity.node);
+        }
         let revert = state.bundle_confirmation().revert.filter(|revert| revert.hub == hub);
         let blocked_leader = (is_provider && *self.receiver.watch_new_connections_blocked().borrow())
             .then_some(&*self.context.identity.node);
@@ -271,6 +280,7 @@ async fn send_reports(
     let (mut limits, mut intervals) = (fleet.receiver.site_limits(), fleet.dialer.keep_alive_intervals.subscribe());
     let (mut rejected, mut blocked) =
         (fleet.receiver.watch_rejected_revision(), fleet.receiver.watch_new_connections_blocked());
+    let mut budget = fleet.outbox.is_over_budget.subscribe();
     let (mut pacer, mut answered, complete_by) =
         (ReportPacer::default(), 0, fleet.context.env.now() + SiteFacts::FIRST_NODE_STATUS_TIMEOUT);
     loop {
@@ -304,6 +314,7 @@ async fn send_reports(
             _ = limits.changed() => {}
             _ = intervals.changed() => {}
             _ = blocked.changed() => {}
+            _ = budget.changed() => {}
             _ = gossip.wait_for_roster_change(roster.version) => {}
             () = sleep_until(fleet.context.env.to_tokio_instant(due.unwrap_or(now))), if due.is_some() => {}
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use agent_api::site::{DeviceView, ReportDetails, ServiceHealth, SiteDetails, timestamp};
+use agent_api::site::{DeviceView, ReportDetails, ServiceHealth, SiteDetails, SiteWithHealth, timestamp};
 use agent_cluster::wan::LinkView;
 use agent_core::fleet::registry::{Device, Site};
 use agent_core::fleet::report::{Problem, ProblemKind, SiteOverview, StoredReport};
@@ -113,12 +113,23 @@ impl Fleet {
     }
 
     /// Describes one site in the registry, with all its services.
-    pub fn site_details(&self, name: &str) -> Option<SiteDetails> {
+    pub fn site_details(&self, name: &str) -> Option<SiteWithHealth> {
         Some(self.build_site_details(&self.reports.site_overview(name)?, |_| true))
     }
 
     /// Describes a site. A healthy service is listed only if `is_listed` selects its name.
-    pub fn build_site_details(&self, site: &SiteOverview, is_listed: impl Fn(&str) -> bool) -> SiteDetails {
+    pub fn build_site_details(&self, site: &SiteOverview, is_listed: impl Fn(&str) -> bool) -> SiteWithHealth {
+        let mut view = SiteWithHealth::default();
+        (view.site, view.current_health) = (self.describe_site(site, is_listed), site.current_health().to_owned());
+        if let Some(StoredReport { report, departures, .. }) = &site.report {
+            (view.warning_count, view.warnings) = (report.details.warning_count, report.details.warnings.clone());
+            view.missing_nodes =
+                departures.iter().map(|(node, since_ms)| (node.clone(), timestamp(*since_ms))).collect();
+        }
+        view
+    }
+
+    fn describe_site(&self, site: &SiteOverview, is_listed: impl Fn(&str) -> bool) -> SiteDetails {
         let (record, now_ms) = (&site.record, self.context.env.clock.wall_ms());
         let mut view = SiteDetails {
             name: site.name.clone(),

@@ -14,6 +14,7 @@ use agent_cluster::wan::{DialFailureView, RemoteError};
 use agent_core::ca::invitation::Invitation;
 use agent_core::fleet::is_valid_name;
 use agent_core::fleet::report::SiteOverview;
+use agent_core::state::tables::Check;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::WanTls;
@@ -31,6 +32,7 @@ impl SiteConnections for Fleet {
                 dial::maintain_hub_connections(&self, &links),
                 self.receiver.confirm_bundles(&links.deps.gossip),
                 self.run_hub_maintenance(),
+                self.outbox.pass_queue_between_leaders(),
                 self.track_server_addresses(&links),
                 self.context.leader_scope().run(|leader| known_nodes::maintain_known_nodes(&self, leader)),
                 rollout::run(&self)
@@ -139,5 +141,13 @@ impl SiteSource for Fleet {
 
     fn site_overviews(&self) -> Vec<SiteOverview> {
         self.reports.site_overviews()
+    }
+
+    fn node_status_changes(&self) -> watch::Receiver<()> {
+        self.statuses.changed.subscribe()
+    }
+
+    fn withdrawn_checks(&self) -> Vec<Check> {
+        self.statuses.withdrawn_checks()
     }
 }

@@ -20,7 +20,8 @@ use crate::{ConnectError, TlsConnector, TrustedRoots, handshake};
 /// The size limit of a response, in bytes.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-const REDIRECTS_MAX: usize = 3;
+/// The most redirects that one request follows.
+pub const REDIRECTS_MAX: usize = 3;
 
 /// Why a URL is rejected. The message is worded to follow the name of a setting, as in "must be an https:// URL". The
 /// message omits the URL, which may contain a password.

@@ -4,10 +4,11 @@
 #![no_main]
 
 use agent_core::fleet::Labels;
+use agent_fleet_rules::values::ReceivedBatch;
 use agent_fleet_rules::values::exposition::Exposition;
 use agent_fleet_rules::values::recent::{RecentValues, memory_limit_per_site_bytes};
-use agent_fleet_rules::values::remote_write::RemoteWriteQueue;
-use agent_fleet_rules::values::wire::{BatchDecoder, BatchEncoder};
+use agent_fleet_rules::values::remote_write::PendingWrites;
+use agent_fleet_rules::values::wire::{BatchDecoder, BatchEncoder, ValueStreamRequest};
 use libfuzzer_sys::fuzz_target;
 
 /// 2027-01-01T00:00:00Z.
@@ -21,21 +22,22 @@ fn next_message<'a>(stream: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 fuzz_target!(|bytes: &[u8]| {
     let (mut stream, mut decoder, labels) = (bytes, BatchDecoder::default(), Labels::new());
-    let (mut values, mut queue, mut times) = (RecentValues::default(), RemoteWriteQueue::default(), Vec::new());
+    let (mut values, mut pending) = (RecentValues::default(), PendingWrites::default());
+    let request = ValueStreamRequest { values_instance: 1, acknowledged_sequence: 0, wants_receipts: true };
     while let Some(Ok(batch)) = next_message(&mut stream).map(|message| decoder.decode(message)) {
         let encoded = BatchEncoder::default().encode(&batch);
         assert_eq!(BatchDecoder::default().decode(&encoded).expect("it was just written"), batch);
-        let new = values.add_batch(1, batch, 0, NOW_MS);
+        let received = ReceivedBatch { stream: request, sent_ms: NOW_MS, batch };
+        values.add_batch(&received, NOW_MS);
+        values.forward("shop", &labels, &received, &mut pending);
         values.trim(memory_limit_per_site_bytes(20_000), NOW_MS);
-        times.extend(new.iter().map(|timed| timed.time_ms));
-        queue.push("shop", &labels, &new);
+        while pending.start_request().is_some() {
+            let (outcome, sites) = pending.finish_request(Some(400), None, NOW_MS);
+            sites.into_iter().flat_map(|(_, writes)| writes).for_each(|write| values.finish_write(write, outcome));
+        }
+        assert_eq!(pending.counts().queued, 0);
     }
-    assert!(times.is_sorted_by(|earlier, later| earlier < later));
-
-    while let Some(request) = queue.take_request() {
-        queue.finish_request(&request, true);
-    }
-    assert_eq!(queue.counts().queued, 0);
+    assert!(values.view(NOW_MS).series.iter().all(|series| series.ages_seconds.iter().rev().is_sorted()));
 
     let mut exposition = Exposition::default();
     exposition.add_site("shop", &labels, &values, NOW_MS);

@@ -66,7 +66,7 @@ fn status_reporting_survives_failures_of_the_site_and_the_hub() {
 }
 
 #[test]
-fn ten_check_measurements_every_5_minutes_cost_only_a_few_mb_a_month() {
+fn ten_check_measurements_at_the_default_interval_cost_only_a_few_mb_a_month() {
     let report = sim::fleet::values::measure_value_traffic(0);
     println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
     assert!(report.broken.is_empty(), "{:#?}", report.broken);
@@ -76,6 +76,11 @@ fn ten_check_measurements_every_5_minutes_cost_only_a_few_mb_a_month() {
 fn every_hub_server_receives_check_measurements_despite_wrong_clocks_and_failures() {
     sim::log::init_logging();
     sim::fleet::values::run_value_delivery_with_failures(0).assert_passed();
+}
+
+#[test]
+fn every_sample_reaches_the_receiver_once_with_its_time_or_is_counted() {
+    Seeds { ci: 1, all: 30 }.assert_all_pass(sim::fleet::values::ledger::run);
 }
 
 #[test]

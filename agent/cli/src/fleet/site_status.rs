@@ -2,8 +2,8 @@
 //! through the hub, such as `site metrics`.
 
 use agent_api::site::{
-    DeviceView, FleetSummary, Problem, RejectedDeviceView, RejectedRevision, ReportDetails, SiteClientView,
-    SiteDetails, format_megabytes,
+    DeviceView, FleetSummary, Health, Problem, RejectedDeviceView, RejectedRevision, ReportDetails, SiteClientView,
+    SiteDetails, SiteStatus, SiteWithHealth, format_megabytes,
 };
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
@@ -28,7 +28,7 @@ pub const COMMANDS: &[Command] = &[
         name: "site list",
         synopsis: "List the sites with their status and health",
         about: "Lists online, offline and pending sites. Removed sites are listed only with -status=removed.\n\
-            Health and revision come from each site's last report. The command contacts no site.",
+            The health of an offline site is unknown. The command contacts no site.",
         examples: &["site list", "site list -status=offline -label=ring=2", "site list -failing -service=till"],
         flags: &[
             FlagSpec::bool("behind", "List only sites that have not applied their desired revision."),
@@ -128,7 +128,7 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
     for (key, value) in parse_label_flag(run, "label")? {
         call = call.with("label", format!("{key}={value}"));
     }
-    let sites: Vec<SiteDetails> = request_json(run, "listing sites", call)?;
+    let sites: Vec<SiteWithHealth> = request_json(run, "listing sites", call)?;
     let header = ["Site", "Status", "Since", "Health", "Revision", "Reported", "Address", "Version", "Labels", "Notes"];
     let header = header.map(String::from).to_vec();
     print_in_selected_format(run, &sites, |sites| {
@@ -180,7 +180,19 @@ fn describe_revert(report: &ReportDetails) -> Option<String> {
     Some(format!("revision {}: {}", reverted.revision, held.map_or(&reverted.reason, |held| &held.error)))
 }
 
-fn site_table_row(site: &SiteDetails) -> Vec<String> {
+/// The current health, and what an offline site reported last.
+fn format_health(SiteWithHealth { site, current_health, .. }: &SiteWithHealth) -> String {
+    match (site.status, site.health, current_health.as_str()) {
+        (SiteStatus::Offline, Health::Warning | Health::Failing, "" | "unknown") => {
+            format!("unknown (was {})", site.health.name())
+        }
+        (SiteStatus::Online, health, "") => health.name().to_owned(),
+        (_, _, "") => Health::Unknown.name().to_owned(),
+        (.., current) => current.to_owned(),
+    }
+}
+
+fn site_table_row(view @ SiteWithHealth { site, .. }: &SiteWithHealth) -> Vec<String> {
     let device = site.device.as_ref().or(site.pending.first());
     let others = site.pending.iter().filter(|pending| Some(*pending) != device);
     let mut notes: Vec<String> =
@@ -194,11 +206,18 @@ fn site_table_row(site: &SiteDetails) -> Vec<String> {
         let unlisted = report.problem_count.saturating_sub(report.problems.len().min(1) as u32);
         notes.extend((unlisted > 0).then(|| format!("{unlisted} more")));
     }
+    notes.extend(view.warnings.first().map(|warning| format!("warning: {}", describe_problem(warning))));
+    if let Some((node, since)) = view.missing_nodes.iter().max_by_key(|(_, since)| *since) {
+        notes.push(match view.missing_nodes.len() {
+            1 => format!("{node} missing since {since}"),
+            count => format!("{count} nodes missing since {since}"),
+        });
+    }
     vec![
         site.name.clone(),
         site.status.name().to_owned(),
         site.since.clone().or(device.map(|device| device.since.clone())).unwrap_or_default(),
-        site.health.name().to_owned(),
+        format_health(view),
         format_site_revision(site),
         site.report.as_ref().map_or_else(|| "never".to_owned(), format_report_age),
         device.map(|device| device.address.to_string()).unwrap_or_default(),
@@ -213,32 +232,33 @@ fn site_table_row(site: &SiteDetails) -> Vec<String> {
 #[serde(rename_all = "PascalCase")]
 struct SiteWithClients {
     #[serde(flatten)]
-    site: SiteDetails,
+    site: SiteWithHealth,
     clients: Vec<SiteClientView>,
     rejected_devices: Vec<RejectedDeviceView>,
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
-    let site: SiteDetails = request_json(
+    let site: SiteWithHealth = request_json(
         run,
         "reading the site",
         build_call_with_name("GET", "/v1/site", &only_positional_argument(run, "site name")?),
     )?;
-    let clients = site_clients::list(run, &site.name)?;
-    let rejected_devices = super::site_rejected::of_site(run, &site.name)?;
+    let clients = site_clients::list(run, &site.site.name)?;
+    let rejected_devices = super::site_rejected::of_site(run, &site.site.name)?;
     print_in_selected_format(
         run,
         &SiteWithClients { site, clients, rejected_devices },
         |SiteWithClients { site, clients, rejected_devices }| {
             let sections = [format_site_details(site)].into_iter().chain(site_clients::format_table(clients));
             let sections = sections.chain(super::site_rejected::format_table(rejected_devices));
-            let sections = sections.chain(site.report.iter().flat_map(report_sections));
+            let sections =
+                sections.chain(site.site.report.iter().flat_map(report_sections)).chain(health_sections(site));
             sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")
         },
     )
 }
 
-fn format_site_details(site: &SiteDetails) -> String {
+fn format_site_details(view @ SiteWithHealth { site, .. }: &SiteWithHealth) -> String {
     let describe = |DeviceView { fingerprint, node, version, address, since, .. }: &DeviceView| {
         format!("{fingerprint} (node {node}, version {version}, at {address}, since {since})")
     };
@@ -258,7 +278,7 @@ fn format_site_details(site: &SiteDetails) -> String {
         ("Clock skew", site.clock_skew_ms.map(|ms| format!("{:+.1}s", ms as f64 / 1000.0))),
         ("Duplicate at", site.duplicate.map(|address| address.to_string())),
         ("Reported", report.map(|report| format!("{} ({})", report.received, format_report_age(report)))),
-        ("Health", site.device.as_ref().map(|_| site.health.name().to_owned())),
+        ("Health", site.device.as_ref().map(|_| format_health(view))),
         ("Revision", site.desired_revision.map(|_| format!("{}{starting}", format_site_revision(site)))),
         ("Window", site.window.as_ref().map(describe_site_window)),
         ("Rejected", report.and_then(rejection).map(|it| format!("revision {}: {}", it.revision, it.error))),
@@ -286,6 +306,17 @@ fn report_sections(report: &ReportDetails) -> impl Iterator<Item = String> {
     let problems = format_truncated_table(&["Problem", "Detail"], problems.collect(), report.problem_count as usize);
     let header = ["Service", "Passing", "Warning", "Critical"];
     problems.into_iter().chain(format_truncated_table(&header, services.collect(), report.service_count as usize))
+}
+
+fn health_sections(view: &SiteWithHealth) -> impl Iterator<Item = String> {
+    let warnings = view.warnings.iter().map(|warning| vec![describe_problem(warning), warning.detail.clone()]);
+    let missing = view.missing_nodes.iter().map(|(node, since)| vec![node.clone(), since.clone()]);
+    let warnings = format_truncated_table(&["Warning", "Detail"], warnings.collect(), view.warning_count as usize);
+    warnings.into_iter().chain(format_truncated_table(
+        &["Missing node", "Since"],
+        missing.collect(),
+        view.missing_nodes.len(),
+    ))
 }
 
 fn print_fleet_summary(run: &mut Invocation) -> Result<(), Failure> {

@@ -52,6 +52,8 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
     ]);
     let (mut sites, mut records) = (deps.fleet.site_changes(), deps.store.watch(&[Topic::documents(Collection::Site)]));
     let (mut has_sites, mut sites_read_at) = (settings.sources.watches_sites(), None);
+    let mut statuses = deps.fleet.node_status_changes();
+    machine.set_withdrawn_checks(deps.fleet.withdrawn_checks());
     let (mut delivery, mut repetition) = (JoinSet::new(), JoinSet::new());
     loop {
         let next_sites = *sites_read_at.get_or_insert_with(|| {
@@ -91,6 +93,7 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
             }
             () = wait_for_site_change(&mut sites, &mut records, next_sites), if has_sites => sites_read_at = None,
             () = &mut changed => {}
+            Ok(()) = statuses.changed() => machine.set_withdrawn_checks(deps.fleet.withdrawn_checks()),
             () = sleep_until(deps.env.to_tokio_instant(deadline.unwrap_or(now))), if deadline.is_some() => {}
         }
     }

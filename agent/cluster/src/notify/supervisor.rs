@@ -9,7 +9,7 @@ use agent_core::alert::declared_notifiers::{self, UnusedNotifierCleanup};
 use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::fleet::report::SiteOverview;
 use agent_core::level::ALERTS_LEVEL;
-use agent_core::state::tables::{Collection, DocumentOp};
+use agent_core::state::tables::{Check, Collection, DocumentOp};
 use agent_core::store::{Store, Watch};
 use agent_core::watch::Topic;
 use agent_raft::Consensus;
@@ -32,13 +32,19 @@ pub(super) const RAFT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Raft members.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The sites of a hub.
+/// What notifiers watch besides the replicated state: a hub's sites, and the statuses of this datacenter's nodes.
 pub trait SiteSource: Send + Sync {
     /// Returns a receiver that is notified when a site's report or connection changes.
     fn site_changes(&self) -> watch::Receiver<u64>;
 
     /// Returns an overview of every site, sorted by name.
     fn site_overviews(&self) -> Vec<SiteOverview>;
+
+    /// Returns a receiver that is notified when the status of a node changes.
+    fn node_status_changes(&self) -> watch::Receiver<()>;
+
+    /// Returns the checks of the failed services that nodes keep out of the catalog.
+    fn withdrawn_checks(&self) -> Vec<Check>;
 }
 
 /// The dependencies of a server's notifiers.

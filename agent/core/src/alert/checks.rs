@@ -5,6 +5,7 @@
 //! mode silences the checks of a node or a service.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::settings::CheckFilter;
 use super::tracker::{AlertCondition, AlertObservation};
@@ -34,12 +35,20 @@ pub struct CheckAlertSource {
     /// The checks as they were at the last call to `observe`.
     known: NodeTable<Check>,
     needs_rescan: bool,
+    /// Failing checks that the catalog lacks.
+    pub(super) withdrawn: Vec<Check>,
 }
 
 impl CheckAlertSource {
     /// Creates the alert source. The first call to `observe` reports all checks.
     pub fn new(datacenter: &str, filter: CheckFilter) -> CheckAlertSource {
-        CheckAlertSource { datacenter: datacenter.to_owned(), filter, known: NodeTable::default(), needs_rescan: false }
+        CheckAlertSource {
+            datacenter: datacenter.to_owned(),
+            filter,
+            known: NodeTable::default(),
+            needs_rescan: false,
+            withdrawn: Vec::new(),
+        }
     }
 
     /// Replaces the filter.
@@ -56,6 +65,8 @@ impl CheckAlertSource {
     /// Calls `report` with the alert key and current state of each check that is affected by changes since the last
     /// call. The cost is proportional to the number of changes.
     pub fn observe(&mut self, state: &State, mut report: impl FnMut(String, AlertObservation)) {
+        let completed = self.with_withdrawn_checks(state);
+        let state = completed.as_ref().unwrap_or(state);
         let before = std::mem::replace(&mut self.known, state.checks.clone());
         let key_of = |check: &Check| (fold_case(&check.node), check.id.clone());
         let changed = before.diff(&state.checks).filter_map(|(old, new)| new.or(old));
@@ -77,6 +88,17 @@ impl CheckAlertSource {
             let digest = Digest::of(format!("{}/{node}/{id}", node.len()).as_bytes());
             report(format!("check/{}", digest.hex()), observation);
         }
+    }
+
+    fn with_withdrawn_checks(&self, state: &State) -> Option<State> {
+        let is_lacking = |check: &&Check| {
+            state.nodes.contains_key(&fold_case(&check.node)) && state.checks.find(&check.node, &check.id).is_none()
+        };
+        let mut completed = None;
+        for check in self.withdrawn.iter().filter(is_lacking).filter(|check| !is_maintenance(&check.id)) {
+            completed.get_or_insert_with(|| state.clone()).checks.insert(Arc::new(check.clone()));
+        }
+        completed
     }
 
     fn observe_check(&self, state: &State, node: &str, check: &Check) -> AlertObservation {

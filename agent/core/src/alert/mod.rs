@@ -28,7 +28,7 @@ use crate::Instant;
 use crate::fleet::report::SiteOverview;
 use crate::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
 use crate::state::State;
-use crate::state::tables::{DocumentOp, UnixMs};
+use crate::state::tables::{Check, DocumentOp, UnixMs};
 use checks::CheckAlertSource;
 use delivery::DeliveryState;
 use queue::Queue;
@@ -74,6 +74,11 @@ impl Notifier {
     /// first [`Notifier::plan_alert_updates`].
     pub fn set_sites(&mut self, sites: Vec<SiteOverview>) {
         self.fleet.set_sites(sites);
+    }
+
+    /// Sets the failing checks whose services their nodes keep out of the catalog.
+    pub fn set_withdrawn_checks(&mut self, checks: Vec<Check>) {
+        self.checks.withdrawn = checks;
     }
 
     /// Processes the changes to checks, sites and rollouts since the last call. Returns the operations that update the

@@ -56,6 +56,10 @@ pub struct AlertSources {
     pub offline_sites: bool,
     /// Whether to watch for sites that report problems.
     pub unhealthy_sites: bool,
+    /// Whether to watch for checks at sites that are in the warning state.
+    pub site_warnings: bool,
+    /// Whether to watch for sites at which all nodes of one kind have left.
+    pub missing_nodes: bool,
     /// Whether to watch for rollouts that fail.
     pub rollouts: bool,
     /// The monthly traffic budget of each site. A site that exceeds it raises an alert. `None` if the notifier does not
@@ -69,6 +73,8 @@ impl Default for AlertSources {
             checks: true,
             offline_sites: false,
             unhealthy_sites: false,
+            site_warnings: false,
+            missing_nodes: false,
             rollouts: false,
             traffic_budget_bytes: None,
         }
@@ -76,7 +82,8 @@ impl Default for AlertSources {
 }
 
 /// The valid entries of the `sources` setting.
-const SOURCE_NAMES: [&str; 5] = ["checks", "offline-sites", "unhealthy-sites", "rollouts", "site-traffic"];
+const SOURCE_NAMES: [&str; 7] =
+    ["checks", "offline-sites", "unhealthy-sites", "rollouts", "site-traffic", "site-warnings", "missing-nodes"];
 
 /// Why the `sources` setting is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -100,18 +107,31 @@ impl AlertSources {
         if names.is_empty() || names.iter().any(|name| !SOURCE_NAMES.contains(&name.as_str())) {
             return Err(AlertSourcesError::EmptyOrUnknown);
         }
-        let [checks, offline_sites, unhealthy_sites, rollouts, site_traffic] =
+        let [checks, offline_sites, unhealthy_sites, rollouts, site_traffic, site_warnings, missing_nodes] =
             SOURCE_NAMES.map(|known| names.iter().any(|name| name == known));
         if site_traffic != traffic_budget_mb.is_some() {
             return Err(AlertSourcesError::TrafficBudget);
         }
         let traffic_budget_bytes = traffic_budget_mb.map(|megabytes| megabytes.saturating_mul(1_000_000));
-        Ok(AlertSources { checks, offline_sites, unhealthy_sites, rollouts, traffic_budget_bytes })
+        Ok(AlertSources {
+            checks,
+            offline_sites,
+            unhealthy_sites,
+            site_warnings,
+            missing_nodes,
+            rollouts,
+            traffic_budget_bytes,
+        })
     }
 
     /// Whether the notifier needs the state of the sites.
     pub fn watches_sites(self) -> bool {
-        self.offline_sites || self.unhealthy_sites || self.rollouts || self.traffic_budget_bytes.is_some()
+        self.offline_sites
+            || self.unhealthy_sites
+            || self.site_warnings
+            || self.missing_nodes
+            || self.rollouts
+            || self.traffic_budget_bytes.is_some()
     }
 }
 

@@ -9,6 +9,7 @@
 //! causes.rs        why a site is unhealthy, such as a failed node or service
 //! unhealthy.rs     one alert for each cause at each site, within limits
 //! group_alerts.rs  one alert that stands for many sites
+//! warnings.rs      checks in the warning state, and missing nodes
 //! traffic.rs       sites that are over their monthly traffic budget
 //! rollout.rs       a rollout that has stopped, or whose revision fails later
 //! ```
@@ -19,6 +20,7 @@ mod offline;
 mod rollout;
 mod traffic;
 mod unhealthy;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -204,6 +206,8 @@ impl FleetAlertSource {
         let sites_if = |is_selected: bool| if is_selected { &self.sites[..] } else { &[] };
         self.offline.observe(&mut pass, sites_if(self.sources.offline_sites), self.offline_after);
         self.unhealthy.observe(&mut pass, sites_if(self.sources.unhealthy_sites));
+        warnings::CHECKS.observe(&mut pass, sites_if(self.sources.site_warnings));
+        warnings::MISSING_NODES.observe(&mut pass, sites_if(self.sources.missing_nodes));
         traffic::observe_traffic(&mut pass, &self.sites, self.sources.traffic_budget_bytes, wall_ms);
         let rollout = state.rollout_head().filter(|_| self.sources.rollouts).map(|head| head.rollout);
         rollout::observe_rollout(&mut pass, rollout.as_ref(), &self.sites);

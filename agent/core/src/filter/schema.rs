@@ -247,6 +247,7 @@ const SITE_SHAPE: Shape = Shape::Record(&[
     ("Name", TEXT),
     ("Status", TEXT),
     ("Health", TEXT),
+    ("CurrentHealth", TEXT),
     ("Behind", BOOL),
     ("DesiredRevision", INT),
     ("Labels", TEXT_MAP),

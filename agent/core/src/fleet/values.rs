@@ -42,7 +42,9 @@ pub struct ValueRule {
 
 impl Default for ValueRule {
     fn default() -> Self {
-        ValueRule { checks: Vec::new(), metrics: Vec::new(), interval_seconds: 300, megabytes_per_month: 10 }
+        // A value may wait for one more interval until its batch is sent. Both together must stay below the 5 minutes
+        // for which Prometheus looks back.
+        ValueRule { checks: Vec::new(), metrics: Vec::new(), interval_seconds: 120, megabytes_per_month: 10 }
     }
 }
 

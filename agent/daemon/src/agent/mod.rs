@@ -110,8 +110,8 @@ pub struct Agent {
 /// How long a stopping server waits for the leadership transfer.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a hub's leader may take to save the reports of its sites.
-const SITE_REPORTS_SAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a shutdown waits while a hub saves its sites' reports, or a site its measured values.
+const FLEET_SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a stopping agent waits for its audit log to be written.
 const AUDIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -217,8 +217,10 @@ impl Agent {
     pub async fn shutdown(self) {
         self.hub.ledger.close().await;
         if let Some(server) = self.server() {
-            // A timeout is harmless: each site sends a new report when it reconnects.
-            let _ = tokio::time::timeout(SITE_REPORTS_SAVE_TIMEOUT, server.fleet.reports.save_reports()).await;
+            // After a timeout, each site sends a new report when it reconnects, and the hub shows lost values as a gap.
+            let saved =
+                async { tokio::join!(server.fleet.reports.save_reports(), server.fleet.outbox.stop_and_save()) };
+            let _ = tokio::time::timeout(FLEET_SAVE_TIMEOUT, saved).await;
         }
         let consensus = self.server().map(|server| server.consensus.clone());
         let audit = self.api.audit.clone();

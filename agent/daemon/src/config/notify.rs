@@ -153,6 +153,8 @@ mod tests {
             AlertSources {
                 checks: false,
                 offline_sites: true,
+                site_warnings: false,
+                missing_nodes: false,
                 unhealthy_sites: false,
                 rollouts: true,
                 traffic_budget_bytes: None

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use agent_core::secret::Secret;
 use agent_fleet::RemoteWriteSettings;
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, HeaderValue};
 
 use super::build::SettingsReader;
 
@@ -11,12 +13,27 @@ use super::build::SettingsReader;
 pub(super) fn read_remote_write_settings(reader: &mut SettingsReader<'_>) -> Option<RemoteWriteSettings> {
     let document = reader.document;
     let text = |key: &str| document.text(&format!("remote_write.{key}")).filter(|text| !text.is_empty());
-    let settings = RemoteWriteSettings {
+    let mut settings = RemoteWriteSettings {
         url: Secret(text("url").unwrap_or_default().to_owned()),
         username: text("username").unwrap_or_default().to_owned(),
         credential_file: text("credential_file").map(PathBuf::from),
         ca_file: text("ca_file").map(PathBuf::from),
+        headers: HeaderMap::new(),
     };
+    for (key, text) in document.map("remote_write.headers") {
+        match (HeaderName::try_from(&key), HeaderValue::try_from(text)) {
+            (Ok(name), _) if settings.is_reserved_header(&name) => {
+                reader.mistakes.push(format!("remote_write.headers: the agent sets {key} itself: remove it"))
+            }
+            (Ok(name), Ok(mut value)) => {
+                value.set_sensitive(true);
+                settings.headers.insert(name, value);
+            }
+            _ => reader
+                .mistakes
+                .push(format!("remote_write.headers: {key:?} needs a name without spaces, and a value of one line")),
+        }
+    }
     if settings == RemoteWriteSettings::default() {
         return None;
     }

@@ -163,6 +163,7 @@ static SCHEMA_ROWS: &[SchemaRow] = &[
     SchemaRow("wan", List, Used, &["addresses"]),
     SchemaRow("wan", Int, Used, &["extra_tcp_port"]),
     SchemaRow("remote_write", Text, Used, &["url", "username", "credential_file", "ca_file"]),
+    SchemaRow("remote_write", Map, Used, &["headers"]),
     // Actions that a hub is allowed to trigger at a site.
     SchemaRow("fleet", Text, Used, &["invitation", "hub", "dns_policy"]),
     SchemaRow("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),

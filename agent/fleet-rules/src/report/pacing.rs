@@ -75,6 +75,8 @@ pub struct ReportPacer {
     /// `recent_count` is the highest `problem_count` that was sent since the set was last cleared.
     recent: BTreeSet<Problem>,
     recent_count: u32,
+    /// Like `recent`, for warnings.
+    recent_warnings: BTreeSet<Problem>,
     /// Whether the next new problem is to be reported at once, because a new revision may have caused it.
     ///
     /// A revision can cause problems at two moments: when the site applies it, and when all live nodes have started to
@@ -90,13 +92,13 @@ fn without_detail(problem: &Problem) -> Problem {
     if problem.is_notice() { problem.clone() } else { Problem { detail: String::new(), ..problem.clone() } }
 }
 
-/// Copies the `detail` text of each problem in `sent` to the same problem in `report`.
+/// Copies the `detail` text of each problem in `sent` to the same problem in `problems`.
 ///
 /// The output of a failing check can differ on every run, and that alone should not cause a new report. An empty text
 /// is not copied, so a check's first output is still reported.
-fn keep_previous_error_texts(report: &mut Report, sent: &Report) {
-    for problem in &mut report.problems {
-        let known = sent.problems.iter().find(|known| known.is_same_as(problem));
+fn keep_previous_error_texts(problems: &mut [Problem], sent: &[Problem]) {
+    for problem in problems {
+        let known = sent.iter().find(|known| known.is_same_as(problem));
         if let Some(known) = known.filter(|known| !known.detail.is_empty()) {
             problem.detail.clone_from(&known.detail);
         }
@@ -126,7 +128,8 @@ impl ReportPacer {
     /// Decides whether to send the current report now, later or not at all.
     pub fn decide(&mut self, now: Instant, mut report: Report) -> PacingDecision {
         let Some(sent) = &self.sent else { return PacingDecision::Send(self.record_sent(now, report)) };
-        keep_previous_error_texts(&mut report, sent);
+        keep_previous_error_texts(&mut report.problems, &sent.problems);
+        keep_previous_error_texts(&mut report.details.warnings, &sent.details.warnings);
         if report == *sent {
             return PacingDecision::Idle;
         }
@@ -136,7 +139,9 @@ impl ReportPacer {
         let has_new_problem = self.has_new_problem(&report);
         let is_prompt = has_revision_coverage_changed(&report, sent) || has_new_problem && self.awaits_first_problem;
         let (earliest, paced) = (self.sent_at + REPORT_INTERVAL_MIN, self.sent_at + self.report_interval());
-        let is_exception = is_prompt || has_new_problem && now >= earliest;
+        let is_news = has_new_problem
+            || report.details.warnings.iter().any(|it| !self.recent_warnings.contains(&without_detail(it)));
+        let is_exception = is_prompt || is_news && now >= earliest;
         if now >= paced || is_exception && self.exceptions.try_take(EARLY_REPORT_RATE, now) {
             // Sending a report normally increases the backoff. The exception is an urgent report (`is_prompt`) that is
             // sent early: one that shows a change in which nodes run the revision, or the first problem after a new
@@ -148,7 +153,7 @@ impl ReportPacer {
             }
             return PacingDecision::Send(self.record_sent(now, report));
         }
-        PacingDecision::Wait(if has_new_problem && now < earliest { earliest } else { paced })
+        PacingDecision::Wait(if is_news && now < earliest { earliest } else { paced })
     }
 
     /// Records `report` as sent, and returns its delta.
@@ -165,10 +170,14 @@ impl ReportPacer {
         self.awaits_first_problem = is_progress && report.applied > 0
             || self.awaits_first_problem && !(report.converged && self.has_new_problem(&report));
         (self.penalty, self.sent_at) = (self.remaining_penalty_at(now), now);
-        if is_progress || self.penalty <= BACKOFF_PENALTY_PER_REPORT || self.recent.len() > RECENT_PROBLEMS_MAX {
-            (self.recent, self.recent_count) = Default::default();
+        if is_progress
+            || self.penalty <= BACKOFF_PENALTY_PER_REPORT
+            || self.recent.len() + self.recent_warnings.len() > RECENT_PROBLEMS_MAX
+        {
+            (self.recent, self.recent_count, self.recent_warnings) = Default::default();
         }
         self.recent.extend(report.problems.iter().map(without_detail));
+        self.recent_warnings.extend(report.details.warnings.iter().map(without_detail));
         self.recent_count = self.recent_count.max(report.problem_count);
         let delta = ReportDelta::between(&sent, &report);
         self.sent = Some(report);

@@ -1,12 +1,19 @@
 //! The queue in which a site's leader holds samplings until the hub acknowledges them. A sampling is the set of values
 //! that one node measured at one time.
 
+mod saved;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::acl::{Access, Permissions, Resource};
+use agent_core::state::tables::UnixMs;
+use serde::{Deserialize, Serialize};
 
+use super::clock::HubClock;
 use super::delivered::AcknowledgedValues;
+use super::wire::BatchPurpose;
 use super::{Batch, NodeValues, SamplingWithAge, Series};
 
 /// The memory limit of the backlog. Beyond it, the oldest values are dropped.
@@ -22,10 +29,19 @@ const BYTES_PER_QUEUED_VALUE: usize = size_of::<(Series, Option<f64>)>();
 pub(super) const FULL_BATCH_VALUE_COUNT: usize = 2000;
 pub(super) const FULL_BATCH_SERIES_MEMORY_BYTES: usize = 64 << 10;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct SavedTime {
+    time_ms: UnixMs,
+    /// Whether the time is from the site's own clock, because that leader never reached the hub.
+    is_guess: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct QueuedSampling {
     pub(super) sequence: u64,
     pub(super) received: Instant,
+    /// The time of values that an earlier leader has received.
+    pub(super) saved: Option<SavedTime>,
     pub(super) interval_s: u32,
     pub(super) values: Vec<(Series, Option<f64>)>,
 }
@@ -41,6 +57,14 @@ pub struct ValueBacklog {
     acknowledged_sequence: u64,
     delivered: AcknowledgedValues,
     dropped: u64,
+    /// The highest sequence number that the hub has received, and shows in its scrape.
+    shown_sequence: u64,
+    /// The part of `dropped` that the hub knows of.
+    reported_dropped: u64,
+    /// The IDs of the saved backlogs that this one includes.
+    adopted: BTreeSet<String>,
+    /// Dates the values.
+    pub clock: HubClock,
 }
 
 /// Whether a site's `wan.hub_policy` lets the hub read the node, and the service if any, whose check produced `series`.
@@ -57,30 +81,64 @@ impl ValueBacklog {
             let values = sampling.values.into_iter();
             let visible =
                 values.filter(|(series, _)| hub_policy.is_none_or(|policy| is_visible_to_hub(series, policy)));
-            let mut values: Vec<_> = visible.map(|(series, value)| (self.intern_series(series), value)).collect();
-            values.shrink_to_fit();
-            if !values.is_empty() {
-                self.last_sequence += 1;
-                self.bytes += QUEUE_ENTRY_OVERHEAD_BYTES;
-                let (sequence, interval_s) = (self.last_sequence, sampling.interval_s);
-                self.samplings.push_back(QueuedSampling { sequence, received: now, interval_s, values });
-            }
-        }
-        while self.bytes > BACKLOG_BYTES_MAX {
-            self.dropped += self.remove_oldest().map_or(0, |queued| queued.values.len() as u64);
+            // Distinct times let the hub recognize a sampling that another leader repeats.
+            let received = self
+                .samplings
+                .back()
+                .filter(|last| last.saved.is_none())
+                .map_or(now, |last| now.max(last.received + Duration::from_millis(1)));
+            self.append(QueuedSampling {
+                sequence: 0,
+                received,
+                saved: None,
+                interval_s: sampling.interval_s,
+                values: visible.collect(),
+            });
         }
     }
 
-    /// When the oldest queued values were received. `None` if the backlog is empty.
-    pub fn oldest_received_at(&self) -> Option<Instant> {
-        self.samplings.front().map(|queued| queued.received)
+    /// Queues `sampling` under the next sequence number.
+    fn append(&mut self, mut sampling: QueuedSampling) {
+        if sampling.values.is_empty() {
+            return;
+        }
+        sampling.values.iter_mut().for_each(|(series, _)| *series = self.intern_series(series.clone()));
+        sampling.values.shrink_to_fit();
+        self.last_sequence += 1;
+        self.bytes += QUEUE_ENTRY_OVERHEAD_BYTES;
+        self.samplings.push_back(QueuedSampling { sequence: self.last_sequence, ..sampling });
+        while self.bytes > BACKLOG_BYTES_MAX {
+            self.drop_oldest();
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        self.dropped += self.remove_oldest().map_or(0, |queued| queued.values.len() as u64);
+    }
+
+    fn time_of(&self, queued: &QueuedSampling) -> SavedTime {
+        let own = || SavedTime {
+            time_ms: self.clock.time_at(queued.received),
+            is_guess: self.clock.first_error_ms.is_none(),
+        };
+        queued.saved.unwrap_or_else(own)
+    }
+
+    fn samplings_for(&self, purpose: BatchPurpose) -> impl Iterator<Item = &QueuedSampling> {
+        let after = if purpose == BatchPurpose::Preview { self.shown_sequence } else { 0 };
+        self.samplings.range(self.samplings.partition_point(|queued| queued.sequence <= after)..)
+    }
+
+    /// When the oldest values of the next batch were received. `None` if there is nothing to send.
+    pub fn oldest_received_at(&self, purpose: BatchPurpose) -> Option<Instant> {
+        self.samplings_for(purpose).next().map(|queued| queued.received)
     }
 
     /// Returns a batch of the oldest values without removing them, and whether that batch holds the whole backlog.
-    pub fn peek_batch(&self, now: Instant) -> (Batch, bool) {
+    pub fn peek_batch(&self, purpose: BatchPurpose, now: Instant) -> (Batch, bool) {
         let mut batch = Batch { samplings: Vec::new(), dropped: self.dropped };
         let (mut distinct, mut series_bytes, mut value_count) = (BTreeSet::new(), 0, 0);
-        for QueuedSampling { sequence, received, interval_s, values } in &self.samplings {
+        for queued @ QueuedSampling { sequence, interval_s, values, .. } in self.samplings_for(purpose) {
             if value_count >= FULL_BATCH_VALUE_COUNT || series_bytes >= FULL_BATCH_SERIES_MEMORY_BYTES {
                 return (batch, false);
             }
@@ -90,16 +148,22 @@ impl ValueBacklog {
             value_count += values.len();
             batch.samplings.push(SamplingWithAge {
                 sequence: *sequence,
-                age_ms: u64::try_from(now.saturating_since(*received).as_millis()).unwrap_or(u64::MAX),
+                age_ms: self.clock.time_at(now).saturating_sub(self.time_of(queued).time_ms),
                 sampling: super::Sampling { interval_s: *interval_s, values: values.iter().cloned().collect() },
             });
         }
         (batch, true)
     }
 
-    /// Removes the values of `batch` from the queue, after the hub has received them.
-    pub fn acknowledge(&mut self, batch: &Batch) {
-        let last = batch.samplings.last().map_or(0, |aged| aged.sequence);
+    /// Records that the hub has received `batch`. Its values stay queued until they are acknowledged.
+    pub fn record_receipt(&mut self, batch: &Batch) {
+        self.shown_sequence = self.shown_sequence.max(batch.samplings.last().map_or(0, |aged| aged.sequence));
+        self.reported_dropped = batch.dropped;
+    }
+
+    /// Removes the values up to `sequence`, which the hub has delivered.
+    pub fn acknowledge(&mut self, sequence: u64) {
+        let last = sequence.min(self.last_sequence);
         while self.samplings.front().is_some_and(|queued| queued.sequence <= last)
             && let Some(queued) = self.remove_oldest()
         {
@@ -126,6 +190,7 @@ impl ValueBacklog {
     /// Prepares to resend the latest acknowledged value of each series. A hub needs these values again after it has
     /// lost them, for example in a restart. Each value keeps its original time and sequence number.
     pub fn requeue_for_resend(&mut self) {
+        self.shown_sequence = 0;
         for mut queued in std::mem::take(&mut self.delivered).into_samplings() {
             queued.values =
                 queued.values.into_iter().map(|(series, value)| (self.intern_series(series), value)).collect();
@@ -134,9 +199,9 @@ impl ValueBacklog {
         }
     }
 
-    /// Drops everything that is queued.
+    /// Forgets everything except the clock. Sequence numbers start again, so the sender needs a new instance ID.
     pub fn clear(&mut self) {
-        *self = ValueBacklog { last_sequence: self.last_sequence, dropped: self.dropped, ..ValueBacklog::default() };
+        *self = ValueBacklog { clock: self.clock, ..ValueBacklog::default() };
     }
 
     /// Among the values that were received at or before `until`, keeps only the newest value of each series. Later
@@ -146,8 +211,13 @@ impl ValueBacklog {
         for queued in self.samplings.iter_mut().rev().filter(|queued| queued.received <= until) {
             superseded.extend(queued.values.extract_if(.., |(series, _)| !newer.insert(series.clone())));
         }
-        self.dropped += superseded.len() as u64;
-        superseded.iter().for_each(|(series, _)| self.release_interned_series(series));
+        self.count_as_dropped(&superseded);
+    }
+
+    /// Accounts for `values`, which the caller has taken out of their samplings.
+    fn count_as_dropped(&mut self, values: &[(Series, Option<f64>)]) {
+        self.dropped += values.len() as u64;
+        values.iter().for_each(|(series, _)| self.release_interned_series(series));
         let count = self.samplings.len();
         self.samplings.retain(|queued| !queued.values.is_empty());
         self.bytes -= (count - self.samplings.len()) * QUEUE_ENTRY_OVERHEAD_BYTES;

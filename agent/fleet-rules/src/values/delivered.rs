@@ -7,13 +7,14 @@ use std::time::Duration;
 use agent_core::Instant;
 
 use super::Series;
-use super::backlog::QueuedSampling;
+use super::backlog::{QueuedSampling, SavedTime};
 use super::recent::{SITE_MEMORY_BYTES_MAX, stale_after_ms};
 
 #[derive(Debug)]
 struct AcknowledgedValue {
     sequence: u64,
     received: Instant,
+    saved: Option<SavedTime>,
     interval_s: u32,
     value: f64,
 }
@@ -32,14 +33,14 @@ impl AcknowledgedValues {
     }
 
     /// Stores values that the hub has just acknowledged. They must be newer than all values that were added before.
-    pub(super) fn add(&mut self, QueuedSampling { sequence, received, interval_s, values }: QueuedSampling) {
+    pub(super) fn add(&mut self, QueuedSampling { sequence, received, saved, interval_s, values }: QueuedSampling) {
         for (series, value) in values {
             if self.values.remove(&series).is_some() {
                 self.bytes -= series.memory_bytes();
             }
             if let Some(value) = value.filter(|_| self.bytes + series.memory_bytes() <= SITE_MEMORY_BYTES_MAX) {
                 self.bytes += series.memory_bytes();
-                self.values.insert(series, AcknowledgedValue { sequence, received, interval_s, value });
+                self.values.insert(series, AcknowledgedValue { sequence, received, saved, interval_s, value });
             }
         }
     }
@@ -57,8 +58,8 @@ impl AcknowledgedValues {
     /// same entry.
     pub(super) fn into_samplings(self) -> impl Iterator<Item = QueuedSampling> {
         let mut samplings = BTreeMap::new();
-        for (series, AcknowledgedValue { sequence, received, interval_s, value }) in self.values {
-            let empty = QueuedSampling { sequence, received, interval_s, values: Vec::new() };
+        for (series, AcknowledgedValue { sequence, received, saved, interval_s, value }) in self.values {
+            let empty = QueuedSampling { sequence, received, saved, interval_s, values: Vec::new() };
             samplings.entry(sequence).or_insert(empty).values.push((series, Some(value)));
         }
         samplings.into_values().rev()

@@ -14,6 +14,7 @@ use super::recent::RecentValues;
 use super::series::exported_site_labels;
 
 const DROPPED_VALUES_METRIC_NAME: &str = "lictor_values_dropped_total";
+const GAP_METRIC_NAME: &str = "lictor_values_gap_seconds_total";
 
 /// The response to a Prometheus scrape, built one site at a time.
 #[derive(Debug, Default)]
@@ -31,6 +32,7 @@ impl Exposition {
             self.add_sample(&series.exported_name(), site_labels().chain(series.labels()), value);
         }
         self.add_sample(DROPPED_VALUES_METRIC_NAME, site_labels(), values.dropped_value_count() as f64);
+        self.add_sample(GAP_METRIC_NAME, site_labels(), values.gap_seconds() as f64);
     }
 
     fn add_sample<'a>(&mut self, name: &str, labels: impl Iterator<Item = (&'a str, &'a str)>, value: f64) {

@@ -4,19 +4,26 @@
 //! series.rs        the name and labels of a value
 //! sampler.rs       on each node: when to take which values
 //! backlog.rs       on the site's leader: the samplings that the hub has not acknowledged
+//! backlog/saved.rs the backlog in Raft, between two leaders
+//! clock.rs         on the site's leader: the time at the hub
 //! delivered.rs     on the site's leader: the latest values that the hub has acknowledged
 //! pacer.rs         on the site's leader: when a batch may be sent
 //! wire.rs          the messages between a site and its hub
 //! recent.rs        on each hub server: the recent values of one site
+//! delivery.rs      on each hub server: how far a site's values are delivered, and what was lost
 //! exposition.rs    the Prometheus text format
-//! remote_write.rs  the queue and the encoding of Prometheus remote write
+//! remote_write.rs  combines the batches of sites into requests, and retries them
+//! write_request.rs the encoding of Prometheus remote write
 //! ```
 //!
-//! Values exist only in memory. The site's wall clock is never used: a site sends the age of each sampling (the values
-//! that one node measured at one time), and the hub subtracts that age from its own time.
+//! The site has the only queue. The hub acknowledges a sampling (the values that one node measured at one time) once
+//! the remote write receiver has answered for it, and holds at most one batch of each site. Samples therefore stay in
+//! order when a site moves to another hub server, and a hub's restart loses none.
 
 pub mod backlog;
+pub mod clock;
 mod delivered;
+pub mod delivery;
 pub mod exposition;
 pub mod pacer;
 pub mod recent;
@@ -26,9 +33,11 @@ mod series;
 #[cfg(test)]
 mod tests;
 pub mod wire;
+mod write_request;
 
 use std::collections::BTreeMap;
 
+use agent_core::state::tables::UnixMs;
 use serde::{Deserialize, Serialize};
 
 pub use series::{InvalidSeries, Series};
@@ -51,7 +60,7 @@ pub struct NodeValues {
     /// The values to send, grouped by their sampling interval.
     pub samplings: Vec<Sampling>,
     /// The number of values that the node should have sent but dropped, because their series exceeded a size limit or
-    /// was a duplicate.
+    /// was a duplicate, or because no leader was reachable.
     pub dropped: u32,
 }
 
@@ -97,10 +106,15 @@ impl Batch {
     pub fn value_count(&self) -> usize {
         self.samplings.iter().map(|aged| aged.sampling.values.len()).sum()
     }
+}
 
-    /// Removes the entries whose sequence number is greater than `sequence`, and returns them as another batch.
-    pub fn split_off_after(&mut self, sequence: u64) -> Batch {
-        let later = self.samplings.extract_if(.., |aged| aged.sequence > sequence);
-        Batch { samplings: later.collect(), dropped: self.dropped }
-    }
+/// A batch as the hub has received it.
+#[derive(Clone, Debug)]
+pub struct ReceivedBatch {
+    /// The request that opened the stream.
+    pub stream: wire::ValueStreamRequest,
+    /// The time, on the hub's clock, to which the ages refer.
+    pub sent_ms: UnixMs,
+    /// The content.
+    pub batch: Batch,
 }

@@ -25,6 +25,13 @@ const BUDGET_PERIOD: Duration = Duration::from_secs(32 * 24 * 3600);
 /// The bytes that a batch costs in addition to its payload: packet headers and acknowledgments.
 const BATCH_OVERHEAD_BYTES: usize = 250;
 
+/// Returns the budget that an interval needs, even for a single value.
+pub fn minimum_megabytes_per_month(interval_s: u32) -> u64 {
+    const SMALLEST_PAYLOAD_BYTES: usize = 16;
+    let batches = BUDGET_PERIOD.as_secs() / u64::from(interval_s.max(1));
+    (batches * (BATCH_OVERHEAD_BYTES + SMALLEST_PAYLOAD_BYTES) as u64).div_ceil(1_000_000)
+}
+
 /// Limits how often a site sends batches of values, and how many bytes they use per month.
 #[derive(Debug, Default)]
 pub struct BatchPacer {

@@ -6,7 +6,8 @@ use agent_core::fleet::values::SAMPLING_INTERVAL_RANGE_SECONDS;
 use agent_core::state::tables::UnixMs;
 use serde::{Deserialize, Serialize};
 
-use super::{Batch, SamplingWithAge, Series};
+use super::delivery::{Arrival, Delivery, Position};
+use super::{ReceivedBatch, Sampling, Series};
 
 /// The number of values that are kept for the plot of a series.
 const POINTS_MAX: usize = 120;
@@ -29,9 +30,8 @@ const IDLE_SERIES_RETENTION_MS: u64 = 24 * HOUR_MS;
 const INTERVALS_UNTIL_STALE: u64 = 3;
 const STALENESS_MARGIN_MS: u64 = 10_000;
 
-/// How far out of order a site's values may arrive. Values that are older than the site's newest values by more than
-/// this are dropped. The tolerance allows for varying network delays, and for clock differences between hub servers.
-const OUT_OF_ORDER_TOLERANCE_MS: u64 = 60_000;
+/// How much the clocks of hub servers may differ.
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
 /// The memory that each site may use while `site_count` sites have values. Equal shares keep one site from displacing
 /// the values of another.
@@ -40,9 +40,6 @@ pub fn memory_limit_per_site_bytes(site_count: usize) -> usize {
 }
 
 /// The age at which a value becomes stale, given its sampling interval `interval_s`.
-///
-/// A site that has used up its traffic budget stops sending for a while. The result does not include that time, so the
-/// caller must add it.
 pub(super) fn stale_after_ms(interval_s: u32) -> u64 {
     INTERVALS_UNTIL_STALE * u64::from(interval_s.min(*SAMPLING_INTERVAL_RANGE_SECONDS.end())) * 1000
         + STALENESS_MARGIN_MS
@@ -72,22 +69,11 @@ impl SeriesHistory {
     }
 }
 
-/// The values that one node measured at one time, with a timestamp on the hub's clock.
-#[derive(Clone, Debug, PartialEq)]
-pub struct TimestampedValues {
-    /// When the values were measured. For each site, these timestamps are strictly increasing.
-    pub time_ms: UnixMs,
-    /// The value of each series. `None` means that the series has ended, because the node no longer has it.
-    pub values: BTreeMap<Series, Option<f64>>,
-}
-
 /// The hub's position in a site's stream of values: the time and sequence number of the last values received. Also
 /// counts the values that the site has dropped, and those that the hub has dropped.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct ValueStreamProgress {
-    time_ms: UnixMs,
-    instance: u64,
-    sequence: u64,
+    position: Position,
     dropped_at_site: u64,
     dropped_at_hub: u64,
 }
@@ -97,6 +83,12 @@ struct ValueStreamProgress {
 pub struct RecentValues {
     progress: ValueStreamProgress,
     series: BTreeMap<Series, SeriesHistory>,
+    /// Follows the other fields in a message, where version 0.8 ignores it.
+    #[serde(skip)]
+    pub(super) delivery: Delivery,
+    /// Whether this server has forwarded the site's last values.
+    #[serde(skip)]
+    pub(super) is_forwarded_here: bool,
 }
 
 /// A site's values in an API response.
@@ -105,6 +97,8 @@ pub struct RecentValues {
 pub struct RecentValuesView {
     /// See [`RecentValues::dropped_value_count`].
     pub dropped: u64,
+    /// See [`RecentValues::gap_seconds`].
+    pub gap_seconds: u64,
     /// The series, sorted by name and labels.
     pub series: Vec<SeriesView>,
 }
@@ -121,83 +115,101 @@ pub struct SeriesView {
     pub current: Option<f64>,
     /// The age of each value, oldest first.
     pub ages_seconds: Vec<u64>,
-    /// The values. `None` marks a time at which the series ended.
+    /// The values. `None` marks a time at which the series ended, or the end of a gap.
     pub values: Vec<Option<f64>>,
 }
 
 impl RecentValues {
-    /// Adds a batch from a site, and returns the values that are new to the hub. The caller must then call
-    /// [`RecentValues::trim`].
-    ///
-    /// `instance` identifies the sending process, because each process has its own sequence numbers. `pause_s` is
-    /// nonzero if the site has used up its traffic budget. It is the number of seconds until the site may send its next
-    /// batch.
-    pub fn add_batch(&mut self, instance: u64, batch: Batch, pause_s: u32, now_ms: UnixMs) -> Vec<TimestampedValues> {
+    /// Adds the new values of a batch. The caller must then call [`RecentValues::trim`].
+    pub fn add_batch(&mut self, received: &ReceivedBatch, now_ms: UnixMs) {
         self.clear_if_clock_set_back(now_ms);
-        if self.progress.instance != instance {
-            (self.progress.instance, self.progress.sequence) = (instance, 0);
+        let mut position = self.progress.position;
+        if position.instance != received.stream.values_instance {
+            // Each leader of the site counts from zero.
+            self.count_dropped(self.progress.dropped_at_site);
+            (position.instance, position.sequence) = (received.stream.values_instance, 0);
         }
-        self.progress.dropped_at_site = batch.dropped;
-        let pause_ms = (u64::from(pause_s) * 1000).min(IDLE_SERIES_RETENTION_MS);
-        batch.samplings.into_iter().filter_map(|aged| self.record_batch_entry(aged, pause_ms, now_ms)).collect()
+        for aged in &received.batch.samplings {
+            if position.advance(received, aged, |time_ms| self.has_sampling_at(&aged.sampling, time_ms)) == Arrival::New
+            {
+                self.add_sampling(&aged.sampling, position.time_ms);
+            }
+        }
+        (self.progress.position, self.progress.dropped_at_site) = (position, received.batch.dropped);
     }
 
-    fn record_batch_entry(
-        &mut self,
-        aged: SamplingWithAge,
-        pause_ms: u64,
-        now_ms: UnixMs,
-    ) -> Option<TimestampedValues> {
-        let (progress, SamplingWithAge { sequence, age_ms, sampling }) = (&mut self.progress, aged);
-        if sequence <= progress.sequence {
-            return None;
-        }
-        progress.sequence = sequence;
-        let time_ms = now_ms.saturating_sub(age_ms);
-        // Drop values that are out of order, because a single such sample makes Prometheus reject a whole remote write
-        // request. Such values come from the backlog of a former leader.
-        if time_ms.saturating_add(OUT_OF_ORDER_TOLERANCE_MS) < progress.time_ms {
-            progress.dropped_at_hub += sampling.values.len() as u64;
-            return None;
-        }
-        progress.time_ms = time_ms.max(progress.time_ms + 1);
+    fn add_sampling(&mut self, sampling: &Sampling, time_ms: UnixMs) {
         for (series, value) in &sampling.values {
             let history = self.series.entry(series.clone()).or_default();
-            history.points.push((progress.time_ms, value.unwrap_or(f64::NAN)));
-            history.current_until_ms = progress.time_ms + stale_after_ms(sampling.interval_s) + pause_ms;
+            if time_ms > history.current_until_ms && history.points.last().is_some_and(|(_, last)| !last.is_nan()) {
+                history.points.push((time_ms - 1, f64::NAN));
+            }
+            history.points.push((time_ms, value.unwrap_or(f64::NAN)));
+            history.current_until_ms = time_ms + stale_after_ms(sampling.interval_s);
         }
-        Some(TimestampedValues { time_ms: progress.time_ms, values: sampling.values })
+    }
+
+    pub(super) fn has_sampling_at(&self, sampling: &Sampling, time_ms: UnixMs) -> bool {
+        sampling.values.iter().any(|(series, value)| {
+            let is_same = |point: &Point| point.0 == time_ms && *value == Some(point.1).filter(|known| !known.is_nan());
+            self.series.get(series).is_some_and(|history| history.points.iter().any(is_same))
+        })
+    }
+
+    pub(super) fn all_series(&self) -> impl Iterator<Item = &Series> {
+        self.series.keys()
+    }
+
+    pub(super) fn count_dropped(&mut self, count: u64) {
+        self.progress.dropped_at_hub = self.progress.dropped_at_hub.saturating_add(count);
     }
 
     /// Discards all series if the hub's clock has been set back. Otherwise the stored times would make all new values
     /// look outdated.
     fn clear_if_clock_set_back(&mut self, now_ms: UnixMs) {
-        if self.progress.time_ms > now_ms.saturating_add(OUT_OF_ORDER_TOLERANCE_MS) {
-            (self.progress.time_ms, self.series) = (0, BTreeMap::new());
+        if self.progress.position.time_ms > now_ms.saturating_add(CLOCK_SKEW_MS_MAX) {
+            (self.progress.position.time_ms, self.series) = (0, BTreeMap::new());
+            self.delivery.skip_to(Position { time_ms: 0, ..self.delivery.position });
         }
     }
 
     /// The time of the newest value.
     pub fn newest_ms(&self) -> UnixMs {
-        self.progress.time_ms
+        self.progress.position.time_ms
     }
 
-    /// Returns the values to send to another hub server that already has all values up to `known_ms`.
-    pub fn values_newer_than(&self, known_ms: UnixMs) -> RecentValues {
-        let known_ms = if known_ms > self.progress.time_ms { 0 } else { known_ms };
+    /// Encodes the values for another hub server that already has all values up to `known_ms`.
+    pub fn encode_newer_than(&self, known_ms: UnixMs) -> Vec<u8> {
+        let known_ms = if known_ms > self.progress.position.time_ms { 0 } else { known_ms };
         let series = self.series.iter().filter_map(|(series, history)| {
             let points = history.points[history.points.partition_point(|(time_ms, _)| *time_ms <= known_ms)..].to_vec();
             let current_until_ms = history.current_until_ms;
             (!points.is_empty()).then(|| (series.clone(), SeriesHistory { current_until_ms, points }))
         });
-        RecentValues { progress: self.progress, series: series.collect() }
+        let update = RecentValues { progress: self.progress, series: series.collect(), ..RecentValues::default() };
+        postcard::to_allocvec(&(update, &self.delivery)).expect("plain values can be serialized")
     }
 
     /// Merges in the values from another hub server, which may be older or newer than the stored values. The caller
     /// must then call [`RecentValues::trim`].
-    pub fn merge(&mut self, other: RecentValues, now_ms: UnixMs) {
+    ///
+    /// # Errors
+    /// The message is malformed.
+    pub fn merge(&mut self, message: &[u8], now_ms: UnixMs) -> postcard::Result<()> {
+        let (other, rest): (RecentValues, _) = postcard::take_from_bytes(message)?;
         self.clear_if_clock_set_back(now_ms);
-        if other.progress.time_ms >= self.progress.time_ms {
+        let mut delivery = self.delivery.clone();
+        match rest {
+            // Version 0.8 delivers whatever it has received.
+            [] if other.progress.position > self.progress.position => delivery.skip_to(other.progress.position),
+            [] => {}
+            _ => delivery = postcard::from_bytes(rest)?,
+        }
+        if (delivery.time_ms(), delivery.late) > (self.delivery.time_ms(), self.delivery.late) {
+            (self.delivery, self.is_forwarded_here) = (delivery, false);
+        }
+        let age = |progress: &ValueStreamProgress| (progress.position.time_ms, progress.dropped_at_hub);
+        if age(&other.progress) >= age(&self.progress) {
             self.progress = other.progress;
         }
         for (series, added) in other.series {
@@ -207,6 +219,7 @@ impl RecentValues {
             history.points.sort_by_key(|(time_ms, _)| *time_ms);
             history.points.dedup_by_key(|(time_ms, _)| *time_ms);
         }
+        Ok(())
     }
 
     /// Removes expired series, and enforces the memory limit `allowance_bytes`. To meet the limit, first shortens the
@@ -222,7 +235,7 @@ impl RecentValues {
             && let Some((series, _)) = self.series.pop_last()
         {
             bytes -= cost(&series);
-            self.progress.dropped_at_hub += 1;
+            self.count_dropped(1);
         }
         let points_max = POINTS_MAX.min(1 + (allowance_bytes - bytes) / size_of::<Point>() / self.series.len().max(1));
         for SeriesHistory { points, .. } in self.series.values_mut() {
@@ -236,9 +249,14 @@ impl RecentValues {
         self.series.is_empty()
     }
 
-    /// The number of values that the site or the hub has dropped because of a limit. A restart resets the count.
+    /// The number of values that the site, the hub or the receiver has dropped. A restart of the whole hub lowers it.
     pub fn dropped_value_count(&self) -> u64 {
-        self.progress.dropped_at_site.saturating_add(self.progress.dropped_at_hub)
+        self.progress.dropped_at_site.saturating_add(self.progress.dropped_at_hub).saturating_add(self.delivery.late)
+    }
+
+    /// The total time for which the site's values are missing, because they were lost or never measured.
+    pub fn gap_seconds(&self) -> u64 {
+        self.delivery.gap_ms / 1000
     }
 
     /// The last value of each series. Omits stale values, and series that their node no longer has.
@@ -255,6 +273,10 @@ impl RecentValues {
             ages_seconds: history.points.iter().map(|(time_ms, _)| now_ms.saturating_sub(*time_ms) / 1000).collect(),
             values: history.points.iter().map(|(_, value)| (!value.is_nan()).then_some(*value)).collect(),
         });
-        RecentValuesView { dropped: self.dropped_value_count(), series: series.collect() }
+        RecentValuesView {
+            dropped: self.dropped_value_count(),
+            gap_seconds: self.gap_seconds(),
+            series: series.collect(),
+        }
     }
 }

@@ -92,7 +92,13 @@ impl Sampler {
             due: self.due.iter().map(|(every, due)| (*every, next_due_time(*due, *every, now))).collect(),
             sent: selected.into_iter().map(|(series, (interval_s, _))| (series, interval_s)).collect(),
         };
-        (NodeValues { samplings, dropped }, next)
+        (NodeValues { samplings, dropped: dropped.saturating_add(self.skipped_value_count(now)) }, next)
+    }
+
+    /// Counts the values of the whole intervals that have passed without a sampling, as they do without a leader.
+    fn skipped_value_count(&self, now: Instant) -> u32 {
+        let skipped = |every: &u32| now.saturating_since(*self.due.get(every)?).as_secs().checked_div((*every).into());
+        u32::try_from(self.sent.values().filter_map(skipped).sum::<u64>()).unwrap_or(u32::MAX)
     }
 
     /// Returns the `readings` that the rules select, up to a total size of `NODE_SERIES_MEMORY_BYTES_MAX`. Also returns

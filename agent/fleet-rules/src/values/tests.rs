@@ -1,6 +1,7 @@
 //! Tests of how measured values travel from a site's nodes to the hub, and on to Prometheus.
 
-use std::collections::BTreeMap;
+mod delivery;
+
 use std::time::Duration;
 
 use agent_core::Instant;
@@ -13,10 +14,10 @@ use proptest::prelude::*;
 use super::backlog::ValueBacklog;
 use super::exposition::Exposition;
 use super::pacer::BatchPacer;
-use super::recent::{RecentValues, TimestampedValues, memory_limit_per_site_bytes};
-use super::remote_write::{AttemptOutcome, RemoteWriteQueue, RetryState, SampleCounts};
+use super::recent::{RecentValues, memory_limit_per_site_bytes};
 use super::sampler::{MetricReading, Sampler};
-use super::wire::{BATCH_BYTES_MAX, BatchDecoder, BatchEncoder, BatchError};
+use super::wire::BatchPurpose::Delivery;
+use super::wire::{BATCH_BYTES_MAX, BatchDecoder, BatchEncoder, BatchError, ValueStreamRequest};
 use super::*;
 
 /// 2027-01-01T00:00:00Z.
@@ -46,13 +47,27 @@ fn batch(sequence: u64, age_ms: u64, values: &[(&str, Option<f64>)]) -> Batch {
     Batch { samplings: vec![SamplingWithAge { sequence, age_ms, sampling: sampling(values) }], dropped: 0 }
 }
 
+fn received(values_instance: u64, batch: Batch, sent_ms: u64) -> ReceivedBatch {
+    ReceivedBatch {
+        stream: ValueStreamRequest { values_instance, acknowledged_sequence: 0, wants_receipts: true },
+        sent_ms,
+        batch,
+    }
+}
+
+fn receive(values: &mut RecentValues, instance: u64, batch: Batch, now_ms: u64) {
+    let received = received(instance, batch, now_ms);
+    values.add_batch(&received, now_ms);
+    values.deliver_locally(&received);
+}
+
 fn reading(metric: &str, value: f64) -> MetricReading<'_> {
     MetricReading { check: "freezer", metric, labels: vec![("node", "box"), ("check", "freezer")], value }
 }
 
 fn sampler_for(rule: ValueRule) -> Sampler {
     let mut sampler = Sampler::default();
-    sampler.set_selection(ValueSelection(vec![rule]), at_second(0));
+    sampler.set_selection(ValueSelection(vec![ValueRule { interval_seconds: 300, ..rule }]), at_second(0));
     sampler
 }
 
@@ -127,11 +142,11 @@ fn values_beyond_the_per_node_size_limit_are_counted_as_dropped() {
 fn a_full_backlog_drops_its_oldest_values_and_sends_the_rest_in_order() {
     let mut backlog = ValueBacklog::default();
     (0..20_000).for_each(|second| backlog.push(node_values(&[("a", Some(second as f64))]), None, at_second(second)));
-    let (mut sent, dropped) = (Vec::new(), backlog.peek_batch(at_second(20_000)).0.dropped);
-    while backlog.oldest_received_at().is_some() {
-        let (batch, _) = backlog.peek_batch(at_second(20_000));
+    let (mut sent, dropped) = (Vec::new(), backlog.peek_batch(Delivery, at_second(20_000)).0.dropped);
+    while backlog.oldest_received_at(Delivery).is_some() {
+        let (batch, _) = backlog.peek_batch(Delivery, at_second(20_000));
         sent.extend(batch.samplings.iter().map(|aged| 20_000 - aged.age_ms / 1000));
-        backlog.acknowledge(&batch);
+        backlog.acknowledge(batch.samplings.last().unwrap().sequence);
     }
     assert!(dropped > 0);
     assert_eq!(sent, (dropped..20_000).collect::<Vec<_>>());
@@ -143,18 +158,22 @@ fn the_latest_values_are_resent_with_their_ages_to_a_restarted_hub() {
     backlog.push(node_values(&[("stale", Some(1.0))]), None, at_second(0));
     backlog.push(node_values(&[("a", Some(1.0)), ("b", Some(1.0)), ("ended", Some(1.0))]), None, at_second(700));
     backlog.push(node_values(&[("a", Some(2.0)), ("ended", None)]), None, at_second(1000));
-    backlog.acknowledge(&backlog.peek_batch(at_second(1000)).0);
+    backlog.acknowledge(3);
     backlog.push(node_values(&[("new", Some(3.0))]), None, at_second(1010));
 
     backlog.requeue_for_resend();
-    let (mut repeated, _) = backlog.peek_batch(at_second(1010));
-    let new = repeated.split_off_after(backlog.acknowledged_sequence());
-    let expected = [batch(2, 310_000, &[("b", Some(1.0))]), batch(3, 10_000, &[("a", Some(2.0))])];
-    assert_eq!(repeated.samplings, expected.map(|batch| batch.samplings).concat());
-    assert_eq!(new, batch(4, 0, &[("new", Some(3.0))]));
+    let (repeated, _) = backlog.peek_batch(Delivery, at_second(1010));
 
-    backlog.acknowledge(&new);
-    assert!(backlog.oldest_received_at().is_none() && backlog.has_values_to_resend());
+    let expected = [
+        batch(2, 310_000, &[("b", Some(1.0))]),
+        batch(3, 10_000, &[("a", Some(2.0))]),
+        batch(4, 0, &[("new", Some(3.0))]),
+    ];
+    assert_eq!(repeated.samplings, expected.map(|batch| batch.samplings).concat());
+    assert_eq!(backlog.acknowledged_sequence(), 3);
+
+    backlog.acknowledge(4);
+    assert!(backlog.oldest_received_at(Delivery).is_none() && backlog.has_values_to_resend());
     backlog.clear();
     assert!(!backlog.has_values_to_resend(), "another hub does not get the values");
 }
@@ -173,7 +192,7 @@ fn a_site_sends_only_values_whose_node_and_service_the_hub_may_read() {
         Some(&policy),
         at_second(0),
     );
-    let (batch, _) = backlog.peek_batch(at_second(0));
+    let (batch, _) = backlog.peek_batch(Delivery, at_second(0));
     assert_eq!(batch.samplings[0].sampling.values.keys().map(Series::name).collect::<Vec<_>>(), ["a", "b"]);
 }
 
@@ -183,7 +202,7 @@ fn compacting_the_backlog_drops_values_that_newer_ones_have_replaced() {
     backlog.push(node_values(&[("a", Some(1.0)), ("b", Some(1.0))]), None, at_second(1));
     (2..=4).for_each(|second| backlog.push(node_values(&[("a", Some(second as f64))]), None, at_second(second)));
     backlog.drop_superseded_values(at_second(3));
-    let (batch, _) = backlog.peek_batch(at_second(4));
+    let (batch, _) = backlog.peek_batch(Delivery, at_second(4));
     let kept: Vec<_> = batch.samplings.into_iter().map(|aged| aged.sampling).collect();
     assert_eq!(kept, [("b", Some(1.0)), ("a", Some(3.0)), ("a", Some(4.0))].map(|value| sampling(&[value])));
     assert_eq!(batch.dropped, 2);
@@ -202,7 +221,7 @@ fn batches_in_a_month(rule: ValueRule, payload_bytes: usize) -> usize {
 
 #[test]
 fn a_site_sends_about_one_batch_per_interval_even_with_many_nodes() {
-    assert!((8928..10_000).contains(&batches_in_a_month(ValueRule::default(), 50)));
+    assert!((22_320..25_000).contains(&batches_in_a_month(ValueRule::default(), 50)));
 }
 
 #[test]
@@ -228,11 +247,11 @@ fn batches_still_round_trip_when_every_batch_introduces_many_new_series() {
     for round in 0..10 {
         let samplings = vec![sampling_with_numbered_series(&format!("m{round}_"), 1500)];
         backlog.push(NodeValues { samplings, dropped: 0 }, None, at_second(round));
-        let (batch, _) = backlog.peek_batch(at_second(round));
+        let (batch, _) = backlog.peek_batch(Delivery, at_second(round));
         let encoded = encoder.encode(&batch);
         assert!(encoded.len() <= BATCH_BYTES_MAX);
         assert_eq!(decoder.decode(&encoded).unwrap(), batch);
-        backlog.acknowledge(&batch);
+        backlog.acknowledge(batch.samplings.last().unwrap().sequence);
     }
 }
 
@@ -258,56 +277,33 @@ proptest! {
 }
 
 #[test]
-fn the_hub_derives_the_timestamp_of_a_sample_from_its_age_and_ignores_duplicates() {
-    let mut values = RecentValues::default();
-    let accepted = values.add_batch(7, batch(1, 90_000, &[("a", Some(1.0))]), 0, NOW_MS);
-    assert_eq!(accepted.iter().map(|timed| timed.time_ms).collect::<Vec<_>>(), [NOW_MS - 90_000]);
-    assert_eq!(values.add_batch(7, batch(1, 95_000, &[("a", Some(1.0))]), 0, NOW_MS + 5_100), []);
-    assert_eq!(values.add_batch(8, batch(1, 0, &[("a", Some(1.0))]), 0, NOW_MS).len(), 1, "the site has restarted");
-}
-
-#[test]
-fn sample_timestamps_never_decrease_within_a_site() {
-    let mut values = RecentValues::default();
-    let mut record = |sequence, age_ms| {
-        values.add_batch(7, batch(sequence, age_ms, &[("a", Some(1.0))]), 0, NOW_MS).first().map(|timed| timed.time_ms)
-    };
-    assert_eq!([record(1, 0), record(2, 2_000), record(3, 600_000)], [Some(NOW_MS), Some(NOW_MS + 1), None]);
-    assert_eq!(values.dropped_value_count(), 1);
-}
-
-#[test]
 fn the_hub_still_records_values_after_its_clock_is_set_back() {
     let mut values = RecentValues::default();
-    values.add_batch(7, batch(1, 0, &[("a", Some(1.0))]), 0, NOW_MS + 3_600_000);
-    values.add_batch(7, batch(2, 0, &[("b", Some(1.0))]), 0, NOW_MS);
+    receive(&mut values, 7, batch(1, 0, &[("a", Some(1.0))]), NOW_MS + 3_600_000);
+    receive(&mut values, 7, batch(2, 0, &[("b", Some(1.0))]), NOW_MS);
     assert_eq!(current_series_names(&values, NOW_MS), ["b"]);
 }
 
 #[test]
 fn a_series_expires_after_an_end_marker_or_three_sampling_intervals_without_a_value() {
     let mut values = RecentValues::default();
-    values.add_batch(7, batch(1, 0, &[("a", Some(1.0)), ("b", Some(1.0))]), 0, NOW_MS);
-    values.add_batch(7, batch(2, 0, &[("b", None)]), 0, NOW_MS);
+    receive(&mut values, 7, batch(1, 0, &[("a", Some(1.0)), ("b", Some(1.0))]), NOW_MS);
+    receive(&mut values, 7, batch(2, 0, &[("b", None)]), NOW_MS);
     assert_eq!([900_000, 920_000].map(|ms| current_series_names(&values, NOW_MS + ms)), [vec!["a"], vec![]]);
     values.trim(memory_limit_per_site_bytes(1), NOW_MS + 24 * 3_600_000);
     assert!(values.is_empty());
 }
 
 #[test]
-fn a_value_does_not_go_stale_while_the_site_is_out_of_traffic_budget() {
-    let mut values = RecentValues::default();
-    values.add_batch(7, batch(1, 0, &[("a", Some(1.0))]), 3600, NOW_MS);
-    assert_eq!(current_series_names(&values, NOW_MS + 3_600_000), ["a"]);
-}
-
-#[test]
 fn the_hub_meets_its_memory_limit_for_a_site_by_dropping_old_values_first() {
     let (mut values, allowance) = (RecentValues::default(), memory_limit_per_site_bytes(20_000));
     let mut record = |sequence, count| {
-        let samplings =
-            vec![SamplingWithAge { sequence, age_ms: 0, sampling: sampling_with_numbered_series("m", count) }];
-        values.add_batch(7, Batch { samplings, dropped: 0 }, 0, NOW_MS);
+        let samplings = vec![SamplingWithAge {
+            sequence,
+            age_ms: 1000 - sequence,
+            sampling: sampling_with_numbered_series("m", count),
+        }];
+        receive(&mut values, 7, Batch { samplings, dropped: 0 }, NOW_MS);
         values.trim(allowance, NOW_MS);
         values.view(NOW_MS)
     };
@@ -320,110 +316,29 @@ fn the_hub_meets_its_memory_limit_for_a_site_by_dropping_old_values_first() {
 #[test]
 fn hub_servers_converge_on_the_same_values_even_if_updates_arrive_out_of_order() {
     let (mut holder, mut other) = (RecentValues::default(), RecentValues::default());
-    holder.add_batch(7, batch(1, 1000, &[("a", Some(1.0)), ("b", Some(1.0))]), 0, NOW_MS);
-    let first = holder.values_newer_than(0);
-    holder.add_batch(7, batch(2, 0, &[("a", Some(2.0)), ("b", None)]), 0, NOW_MS);
-    for update in [holder.values_newer_than(first.newest_ms()), first.clone(), first] {
-        other.merge(update, NOW_MS);
+    receive(&mut holder, 7, batch(1, 1000, &[("a", Some(1.0)), ("b", Some(1.0))]), NOW_MS);
+    let (first, first_ms) = (holder.encode_newer_than(0), holder.newest_ms());
+    receive(&mut holder, 7, batch(2, 0, &[("a", Some(2.0)), ("b", None)]), NOW_MS);
+    for update in [holder.encode_newer_than(first_ms), first.clone(), first] {
+        other.merge(&update, NOW_MS).unwrap();
     }
     assert_eq!(other.view(NOW_MS), holder.view(NOW_MS));
-    assert_eq!(
-        other.add_batch(7, batch(2, 0, &[("a", Some(2.0))]), 0, NOW_MS),
-        [],
-        "the site has moved and repeats itself"
-    );
+    receive(&mut other, 7, batch(2, 0, &[("a", Some(2.0))]), NOW_MS);
+    assert_eq!(other.view(NOW_MS), holder.view(NOW_MS), "the site has moved and repeats itself");
 }
 
 #[test]
 fn prometheus_output_is_grouped_by_metric_and_has_escaped_site_labels() {
     let (mut values, mut exposition) = (RecentValues::default(), Exposition::default());
-    values.add_batch(7, batch(1, 0, &[("celsius", Some(-18.5))]), 0, NOW_MS);
+    receive(&mut values, 7, batch(1, 0, &[("celsius", Some(-18.5))]), NOW_MS);
     exposition.add_site("a", &Labels::from([("shop-name".into(), r#"\"x"#.into())]), &values, NOW_MS);
     exposition.add_site("b", &Labels::new(), &values, NOW_MS);
     let expected = r#"lictor_check_celsius{site="a",site_shop_name="\\\"x",check="freezer",node="box"} -18.5
 lictor_check_celsius{site="b",check="freezer",node="box"} -18.5
 lictor_values_dropped_total{site="a",site_shop_name="\\\"x"} 0
 lictor_values_dropped_total{site="b"} 0
+lictor_values_gap_seconds_total{site="a",site_shop_name="\\\"x"} 0
+lictor_values_gap_seconds_total{site="b"} 0
 "#;
     assert_eq!(exposition.finish(), expected);
-}
-
-fn timestamped_values(time_ms: u64, count: usize) -> [TimestampedValues; 1] {
-    [TimestampedValues { time_ms, values: sampling_with_numbered_series("m", count).values }]
-}
-
-#[test]
-fn samples_that_are_hours_apart_go_into_separate_remote_write_requests() {
-    let mut queue = RemoteWriteQueue::default();
-    queue.push("a", &Labels::new(), &timestamped_values(NOW_MS, 1));
-    queue.push("b", &Labels::new(), &timestamped_values(NOW_MS - 7_200_000, 2));
-    queue.push("b", &Labels::new(), &timestamped_values(NOW_MS - 1000, 4));
-    let sizes: Vec<u64> = std::iter::from_fn(|| queue.take_request()).map(|request| request.samples).collect();
-    assert_eq!(sizes, [2, 5]);
-}
-
-#[test]
-fn a_full_queue_drops_only_the_samples_of_the_site_that_filled_it() {
-    let (mut queue, large) = (RemoteWriteQueue::default(), BTreeMap::from([("x".to_owned(), "x".repeat(1 << 20))]));
-    queue.push("quiet", &Labels::new(), &timestamped_values(0, 3));
-    (0..70).for_each(|ms| queue.push("busy", &large, &timestamped_values(NOW_MS + ms, 1)));
-    assert_eq!(queue.counts(), SampleCounts { queued: 66, sent: 0, dropped: 7 });
-    assert_eq!(queue.take_request().map(|request| request.samples), Some(3));
-}
-
-#[test]
-fn samples_are_sent_in_order_when_a_site_moves_between_servers() {
-    let mut queues = [RemoteWriteQueue::default(), RemoteWriteQueue::default()];
-    for (server, count) in [(0, 1), (1, 2), (0, 3)] {
-        queues[server].push("shop", &Labels::new(), &timestamped_values(NOW_MS + count as u64, count));
-    }
-    let share = |queues: &mut [RemoteWriteQueue; 2]| {
-        for server in [0, 1] {
-            let oldest_ms = queues[server].oldest_unwritten_ms("shop");
-            queues[1 - server].set_other_server_backlog(7, "shop", oldest_ms);
-        }
-    };
-    for (server, count) in [(0, 1), (1, 2), (0, 3)] {
-        share(&mut queues);
-        let request = queues[server].take_request().unwrap();
-        assert_eq!(request.samples, count);
-        share(&mut queues);
-        assert_eq!(queues[1 - server].take_request(), None, "the request is still in flight");
-        assert_eq!(queues[server].finish_request(&request, true), ["shop"]);
-    }
-}
-
-#[test]
-fn remote_write_waits_while_another_hub_server_has_older_samples_of_a_site() {
-    let mut queue = RemoteWriteQueue::default();
-    queue.set_other_server_backlog(7, "moved", Some(NOW_MS - 1));
-    queue.push("moved", &Labels::new(), &timestamped_values(NOW_MS, 1));
-    queue.push("other", &Labels::new(), &timestamped_values(NOW_MS, 2));
-    let request = queue.take_request().unwrap();
-    assert_eq!(queue.finish_request(&request, true), ["other"]);
-    queue.clear_other_server_backlog(7);
-    assert_eq!(queue.take_request().map(|request| request.samples), Some(1));
-}
-
-#[test]
-fn a_remote_write_is_retried_unless_the_receiver_rejects_its_content() {
-    let judge = |status| RetryState::default().record_attempt(status, None);
-    assert_eq!(
-        [Some(204), Some(400), Some(413)].map(judge),
-        [AttemptOutcome::Accepted, AttemptOutcome::Rejected, AttemptOutcome::Rejected]
-    );
-    for status in [Some(401), Some(403), Some(404), Some(408), Some(429), Some(503), None] {
-        assert_eq!(judge(status), AttemptOutcome::Retry(Duration::from_secs(1)), "{status:?}");
-    }
-    let delay = Duration::from_secs(90);
-    assert_eq!(RetryState::default().record_attempt(Some(429), Some(delay)), AttemptOutcome::Retry(delay));
-}
-
-#[test]
-fn a_remote_write_request_is_dropped_if_it_keeps_failing_with_status_500() {
-    let gives_up = |status| {
-        let mut attempts = RetryState::default();
-        (0..1000).any(|_| attempts.record_attempt(Some(status), None) == AttemptOutcome::Rejected)
-    };
-    assert_eq!([500, 503, 401].map(gives_up), [true, false, false]);
 }

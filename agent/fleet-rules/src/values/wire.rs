@@ -3,13 +3,16 @@
 //! The site opens a stream by sending a ping message. It appends [`ValueStreamRequest`] to that ping as a JSON
 //! [trailer](agent_core::fleet::trailer). A hub of version 0.7 ignores trailers, so it sees an ordinary ping.
 //!
-//! Each later message consists of a [`BatchHead`] and a batch. The hub acknowledges it with an empty message.
+//! Each later message consists of a [`BatchHead`] and a batch. If both ends run version 0.9, a
+//! [`BatchTiming`] stands between the two, and the hub answers with a [`Receipt`]. Otherwise the hub answers with an
+//! empty message, once it has delivered the whole batch.
 //!
 //! The site sends the name of a series once. After that, a number identifies the series until the stream ends or the
 //! site restarts the numbering.
 
 use std::collections::BTreeMap;
 
+use agent_core::state::tables::UnixMs;
 use serde::{Deserialize, Serialize};
 
 use super::backlog::{FULL_BATCH_SERIES_MEMORY_BYTES, FULL_BATCH_VALUE_COUNT};
@@ -42,6 +45,9 @@ pub struct ValueStreamRequest {
     /// for example to a restarted hub. The hub does not forward those values to Prometheus a second time.
     #[serde(default)]
     pub acknowledged_sequence: u64,
+    /// Whether the site understands [`Receipt`].
+    #[serde(default)]
+    pub wants_receipts: bool,
 }
 
 /// The hub's response to [`ValueStreamRequest`]. The hub appends it as JSON to its reply to the site's ping.
@@ -51,6 +57,9 @@ pub struct ValueStreamResponse {
     /// Whether the hub server has no values of the site, as after a restart. The site then repeats its latest values.
     #[serde(default)]
     pub has_no_values: bool,
+    /// The hub's time, if the hub will send a [`Receipt`].
+    #[serde(default)]
+    pub time_ms: Option<UnixMs>,
 }
 
 /// The header of a message that contains a batch.
@@ -59,8 +68,39 @@ pub struct BatchHead {
     /// Whether the batch is compressed with DEFLATE.
     pub is_compressed: bool,
     /// The number of seconds for which the site will now stop sending, because this batch has used up its traffic
-    /// budget. Zero if there is budget left.
+    /// budget. Zero if there is budget left. Only a hub of version 0.8 reads this.
     pub pause_s: u32,
+}
+
+/// What the hub does with a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BatchPurpose {
+    /// The batch has the site's oldest values, which the hub shows and forwards.
+    Delivery,
+    /// An earlier batch waits for the receiver. The hub only shows these values, and the site sends them again later.
+    Preview,
+}
+
+/// The second header of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchTiming {
+    /// The site's estimate of the hub's time, to which the ages refer.
+    pub sent_ms: UnixMs,
+    /// Whether it is the batch's turn.
+    pub purpose: BatchPurpose,
+}
+
+/// The hub's answer to a batch. If `next` is a preview, another receipt follows when the receiver has answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Receipt {
+    /// False in the receipt that follows.
+    pub is_answer: bool,
+    /// The site may forget its samplings up to this one.
+    pub delivered_sequence: u64,
+    /// What the site sends next.
+    pub next: BatchPurpose,
+    /// When the batch arrived, if that differs from [`BatchTiming::sent_ms`].
+    pub arrival_ms: Option<UnixMs>,
 }
 
 /// An encoded value. Most measurements have few decimal places, so they fit into `Thousandths` and take 2 to 4 bytes

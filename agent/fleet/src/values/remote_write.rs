@@ -4,14 +4,15 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_core::secret::{Redactor, Secret};
-use agent_fleet_rules::values::remote_write::{AttemptOutcome, RetryState, SampleCounts, WriteRequest};
+use agent_core::secret::{Redactor, Secret, url_origin};
+use agent_fleet_rules::values::remote_write::{AttemptOutcome, WriteRequest};
+use agent_runtime::env::Env;
 use agent_runtime::task::spawn_blocking;
-use agent_tls::fetch::{Client, InvalidCaError, RequestError, UrlError, parse_url};
+use agent_tls::fetch::{Client, InvalidCaError, REDIRECTS_MAX, RequestError, UrlError, parse_url};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use hyper::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
+use hyper::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{HeaderMap, StatusCode};
 use tokio::time::{sleep, timeout};
 
@@ -39,6 +40,8 @@ pub struct RemoteWriteSettings {
     pub credential_file: Option<PathBuf>,
     /// The file with the CAs to trust instead of the system's.
     pub ca_file: Option<PathBuf>,
+    /// Further request headers, such as Mimir's tenant. Their values are marked as sensitive.
+    pub headers: HeaderMap,
 }
 
 /// Why a request got no response. The error messages contain neither the URL nor a credential.
@@ -54,6 +57,8 @@ enum AttemptError {
     Url(#[from] UrlError),
     #[error(transparent)]
     Request(#[from] RequestError),
+    #[error(transparent)]
+    Compression(#[from] snap::Error),
     #[error("the receiver did not respond within {REQUEST_TIMEOUT:?}")]
     Timeout,
 }
@@ -62,7 +67,7 @@ enum AttemptError {
 struct ReceiverResponse {
     status: StatusCode,
     retry_after: Option<Duration>,
-    /// The start of the receiver's explanation for rejecting a sample, with credentials removed.
+    /// The start of the receiver's explanation, with credentials removed.
     explanation: String,
 }
 
@@ -76,6 +81,14 @@ async fn read_setting_file(path: Option<&Path>) -> Result<String, AttemptError> 
 }
 
 impl RemoteWriteSettings {
+    /// Whether the protocol or another setting determines the header `name`.
+    pub fn is_reserved_header(&self, name: &HeaderName) -> bool {
+        let has_credential = self.credential_file.is_some() || !self.username.is_empty();
+        protocol_headers().contains_key(name)
+            || ["host", "connection", "content-length", "transfer-encoding", "user-agent"].contains(&name.as_str())
+            || has_credential && name == AUTHORIZATION
+    }
+
     /// Returns the `Authorization` header, if any, and adds its secrets to `redactor`.
     async fn authorization_header(&self, redactor: &mut Redactor) -> Result<Option<HeaderValue>, AttemptError> {
         let text = read_setting_file(self.credential_file.as_deref()).await?;
@@ -90,6 +103,45 @@ impl RemoteWriteSettings {
         let header = HeaderValue::from_str(&format!("{scheme} {encoded}"));
         header.map(Some).map_err(|_| AttemptError::Credential)
     }
+
+    async fn post(&self, env: &Env, request: &WriteRequest) -> Result<ReceiverResponse, AttemptError> {
+        let ca_pem = read_setting_file(self.ca_file.as_deref()).await?;
+        if self.ca_file.is_some() && ca_pem.is_empty() {
+            return Err(InvalidCaError.into());
+        }
+        let (client, mut url) = (Client::new(&ca_pem)?, parse_url(&self.url.0, false)?);
+        let (mut headers, mut redactor) = (protocol_headers(), Redactor::default());
+        redactor.add_url_with_secret_path(&self.url.0);
+        self.headers.iter().for_each(|(name, value)| {
+            redactor.add_named_value(name.as_str(), &String::from_utf8_lossy(value.as_bytes()))
+        });
+        headers.extend(self.headers.clone());
+        headers.extend(self.authorization_header(&mut redactor).await?.map(|value| (AUTHORIZATION, value)));
+        let body = Bytes::from(snap::raw::Encoder::new().compress_vec(&request.body)?);
+        for _ in 0..=REDIRECTS_MAX {
+            let response = client.post(env, &url, headers.clone(), body.clone()).await.map_err(|error| error.cause)?;
+            let (status, header) = (response.status(), |name| response.headers().get(name)?.to_str().ok());
+            let text = match header(LOCATION)
+                .filter(|_| status.is_redirection())
+                .and_then(|target| url.join(target).ok())
+            {
+                // Other redirects ask for a GET, and may lead to a login page whose status would look like a success.
+                Some(target) if matches!(status.as_u16(), 307 | 308) => {
+                    if target.host_str() != url.host_str() {
+                        headers = protocol_headers();
+                    }
+                    url = parse_url(target.as_str(), url.scheme() == "https").map_err(RequestError::InvalidRedirect)?;
+                    continue;
+                }
+                Some(target) => format!("check remote_write.url, which redirects to {}", url_origin(target.as_str())),
+                None => redactor.apply(String::from_utf8_lossy(response.body()).into_owned()),
+            };
+            let retry_after = header(RETRY_AFTER).and_then(|text| text.parse().ok()).map(Duration::from_secs);
+            let explanation = text.trim().chars().take(LOGGED_RESPONSE_CHARS_MAX).collect();
+            return Ok(ReceiverResponse { status, retry_after, explanation });
+        }
+        Err(RequestError::TooManyRedirects.into())
+    }
 }
 
 fn protocol_headers() -> HeaderMap {
@@ -101,87 +153,39 @@ fn protocol_headers() -> HeaderMap {
 }
 
 impl ReceivedValues {
-    /// Statistics about the samples for Prometheus remote write; `None` if remote write is not configured.
-    pub fn remote_write_counts(&self) -> Option<SampleCounts> {
-        self.context.settings.remote_write.as_ref().map(|_| self.unwritten.lock().counts())
-    }
-
     /// Forwards the values that this server receives from sites, if remote write is configured.
     pub(crate) async fn forward_values(&self) {
-        let Some(settings) = &self.context.settings.remote_write else { return };
-        let mut next_warning = self.context.env.now();
-        let mut warn = |problem: String| {
-            if self.context.env.now() >= next_warning {
-                next_warning = self.context.env.now() + WARNING_INTERVAL;
-                tracing::warn!("{problem}");
-            }
-        };
+        let (env, Some(settings)) = (&self.context.env, &self.context.settings.remote_write) else { return };
+        // Each kind of warning has its own limit, so that a retry cannot hide a loss.
+        let [mut next_retry_warning, mut next_drop_warning] = [env.now(); 2];
         loop {
-            let request = self.unwritten.lock().take_request();
-            let Some(request) = request else {
+            let Some(request) = self.start_request() else {
                 self.queued.notified().await;
                 sleep(BATCH_DELAY).await;
                 continue;
             };
-            let is_accepted = Box::pin(self.send_remote_write_with_retries(settings, &request, &mut warn)).await;
-            let sites = self.unwritten.lock().finish_request(&request, is_accepted);
-            sites.into_iter().for_each(|site| self.notify_siblings_of_values(&site.into()));
-        }
-    }
-
-    /// Sends a request until the receiver accepts or rejects it. Returns whether it was accepted.
-    async fn send_remote_write_with_retries(
-        &self,
-        settings: &RemoteWriteSettings,
-        request: &WriteRequest,
-        mut warn: impl FnMut(String),
-    ) -> bool {
-        // Compression fails only for an input of 4 GiB.
-        let Ok(body) = snap::raw::Encoder::new().compress_vec(&request.body).map(Bytes::from) else { return false };
-        let mut attempts = RetryState::default();
-        loop {
-            let reply = timeout(REQUEST_TIMEOUT, self.post(settings, body.clone())).await;
-            let (verdict, cause) = match reply.unwrap_or(Err(AttemptError::Timeout)) {
+            let reply = timeout(REQUEST_TIMEOUT, Box::pin(settings.post(env, &request))).await;
+            let (outcome, cause) = match reply.unwrap_or(Err(AttemptError::Timeout)) {
                 Ok(ReceiverResponse { status, retry_after, explanation }) => (
-                    attempts.record_attempt(Some(status.as_u16()), retry_after),
-                    format!("the receiver responded with {status}{explanation}"),
+                    self.finish_request(Some(status.as_u16()), retry_after),
+                    format!("the receiver responded with {status}: {explanation:?}"),
                 ),
-                Err(error) => (attempts.record_attempt(None, None), error.to_string()),
+                Err(error) => (self.finish_request(None, None), error.to_string()),
             };
-            match verdict {
-                AttemptOutcome::Accepted => return true,
+            let (next_warning, effect, delay) = match outcome {
+                AttemptOutcome::Accepted | AttemptOutcome::Retry(Duration::ZERO) => continue,
                 AttemptOutcome::Rejected => {
-                    warn(format!("remote write dropped {} samples: {cause}", request.samples));
-                    return false;
+                    (&mut next_drop_warning, format!("dropped {} samples", request.samples), Duration::ZERO)
                 }
                 AttemptOutcome::Retry(delay) => {
-                    warn(format!("remote write failed and will be retried: {cause}"));
-                    sleep(delay).await;
+                    (&mut next_retry_warning, "failed and will be retried".to_owned(), delay)
                 }
+            };
+            if env.now() >= *next_warning {
+                *next_warning = env.now() + WARNING_INTERVAL;
+                tracing::warn!("remote write {effect}: {cause}");
             }
+            sleep(delay).await;
         }
-    }
-
-    async fn post(&self, settings: &RemoteWriteSettings, body: Bytes) -> Result<ReceiverResponse, AttemptError> {
-        let ca_pem = read_setting_file(settings.ca_file.as_deref()).await?;
-        if settings.ca_file.is_some() && ca_pem.is_empty() {
-            return Err(InvalidCaError.into());
-        }
-        let (client, url) = (Client::new(&ca_pem)?, parse_url(&settings.url.0, false)?);
-        let (mut headers, mut redactor) = (protocol_headers(), Redactor::default());
-        redactor.add_url_with_secret_path(&settings.url.0);
-        headers.extend(settings.authorization_header(&mut redactor).await?.map(|value| (AUTHORIZATION, value)));
-        let response = client.post(&self.context.env, &url, headers, body).await.map_err(|error| error.cause)?;
-        let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-        let mut explanation = String::new();
-        if response.status() == StatusCode::BAD_REQUEST {
-            let text = redactor.apply(String::from_utf8_lossy(response.body()).into_owned());
-            explanation = format!(": {:?}", text.trim().chars().take(LOGGED_RESPONSE_CHARS_MAX).collect::<String>());
-        }
-        Ok(ReceiverResponse {
-            status: response.status(),
-            retry_after: retry_after.map(Duration::from_secs),
-            explanation,
-        })
     }
 }

@@ -6,20 +6,25 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::wan::exchange::{read_message_up_to, write_message};
+use agent_cluster::wan::exchange::{read_message_up_to, split_message, write_message};
 use agent_core::acl::{DefaultPolicy, Permissions};
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::fleet::trailer;
 use agent_core::fleet::wire::SiteRequest;
+use agent_core::state::State;
 use agent_fleet_rules::values::NodeValues;
 use agent_fleet_rules::values::backlog::ValueBacklog;
+use agent_fleet_rules::values::clock::HubClock;
 use agent_fleet_rules::values::pacer::BatchPacer;
-use agent_fleet_rules::values::wire::{BatchEncoder, BatchHead, ValueStreamRequest, ValueStreamResponse};
+use agent_fleet_rules::values::wire::{
+    BatchEncoder, BatchHead, BatchPurpose, BatchTiming, Receipt, ValueStreamRequest, ValueStreamResponse,
+};
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
 use flate2::Compression;
 use flate2::write::DeflateEncoder;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 
@@ -33,106 +38,122 @@ const RESPONSE_BYTES_MAX: usize = 256;
 /// The size below which a batch is not worth the memory and time of a compressor.
 const COMPRESSION_THRESHOLD_BYTES: usize = 128;
 
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum QueuePhase {
+    /// This server does not lead.
+    #[default]
+    Closed,
+    Open,
+    /// The agent is shutting down.
+    Stopped,
+}
+
 #[derive(Default)]
-struct ValueQueue {
+pub(super) struct ValueQueue {
+    pub phase: QueuePhase,
     /// The hub that asked for the queued values, and to which they are sent.
-    hub: String,
-    backlog: ValueBacklog,
+    pub hub: String,
+    /// Identifies the backlog's sequence numbers.
+    pub instance: u64,
+    pub backlog: ValueBacklog,
     pacer: BatchPacer,
+}
+
+impl ValueQueue {
+    pub fn clear(&mut self) {
+        self.backlog.clear();
+        self.instance = self.instance.wrapping_add(1);
+    }
+
+    /// Applies the hub and the `values` blocks of the applied bundle.
+    pub fn configure(&mut self, state: &State) {
+        let hub = state.applied_bundle_record().map(|applied| applied.hub).unwrap_or_default();
+        if self.hub != hub {
+            self.clear();
+            self.hub = hub;
+        }
+        self.pacer.configure(&state.applied_value_rules());
+    }
 }
 
 /// The metric values that a site's leader has collected from its nodes, to be sent to the hub. They are kept when the
 /// connection to the hub is lost.
 pub struct ValueOutbox {
-    context: Arc<Context>,
-    queue: Mutex<ValueQueue>,
-    changed: watch::Sender<()>,
+    pub(super) context: Arc<Context>,
+    pub(super) queue: Mutex<ValueQueue>,
+    pub(super) changed: watch::Sender<()>,
+    /// Whether the traffic budget keeps the site from sending all of its values.
+    pub(crate) is_over_budget: watch::Sender<bool>,
 }
 
 /// A stream that the hub has accepted.
 struct ValueStream {
-    stream: Box<dyn Stream>,
+    /// Buffered, so that waiting for a message can be canceled.
+    stream: BufReader<Box<dyn Stream>>,
     encoder: BatchEncoder,
+    instance: u64,
+    /// False for a hub of version 0.8.
+    has_receipts: bool,
+    next: BatchPurpose,
 }
 
 #[derive(Debug, thiserror::Error)]
 enum SendError {
     #[error("the hub server does not support values")]
     Unsupported,
+    #[error("the queue was handed over, or is for another hub now")]
+    Replaced,
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl ValueOutbox {
     pub(crate) fn new(context: &Arc<Context>) -> Arc<Self> {
-        Arc::new(ValueOutbox {
-            context: Arc::clone(context),
-            queue: Mutex::default(),
-            changed: watch::Sender::default(),
-        })
-    }
-
-    fn has_delivered_values_to(&self, hub: &str) -> bool {
-        let queue = self.queue.lock();
-        queue.hub == hub && queue.backlog.has_values_to_resend()
-    }
-
-    /// Queues the latest values again for a hub that has lost them.
-    fn requeue_values_lost_by_hub(&self, hub: &str) {
-        let mut queue = self.queue.lock();
-        if queue.hub == hub && queue.backlog.has_values_to_resend() {
-            queue.backlog.requeue_for_resend();
-            queue.pacer.restart_schedule();
-        }
+        let mut queue = ValueQueue { instance: context.instance, ..ValueQueue::default() };
+        queue.backlog.clock = HubClock::guess(context.env.clock.wall_ms(), context.env.now());
+        let (changed, is_over_budget) = Default::default();
+        Arc::new(ValueOutbox { context: Arc::clone(context), queue: Mutex::new(queue), changed, is_over_budget })
     }
 
     /// Queues the values of a node for the hub. Returns false unless this server is the leader.
     pub fn queue_node_values(&self, values: NodeValues) -> bool {
-        if !self.context.consensus.leadership().is_self {
-            return false;
-        }
-        let (applied, selection) =
-            self.context.store.read(|state| (state.applied_bundle_record(), state.applied_value_rules()));
-        let hub = applied.map(|applied| applied.hub).unwrap_or_default();
         let policy = self.context.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
         let mut queue = self.queue.lock();
-        if queue.hub != hub {
-            queue.backlog.clear();
-            queue.hub = hub;
-        }
-        if !queue.hub.is_empty() {
-            queue.pacer.configure(&selection);
+        self.context.store.read(|state| queue.configure(state));
+        if queue.phase == QueuePhase::Open && !queue.hub.is_empty() {
             queue.backlog.push(values, policy.as_ref(), self.context.env.now());
             self.changed.send_replace(());
         }
-        true
+        queue.phase == QueuePhase::Open
+    }
+
+    fn queue_for_hub(&self, hub: &str) -> Result<MutexGuard<'_, ValueQueue>, SendError> {
+        Some(self.queue.lock())
+            .filter(|queue| queue.phase == QueuePhase::Open && queue.hub == hub)
+            .ok_or(SendError::Replaced)
+    }
+
+    fn queue_of(&self, instance: u64) -> Result<MutexGuard<'_, ValueQueue>, SendError> {
+        Some(self.queue.lock()).filter(|queue| queue.instance == instance).ok_or(SendError::Replaced)
     }
 
     /// Sends values to a hub for as long as the connection lasts. Opens no stream until there are values.
     pub(crate) async fn send_values(&self, hub: &str, uplink: &Uplink) -> Infallible {
-        let (mut open, mut backoff) = (None, RETRY_BACKOFF);
+        let mut backoff = RETRY_BACKOFF;
         // The hub may have restarted and lost the values that this server sent earlier. So if any were sent, open a
         // stream at once. The hub's response says whether to resend the latest values.
-        let mut must_open = self.has_delivered_values_to(hub);
+        let mut must_open = self.queue_for_hub(hub).is_ok_and(|queue| queue.backlog.has_values_to_resend());
         loop {
-            let result = if must_open {
-                Box::pin(self.open_value_stream(hub, uplink)).await
-            } else {
-                self.wait_until_batch_is_due(hub).await;
-                Box::pin(self.send_batch(hub, uplink, open.take())).await
-            };
-            match result {
-                Ok(stream) => {
-                    must_open = false;
-                    backoff.reset();
-                    open = Some(stream)
-                        .filter(|_| !self.context.store.read(|state| state.applied_value_rules().is_empty()));
-                }
+            if !std::mem::take(&mut must_open) {
+                self.wait_until_batch_is_due(hub, BatchPurpose::Delivery).await;
+            }
+            match Box::pin(self.run_stream(hub, uplink, &mut backoff)).await {
+                Ok(()) => {}
                 Err(SendError::Unsupported) => {
                     tracing::warn!(hub, "the hub server cannot receive the selected values: upgrade it to lictor 0.8");
                     return std::future::pending().await;
                 }
-                Err(SendError::Io(error)) => {
+                Err(error) => {
                     tracing::debug!(hub, %error, "could not send values to the hub; retrying");
                     sleep(with_jitter(backoff.next_delay(), self.context.env.random.u64())).await;
                 }
@@ -140,79 +161,131 @@ impl ValueOutbox {
         }
     }
 
-    async fn wait_until_batch_is_due(&self, hub: &str) {
+    /// Sends batches on a new stream, until no values are selected anymore.
+    async fn run_stream(&self, hub: &str, uplink: &Uplink, backoff: &mut Backoff) -> Result<(), SendError> {
+        let mut open = self.open_value_stream(hub, uplink).await?;
+        loop {
+            let is_due = tokio::select! {
+                biased;
+                _ = open.stream.fill_buf() => false,
+                () = self.wait_until_batch_is_due(hub, open.next) => true,
+            };
+            if is_due {
+                self.send_batch(&mut open).await?;
+            } else {
+                let receipt = with_transfer_timeout(0, read_receipt(&mut open.stream)).await?;
+                self.apply_receipt(&mut open, receipt)?;
+            }
+            backoff.reset();
+            if open.next == BatchPurpose::Delivery
+                && self.context.store.read(|state| state.applied_value_rules().is_empty())
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn wait_until_batch_is_due(&self, hub: &str, purpose: BatchPurpose) {
         let mut changed = self.changed.subscribe();
         loop {
-            let due = {
-                let queue = self.queue.lock();
-                queue
-                    .backlog
-                    .oldest_received_at()
-                    .filter(|_| queue.hub == hub)
-                    .map(|oldest| queue.pacer.next_batch_at(oldest))
-            };
+            let due = self
+                .queue_for_hub(hub)
+                .ok()
+                .and_then(|queue| Some(queue.pacer.next_batch_at(queue.backlog.oldest_received_at(purpose)?)));
             tokio::select! {
                 biased;
                 _ = changed.changed() => {}
-                () = sleep_until(self.context.env.to_tokio_instant(due.unwrap_or_default())),
-                    if due.is_some() => return,
+                () = sleep_until(self.context.env.to_tokio_instant(due.unwrap_or_default())), if due.is_some() => return,
             }
         }
     }
 
     async fn open_value_stream(&self, hub: &str, uplink: &Uplink) -> Result<ValueStream, SendError> {
-        let acknowledged_sequence = self.queue.lock().backlog.acknowledged_sequence();
-        let request =
-            trailer::encode(&ValueStreamRequest { values_instance: self.context.instance, acknowledged_sequence });
+        let (instance, acknowledged_sequence) =
+            self.queue_for_hub(hub).map(|queue| (queue.instance, queue.backlog.acknowledged_sequence()))?;
+        let request = trailer::encode(&ValueStreamRequest {
+            values_instance: instance,
+            acknowledged_sequence,
+            wants_receipts: true,
+        });
         let exchange = async {
             let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
             write_message(&mut stream, &SiteRequest::Ping, &request).await?;
             Ok((read_message_up_to(&mut stream, RESPONSE_BYTES_MAX).await?, stream))
         };
+        let asked = self.context.env.now();
         let (response, stream) = with_transfer_timeout(0, exchange).await?;
         // Most responses are a postcard message followed by a JSON trailer. The request was sent as a ping, and the
         // response to a ping has no postcard part. So decode all of `response` as JSON.
-        let ValueStreamResponse { has_no_values } =
+        let ValueStreamResponse { has_no_values, time_ms } =
             trailer::decode(&response).map_err(io::Error::other)?.ok_or(SendError::Unsupported)?;
-        if has_no_values {
-            self.requeue_values_lost_by_hub(hub);
+        let mut queue = self.queue_of(instance)?;
+        if let Some(time_ms) = time_ms {
+            queue.backlog.clock.correct(time_ms, asked, self.context.env.now());
         }
-        Ok(ValueStream { stream, encoder: BatchEncoder::default() })
+        if has_no_values {
+            queue.backlog.requeue_for_resend();
+            queue.pacer.restart_schedule();
+        }
+        let (stream, encoder) = (BufReader::with_capacity(RESPONSE_BYTES_MAX, stream), BatchEncoder::default());
+        Ok(ValueStream { stream, encoder, instance, has_receipts: time_ms.is_some(), next: BatchPurpose::Delivery })
     }
 
-    /// Sends the oldest values, and waits for the hub's acknowledgment. Returns the stream for the next batch.
-    async fn send_batch(
-        &self,
-        hub: &str,
-        uplink: &Uplink,
-        open: Option<ValueStream>,
-    ) -> Result<ValueStream, SendError> {
-        let mut open = match open {
-            Some(open) => open,
-            None => self.open_value_stream(hub, uplink).await?,
-        };
+    /// Sends the next batch, and waits for the hub's answer.
+    async fn send_batch(&self, open: &mut ValueStream) -> Result<(), SendError> {
         let now = self.context.env.now();
-        let (batch, is_whole_backlog) = {
-            let mut queue = self.queue.lock();
-            if queue.hub != hub {
-                return Ok(open);
-            }
+        let ((batch, is_whole_backlog), sent_ms) = {
+            let mut queue = self.queue_of(open.instance)?;
+            queue.backlog.settle_saved_times(now);
             if let Some(until) = queue.pacer.budget_exhausted_until() {
                 queue.backlog.drop_superseded_values(until);
             }
-            queue.backlog.peek_batch(now)
+            (queue.backlog.peek_batch(open.next, now), queue.backlog.clock.time_at(now))
         };
         let (is_compressed, payload) = compress_if_smaller(open.encoder.encode(&batch))?;
         let pause = self.queue.lock().pacer.record_sent_batch(payload.len(), is_whole_backlog, now);
+        self.publish_budget();
         let head = BatchHead { is_compressed, pause_s: u32::try_from(pause.as_secs()).unwrap_or(u32::MAX) };
         let exchange = async {
-            write_message(&mut open.stream, &head, &payload).await?;
-            read_message_up_to(&mut open.stream, RESPONSE_BYTES_MAX).await
+            if !open.has_receipts {
+                write_message(&mut open.stream, &head, &payload).await?;
+                read_message_up_to(&mut open.stream, RESPONSE_BYTES_MAX).await?;
+                let delivered_sequence = batch.samplings.last().map_or(0, |aged| aged.sequence);
+                return Ok(Receipt { is_answer: true, delivered_sequence, next: open.next, arrival_ms: None });
+            }
+            write_message(&mut open.stream, &(head, BatchTiming { sent_ms, purpose: open.next }), &payload).await?;
+            loop {
+                // The answer includes the news of a receipt that has crossed the batch.
+                if let receipt @ Receipt { is_answer: true, .. } = read_receipt(&mut open.stream).await? {
+                    return Ok(receipt);
+                }
+            }
         };
-        with_transfer_timeout(payload.len(), exchange).await?;
-        self.queue.lock().backlog.acknowledge(&batch);
-        Ok(open)
+        let receipt = with_transfer_timeout(payload.len(), exchange).await?;
+        let mut queue = self.queue_of(open.instance)?;
+        queue.backlog.record_receipt(&batch);
+        if let Some(arrival_ms) = receipt.arrival_ms {
+            queue.backlog.clock.correct(arrival_ms, now, self.context.env.now());
+        }
+        drop(queue);
+        self.apply_receipt(open, receipt)
     }
+
+    fn apply_receipt(&self, open: &mut ValueStream, receipt: Receipt) -> Result<(), SendError> {
+        self.queue_of(open.instance)?.backlog.acknowledge(receipt.delivered_sequence);
+        open.next = receipt.next;
+        self.changed.send_replace(());
+        Ok(())
+    }
+
+    pub(super) fn publish_budget(&self) {
+        let is_over = self.queue.lock().pacer.budget_exhausted_until().is_some();
+        self.is_over_budget.send_if_modified(|known| std::mem::replace(known, is_over) != is_over);
+    }
+}
+
+async fn read_receipt(stream: &mut BufReader<Box<dyn Stream>>) -> io::Result<Receipt> {
+    Ok(split_message(&read_message_up_to(stream, RESPONSE_BYTES_MAX).await?).map_err(io::Error::other)?.0)
 }
 
 /// Compresses a batch if it has at least `COMPRESSION_THRESHOLD_BYTES` and compression makes it smaller. Returns

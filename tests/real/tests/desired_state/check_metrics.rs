@@ -35,6 +35,7 @@ fn start_site_with_measurements(lab: &Lab, hub: &Agent, config: &str) -> Agent {
     lab.apply(hub, &format!("assignment \"all\" {{\n{FREEZER_CHECK_BLOCK}\n{VALUES_BLOCK}\n}}"));
     site
 }
+const TENANT_HEADER: &str = r#"headers { "X-Scope-OrgID" = "shops" }"#;
 
 fn start_client(lab: &Lab, server: &Agent) -> Agent {
     lab.start(
@@ -46,24 +47,34 @@ fn start_client(lab: &Lab, server: &Agent) -> Agent {
 }
 
 fn start_prometheus(config: &str) -> Server {
+    start_prometheus_with_lookback(config, 300)
+}
+
+fn start_prometheus_with_lookback(config: &str, lookback_s: u32) -> Server {
     Server::start(|directory, address| {
         fs::write(directory.join("prometheus.yml"), config).expect("the directory is writable");
         let mut command = installed_tool_command("prometheus");
+        command.arg(format!("--query.lookback-delta={lookback_s}s"));
         command.arg("--config.file").arg(directory.join("prometheus.yml")).arg("--web.enable-remote-write-receiver");
         command.arg("--storage.tsdb.path").arg(directory).arg(format!("--web.listen-address={address}"));
         command
     })
 }
 
+fn query(prometheus: SocketAddr, expression: &str) -> Option<Vec<Value>> {
+    let encoded: String = expression.bytes().map(|byte| format!("%{byte:02X}")).collect();
+    let mut connection = Connection::from_stream(TcpStream::connect(prometheus).ok()?).ok()?;
+    let response = connection.request("GET", &format!("/api/v1/query?query={encoded}"), b"").ok()?;
+    serde_json::from_slice::<Value>(&response.body).ok()?["data"]["result"].as_array().cloned()
+}
+
 /// Waits until the check series in Prometheus match `expected`, a list of `(node, value)` pairs. Returns the labels of
 /// each series.
 fn wait_for_series(prometheus: SocketAddr, expected: &[(&str, &str)]) -> Vec<Value> {
     let expression = r#"{__name__=~"lictor_check_.*"}"#;
-    let encoded: String = expression.bytes().map(|byte| format!("%{byte:02X}")).collect();
+
     poll_until(WAIT_TIMEOUT, &format!("{expected:?} in Prometheus"), || {
-        let mut connection = Connection::from_stream(TcpStream::connect(prometheus).ok()?).ok()?;
-        let response = connection.request("GET", &format!("/api/v1/query?query={encoded}"), b"").ok()?;
-        let mut all = serde_json::from_slice::<Value>(&response.body).ok()?["data"]["result"].as_array()?.clone();
+        let mut all = query(prometheus, expression)?;
         all.sort_by_key(|series| series["metric"]["node"].to_string());
         let found: Vec<Value> =
             all.iter().map(|series| json!([series["metric"]["node"], series["value"][1]])).collect();
@@ -172,12 +183,9 @@ fn no_sample_is_dropped_when_a_site_switches_servers_while_samples_are_queued() 
     relay.switch_to(second.address);
     lab.write("reading", "OK | air=-4C");
     let _site = Agent::start_member(lab.0.path(), "box", address, &[], &["-config-file", &site_file]);
-    let received = || remote_write_gauge(&second, "queued") + remote_write_gauge(&second, "sent");
-    poll_until(WAIT_TIMEOUT, "samples at the second server", || (received() >= 4.0).then_some(()));
-
-    lab.write("first-token", "token");
-    poll_until(WAIT_TIMEOUT, "an empty queue", || (remote_write_gauge(&first, "queued") == 0.0).then_some(()));
     wait_for_series(prometheus.address, &[("box", "-4")]);
+    let lowest = query(prometheus.address, "min_over_time(lictor_check_air_celsius[1h])").unwrap();
+    assert_eq!((&lowest[0]["value"][1], remote_write_gauge(&first, "sent")), (&json!("-18.5"), 0.0));
     assert_eq!([&first, &second].map(|server| remote_write_gauge(server, "dropped")), [0.0, 0.0]);
 }
 
@@ -189,13 +197,14 @@ fn read_request(stream: &TcpStream) -> Option<(String, Vec<u8>)> {
     let header = |name: &str| lines.iter().find_map(|line| line.strip_prefix(name));
     let mut body = vec![0; header("content-length: ")?.parse().ok()?];
     reader.read_exact(&mut body).ok()?;
+    header("x-scope-orgid: shops")?;
     Some((header("authorization: ")?.to_owned(), body))
 }
 
 #[test]
 fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
     let (lab, (requests_tx, requests), (statuses, statuses_rx)) = (Lab::new(), mpsc::channel(), mpsc::channel());
-    [400, 503, 429, 204, 401, 403, 204, 204].into_iter().for_each(|status| statuses.send(status).unwrap());
+    [422, 503, 302, 204, 401, 429, 204, 204].into_iter().for_each(|status| statuses.send(status).unwrap());
     let receiver = start_mock_server(move |mut stream| {
         let (Some(request), Ok(status)) = (read_request(&stream), statuses_rx.try_recv()) else { return };
         let body = format!("out of bounds for {} at /push/path-secret", request.0);
@@ -203,7 +212,9 @@ fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
         let _ = requests_tx.send(request);
     });
     let token = lab.write("token", "token-secret\n");
-    let config = format!("remote_write {{ url = \"http://{receiver}/push/path-secret\" credential_file = {token:?} }}");
+    let config = format!(
+        "remote_write {{ url = \"http://{receiver}/push/path-secret\" credential_file = {token:?} {TENANT_HEADER} }}"
+    );
     let mut hub = lab.start_hub("hub", &config);
     let _site = start_site_with_measurements(&lab, &hub, "");
 
@@ -212,7 +223,7 @@ fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
     let is_repeated: Vec<bool> = received.windows(2).map(|pair| pair[0] == pair[1]).collect();
     assert_eq!(is_repeated, [false, true, true, false, true, true, false]);
     assert!(remote_write_gauge(&hub, "dropped") > 0.0);
-    hub.wait_for_line("out of bounds");
+    hub.wait_for_line("503 Service Unavailable: \"out of bounds");
     let shown = hub.output_lines().join("\n") + &get_json(&hub, "/v1/agent/self").to_string();
     assert!(!shown.contains("-secret"), "{shown}");
 }
@@ -253,4 +264,70 @@ fn fleet_validate_reports_which_field_is_invalid_in_a_values_block() {
             "{output}"
         );
     }
+}
+
+#[test]
+fn a_redirect_is_followed_and_relabeling_or_removing_a_site_ends_its_series() {
+    let (lab, prometheus) = (Lab::new(), start_prometheus("{}"));
+    let redirect = format!(
+        "HTTP/1.1 307 Moved\r\nlocation: http://{}/api/v1/write\r\ncontent-length: 0\r\n\r\n",
+        prometheus.address
+    );
+    let front =
+        start_mock_server(move |mut stream| _ = read_request(&stream).map(|_| stream.write_all(redirect.as_bytes())));
+    let hub =
+        lab.start_hub("hub", &format!("remote_write {{ url = \"http://{front}/\" username = \"u\" {TENANT_HEADER} }}"));
+    let _site = start_site_with_measurements(&lab, &hub, "");
+    wait_for_series(prometheus.address, &[("box", "-18.5")]);
+    hub.run_cli_ok(&["site", "label", "shop", "ring=2"]);
+    lab.write("reading", "OK | air=-4C");
+    assert_eq!(wait_for_series(prometheus.address, &[("box", "-4")])[0]["site_ring"], "2");
+    hub.run_cli_ok(&["site", "remove", "shop"]);
+    wait_for_series(prometheus.address, &[]);
+}
+
+#[test]
+fn a_series_with_the_default_interval_is_always_visible_to_a_rule() {
+    // All times are a twentieth of the defaults.
+    let (lab, interval_s) = (Lab::new(), agent_core::fleet::values::ValueRule::default().interval_seconds / 20);
+    let rule = "{ alert: Warm, expr: 'lictor_check_air_celsius > -15', for: 45s }";
+    let rules = lab.write("rules.yml", &format!("groups: [{{ name: all, interval: 500ms, rules: [{rule}] }}]"));
+    let prometheus = start_prometheus_with_lookback(&format!("rule_files: [{rules:?}]"), 15);
+    let hub = lab.start_hub("hub", &format!("remote_write {{ url = \"http://{}/api/v1/write\" }}", prometheus.address));
+    lab.write("reading", "OK | air=-4C");
+    let server = lab.start("box", unique_address(), &[], &(site_config(&[&hub], 1) + ALLOW_MEASURE_COMMAND_HCL));
+    lab.apply(
+        &hub,
+        &format!(
+            "assignment \"all\" {{\n{FREEZER_CHECK_BLOCK}\n{}\n}}",
+            VALUES_BLOCK.replace("1s", &format!("{interval_s}s"))
+        ),
+    );
+    wait_for_series(prometheus.address, &[("box", "-4")]);
+    let _client = start_client(&lab, &server);
+    poll_until(3 * WAIT_TIMEOUT, "two alerts", || {
+        query(prometheus.address, r#"ALERTS{alertstate="firing"}"#).filter(|all| all.len() == 2)
+    });
+}
+
+#[test]
+fn the_plan_and_the_hub_warn_of_a_budget_that_overrides_the_interval() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    // Series with ever new names use up a day's budget within seconds.
+    let command = r#"fleet { commands = { measure = "echo OK \\| $(od -An -N1400 -tx8 /dev/urandom | tr -d ' ' | sed 's/.*/m&=1/')" } }"#;
+    let _site = lab.start("box", unique_address(), &[], &(site_config(&[&hub], 1) + command));
+    let apply = |megabytes| {
+        let values = format!(r#"values "all" {{ interval = "1s" megabytes_per_month = {megabytes} }}"#);
+        lab.apply(&hub, &format!("assignment \"all\" {{\n{FREEZER_CHECK_BLOCK}\n{values}\n}}"));
+        let plan = real::plugins::lictor_command(&["fleet", "validate"]).arg(lab.path("fleet")).output().unwrap();
+        String::from_utf8_lossy(&plan.stderr).contains("needs at least 736 MB")
+    };
+    assert!(apply(1));
+    wait_for_json(&hub, "/v1/site/shop", |site| site["Warnings"][0]["Name"] == "lictor:values");
+    poll_until(WAIT_TIMEOUT, "a scrape without old values", || {
+        (!scrape(&hub, "").contains("lictor_check")).then_some(())
+    });
+    assert!(!apply(100_000));
+    wait_for_json(&hub, "/v1/site/shop", |site| site["CurrentHealth"] == "passing");
 }

@@ -7,6 +7,7 @@ mod fleet;
 mod forward;
 mod getting_started;
 mod growth;
+mod health;
 mod mistakes;
 mod networks;
 mod recovery;

@@ -8,6 +8,7 @@ use std::{fs, io};
 use agent_daemon::agent::Settings;
 use agent_daemon::config::{self, LoadedConfig};
 use agent_daemon::release::UpdaterDependencies;
+use agent_local::checks::Prober;
 use agent_runtime::env::{Env, Random};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -36,6 +37,8 @@ pub(crate) struct Host<N = Node> {
     pub disks: SimDisks,
     /// The configuration file for the next boot.
     pub config: Value,
+    /// Runs the checks from the next boot on.
+    pub prober: Arc<dyn Prober>,
     id: String,
     /// The data directory, which holds certificates and other small files. The Raft log is in `disks`.
     directory: TempDir,
@@ -64,6 +67,7 @@ impl<N: HostId> Host<N> {
             name: node.name(),
             wall: WallClock::new(&ground.clock, 0),
             life: None,
+            prober: Arc::new(AlwaysPassingProber),
             config,
             id: uuid(seed >> 16),
             directory,
@@ -95,7 +99,7 @@ impl<N: HostId> Host<N> {
             random: self.random.clone(),
             network: HostNetwork { net: ground.net.clone(), host: self.node.ip().into() },
             disks: self.disks.clone(),
-            prober: Arc::new(AlwaysPassingProber),
+            prober: Arc::clone(&self.prober),
         };
         let settings = self.settings();
         let retry_join = settings.gossip.retry_join.clone();

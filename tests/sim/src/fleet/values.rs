@@ -1,6 +1,9 @@
 //! Two scenarios for the values that health checks measure: the traffic that the values cause, and their delivery to
 //! the hub during failures.
 
+pub mod ledger;
+mod receiver;
+
 use std::time::Duration;
 
 use agent_core::fleet::blob::BlobRef;
@@ -10,6 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use self::receiver::Receiver;
 use super::idle::TRAFFIC_MEASUREMENT_STEP_MS_MAX;
 use super::model::{Node, site_name};
 use super::{Fault, Fleet, Outage, Plan, Site, SiteClock, simulate};
@@ -26,13 +30,13 @@ const WARM_UP_TIME: Duration = Duration::from_secs(1000);
 
 /// How long traffic is measured. This is a common multiple of the reporting interval for values, and of the keepalive
 /// intervals over QUIC and over TCP.
-const MEASUREMENT_PERIOD: Duration = Duration::from_secs(3300);
+const MEASUREMENT_PERIOD: Duration = Duration::from_secs(6600);
 
 /// How much additional traffic the value reports may cause over QUIC, in megabytes per month.
 ///
 /// The limit for TCP below is higher, because a batch of values needs more and larger packets over TCP.
-const QUIC_MONTHLY_MEGABYTES_MAX: f64 = 3.0;
-const TCP_MONTHLY_MEGABYTES_MAX: f64 = 5.0;
+const QUIC_MONTHLY_MEGABYTES_MAX: f64 = 5.0;
+const TCP_MONTHLY_MEGABYTES_MAX: f64 = 13.0;
 
 /// The reporting interval for values in the failure scenario, in seconds.
 const SHORT_INTERVAL_S: u32 = 10;
@@ -40,7 +44,7 @@ const SHORT_INTERVAL_S: u32 = 10;
 /// The timeout for each wait. It allows for an election and a reconnection.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Measures how much traffic a site adds by reporting ten values every five minutes, over QUIC and over TCP. Writes the
+/// Measures how much traffic a site adds by reporting ten values at the default interval, over QUIC and over TCP. Writes the
 /// results to the trace.
 pub fn measure_value_traffic(seed: u64) -> Report {
     let mut plan = Plan::default();
@@ -149,11 +153,24 @@ impl Fleet {
         self.configure_value_reporting(None, 0)?;
         let idle = self.measure_monthly_traffic()?;
         self.wait_for_nodes_with_values(0, 0)?;
-        self.configure_value_reporting(Some(300), 1)?;
+        self.configure_value_reporting(Some(ValueRule::default().interval_seconds), 1)?;
         let busy = self.measure_monthly_traffic()?;
         [0, 1].into_iter().try_for_each(|site| self.wait_for_nodes_with_values(site, 1))?;
+        // With remote write, the hub's answer comes too late to carry the transport's acknowledgment.
+        let receiver = Receiver::default();
+        self.start_receiver(receiver.clone());
+        self.inject(Fault::Down(Outage::Hub, Duration::ZERO), 0)?;
+        self.wait_until_fault_ends()?;
+        self.cut_power(&self.nodes(|node| node.site() == Some(2)));
+        let written = self.measure_monthly_traffic()?;
+        let written = [0, 1].map(|site| written[site] - idle[site]);
+        if receiver.lock().series.len() != 2 * METRICS_PER_CHECK {
+            return Err("values: the receiver lacks series".to_owned());
+        }
         let [quic, tcp] = [0, 1].map(|site| busy[site] - idle[site]);
-        let figures = format!("MB per month for values: {quic:.1} over QUIC, {tcp:.1} over TCP (idle: {idle:.1?})");
+        let figures = format!(
+            "MB per month for values: {quic:.1} over QUIC, {tcp:.1} over TCP (with remote write: {written:.1?}, idle: {idle:.1?})"
+        );
         self.ground.trace.note(format_args!("{figures}"));
         if quic > QUIC_MONTHLY_MEGABYTES_MAX || tcp > TCP_MONTHLY_MEGABYTES_MAX {
             Err(format!("traffic: {figures}"))

@@ -2,6 +2,7 @@
 
 mod causes;
 mod traffic;
+mod warnings;
 
 use super::*;
 use crate::fleet::PinnedCa;
@@ -63,7 +64,7 @@ impl NotifierHarness {
             offline_sites: true,
             unhealthy_sites: true,
             rollouts: true,
-            traffic_budget_bytes: None,
+            ..AlertSources::default()
         };
         world.elect_leader_with_sites(count, |_| SiteCondition::Healthy);
         world

@@ -53,6 +53,8 @@ fn decode(document: &Document) -> KnownNode {
 pub(super) fn metadata_by_node(state: &State) -> BTreeMap<String, Labels> {
     let documents = state.documents_with_id_prefix(Collection::Applied, NODE_DOCUMENT_PREFIX);
     let remembered = documents.filter(|(folded, _)| state.nodes.get(*folded).is_none_or(|node| !is_agent(node)));
+    // A revoked node is not expected back.
+    let remembered = remembered.filter(|(folded, _)| !state.is_revoked(folded));
     let remembered = remembered.map(|(_, document)| decode(document)).map(|node| (node.name, node.meta));
     let current = state.nodes.values().filter(|node| is_agent(node)).map(|node| (node.name.clone(), node.meta.clone()));
     remembered.chain(current).collect()

@@ -102,6 +102,7 @@ struct HealthFindings {
     problems: Vec<Problem>,
     omitted: u32,
     checks_critical: u32,
+    warnings: Vec<Problem>,
 }
 
 fn node_problem(kind: ProblemKind, node: &str, detail: String) -> Problem {
@@ -117,7 +118,7 @@ fn is_in_maintenance(state: &State, node: &str) -> bool {
 }
 
 impl HealthFindings {
-    fn add_member(&mut self, facts: &SiteFacts<'_>, name: &str, node: &NodeState) {
+    fn add_member(&mut self, state: &State, facts: &SiteFacts<'_>, name: &str, node: &NodeState) {
         let definition = |detail| node_problem(ProblemKind::Definition, name, detail);
         match node {
             NodeState::Failed => self.problems.push(failed_node_problem(name)),
@@ -131,7 +132,9 @@ impl HealthFindings {
             }
             NodeState::TooOld | NodeState::Silent(_) => {}
             NodeState::Reported(status) => {
-                self.problems.extend(status.problems.iter().cloned());
+                // A node cannot tell whether the catalog lacks a service that ACLs hide from it.
+                let is_listed = |it: &Problem| it.is_check_of_service() && state.checks.find(name, &it.name).is_some();
+                self.problems.extend(status.problems.iter().filter(|problem| !is_listed(problem)).cloned());
                 self.omitted = self.omitted.saturating_add(status.omitted);
             }
         }
@@ -181,17 +184,20 @@ impl HealthFindings {
     }
 
     fn add_checks(&mut self, checks: &[&Check], are_stale: bool) {
-        for check in
-            checks.iter().filter(|check| check.status == Status::Critical && check.output != PLUGIN_LOADING_OUTPUT)
-        {
-            self.checks_critical += 1;
-            self.problems.extend((!are_stale).then(|| Problem {
+        for check in checks.iter().filter(|check| check.output != PLUGIN_LOADING_OUTPUT) {
+            self.checks_critical += u32::from(check.status == Status::Critical);
+            let list = match check.status {
+                Status::Critical if !are_stale => &mut self.problems,
+                Status::Warning if !are_stale => &mut self.warnings,
+                _ => continue,
+            };
+            list.push(Problem {
                 kind: ProblemKind::Check,
                 node: check.node.clone(),
                 service: check.service_name.clone(),
                 name: check.id.clone(),
                 detail: check.output.clone(),
-            }));
+            });
         }
     }
 }
@@ -214,7 +220,7 @@ fn interleave_by_cause(mut problems: Vec<Problem>) -> Vec<Problem> {
 pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     let mut found = HealthFindings::default();
     for (name, node) in facts.nodes.iter().filter(|(name, _)| !is_in_maintenance(state, name)) {
-        found.add_member(facts, name, node);
+        found.add_member(state, facts, name, node);
     }
     for (folded, node) in &state.nodes {
         found.add_catalog_node(state, facts, folded, &node.name);
@@ -236,18 +242,20 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     let untested = evidence.untested_reason();
     let failing_change = evidence.find_failing_definition(state, &found.problems).filter(|_| untested.is_none());
     let failing_change = failing_change.map(|problem| facts.describe_failing_definition(problem));
+    let list =
+        |all: Vec<Problem>| interleave_by_cause(all.into_iter().filter_map(|it| facts.redact_for_hub(it)).collect());
     let report = Report {
         applied: facts.applied,
         converged: facts.is_converged(),
         rejected: facts.rejected.clone(),
         services,
-        problems: interleave_by_cause(
-            found.problems.into_iter().filter_map(|problem| facts.redact_for_hub(problem)).collect(),
-        ),
+        problems: list(found.problems),
         problem_count: problem_count.saturating_add(found.omitted),
         service_count,
         checks_critical: found.checks_critical,
         details: SiteReportDetails {
+            warning_count: count(found.warnings.len()),
+            warnings: list(found.warnings),
             untested,
             failing_change,
             failed_nodes: evidence.failed_nodes(failed_nodes),

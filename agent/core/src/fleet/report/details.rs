@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::ReportedLimits;
+use super::{Problem, ReportedLimits};
 use crate::digest::Digest;
 use crate::fleet::Labels;
 use crate::fleet::desired::RevisionId;
@@ -14,7 +14,7 @@ use crate::fleet::trailer::is_default;
 
 /// The maximum size of encoded [`SiteReportDetails`]. They are sent in the same message as the rest of the report,
 /// which takes up to 4 KiB. The whole message must stay within 8 KiB, the most that a hub of version 0.7 accepts.
-pub(super) const DETAILS_BYTES_MAX: usize = 3344;
+pub(super) const DETAILS_BYTES_MAX: usize = 3376;
 
 /// The report fields that were added after version 0.7. For a site of version 0.7, all fields have their default
 /// values.
@@ -76,6 +76,12 @@ pub struct SiteReportDetails {
     /// The keepalive interval of the site's connection, in seconds. An update omits the interval unless it has changed.
     #[serde(rename = "KeepAlive", skip_serializing_if = "is_default")]
     pub keep_alive_s: Option<u16>,
+    /// The checks in the warning state, as far as they fit. Rollouts ignore them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub warnings: Vec<Problem>,
+    /// The number of warnings, including those that are not listed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub warning_count: u32,
 }
 
 impl SiteReportDetails {

@@ -13,6 +13,8 @@ pub const PROBLEMS_MAX: usize = 32;
 /// The maximum number of services that a report lists.
 pub const SERVICES_MAX: usize = 256;
 
+const WARNINGS_MAX: usize = 8;
+
 const NAME_BYTES_MAX: usize = 128;
 const PROBLEM_DETAIL_BYTES_MAX: usize = 160;
 const REJECTION_ERROR_BYTES_MAX: usize = 400;
@@ -83,7 +85,9 @@ fn truncate_to_limits<T>(items: &mut Vec<T>, count_max: usize, bytes_max: usize,
 
 impl Report {
     fn sanitize_text(&mut self) {
-        self.problems.iter_mut().for_each(Problem::sanitize_text);
+        self.details.warnings.truncate(WARNINGS_MAX);
+        self.problems.iter_mut().chain(&mut self.details.warnings).for_each(Problem::sanitize_text);
+        self.details.departed_nodes.iter_mut().for_each(|node| truncate_and_sanitize(node, NAME_BYTES_MAX));
         self.services.iter_mut().for_each(|service| truncate_and_sanitize(&mut service.name, NAME_BYTES_MAX));
         self.rejected
             .iter_mut()
@@ -113,7 +117,27 @@ impl Report {
         truncate_to_limits(&mut self.services, SERVICES_MAX, remaining, |service: &ServiceHealth| {
             encoded_size(service)
         });
+        self.truncate_warnings();
         self
+    }
+
+    /// Gives the warnings the space that the other details leave. As for problems, their texts count at full length.
+    fn truncate_warnings(&mut self) {
+        let mut warnings = std::mem::take(&mut self.details.warnings);
+        if warnings.is_empty() {
+            return;
+        }
+        for Problem { detail, .. } in &mut warnings {
+            while detail.len() + detail.matches(['"', '\\']).count() > PROBLEM_DETAIL_BYTES_MAX {
+                detail.pop();
+            }
+        }
+        let room = DETAILS_BYTES_MAX.saturating_sub(trailer::encode(&self.details).len() + r#","Warnings":[]"#.len());
+        let size = |warning: &Problem| {
+            trailer::encode(&Problem { detail: String::new(), ..warning.clone() }).len() + PROBLEM_DETAIL_BYTES_MAX + 1
+        };
+        truncate_to_limits(&mut warnings, WARNINGS_MAX, room, size);
+        self.details.warnings = warnings;
     }
 
     /// Makes a received report safe to store and to print. Services and problems keep their positions in their lists,
@@ -124,6 +148,7 @@ impl Report {
         }
         self.sanitize_text();
         self.problem_count = self.problem_count.max(self.problems.len() as u32);
+        self.details.warning_count = self.details.warning_count.max(self.details.warnings.len() as u32);
         self.service_count = self.service_count.max(self.services.len() as u32);
         Ok(self)
     }

@@ -131,6 +131,21 @@ impl SiteOverview {
         if is_live { self.health() } else { Health::Unknown }
     }
 
+    /// Whether all nodes of one kind, such as the tills, have left or are in maintenance mode.
+    pub fn lacks_node_group(&self) -> bool {
+        self.last_report()
+            .is_some_and(|report| report.details.has_absent_nodes && !report.details.departed_nodes.is_empty())
+    }
+
+    /// What the hub knows of the site's health right now: the name of a [`Health`], or `incomplete`.
+    pub fn current_health(&self) -> &'static str {
+        match self.live_health() {
+            _ if !self.broken_servers.is_empty() => Health::Failing.name(),
+            Health::Passing if self.last_report().is_some_and(|report| report.details.has_absent_nodes) => "incomplete",
+            health => health.name(),
+        }
+    }
+
     /// Whether the site has yet to report that it has applied its desired revision. A site is also behind if its labels
     /// have changed and it still runs the bundle for its old labels.
     pub fn is_behind_desired_revision(&self) -> bool {
@@ -221,6 +236,7 @@ impl Filterable for SiteOverview {
             ["Name"] => Some(self.name.as_str().into()),
             ["Status"] => Some(self.status().name().into()),
             ["Health"] => Some(self.health().name().into()),
+            ["CurrentHealth"] => Some(self.current_health().into()),
             ["Behind"] => Some(Value::Bool(self.is_behind_desired_revision())),
             ["DesiredRevision"] => self.desired.map(int_value),
             ["Labels"] => Some(Value::TextMap(&self.record.labels)),

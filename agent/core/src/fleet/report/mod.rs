@@ -148,7 +148,7 @@ pub enum Health {
     Unknown,
     /// Nothing is failing.
     Passing,
-    /// A service instance has a warning.
+    /// A check has a warning.
     Warning,
     /// The site has a problem, or has rejected its revision.
     Failing,
@@ -171,11 +171,22 @@ impl Report {
     pub fn health(&self) -> Health {
         if self.problem_count > 0 || self.rejected.is_some() {
             Health::Failing
-        } else if self.services.iter().any(|service| service.warning > 0) {
+        } else if self.details.warning_count > 0 || self.services.iter().any(|service| service.warning > 0) {
             Health::Warning
         } else {
             Health::Passing
         }
+    }
+
+    /// Adds the warning that the traffic budget keeps the site from sending all of its values.
+    pub fn add_budget_warning(&mut self, leader: &str) {
+        let detail = "the site drops measured values to stay within its traffic budget: raise megabytes_per_month or the interval";
+        let (node, name) = (leader.to_owned(), "lictor:values".to_owned());
+        self.details.warnings.insert(
+            0,
+            Problem { kind: ProblemKind::Check, node, service: String::new(), name, detail: detail.to_owned() },
+        );
+        self.details.warning_count = self.details.warning_count.saturating_add(1);
     }
 }
 

@@ -10,9 +10,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::limits::PROBLEMS_MAX;
-use super::{NodeApplyProgress, Problem};
+use super::{NodeApplyProgress, Problem, ProblemKind};
 use crate::Instant;
 use crate::fleet::desired::RevisionId;
+use crate::state::tables::{Check, Status};
 
 /// A node keeps its status request open at the leader. After that request ends, the status stays valid for this long.
 const STATUS_GRACE_PERIOD: Duration = Duration::from_secs(20);
@@ -29,6 +30,12 @@ pub struct NodeStatus {
     pub problems: Vec<Problem>,
     /// The number of problems that are not listed.
     pub omitted: u32,
+}
+
+impl Problem {
+    pub(super) fn is_check_of_service(&self) -> bool {
+        self.kind == ProblemKind::Check && !self.service.is_empty()
+    }
 }
 
 impl NodeStatus {
@@ -142,6 +149,23 @@ impl NodeStatuses {
             }
             _ => NodeState::Silent(now.saturating_since(entry.since)),
         }
+    }
+
+    /// The checks of the services that nodes keep out of the catalog, because ACLs deny their update. They count as
+    /// critical. No other problem in a status is a check of a service.
+    pub fn withdrawn_checks(&self) -> Vec<Check> {
+        let problems = self.0.values().flat_map(|entry| &entry.message).flat_map(|message| &message.status.problems);
+        let of_services = problems.filter(|problem| problem.is_check_of_service());
+        let to_check = |Problem { node, service, name, detail, .. }| Check {
+            node,
+            id: name,
+            service_id: service.clone(),
+            service_name: service,
+            status: Status::Critical,
+            output: detail,
+            ..Check::default()
+        };
+        of_services.cloned().map(to_check).collect()
     }
 
     /// Forgets the nodes for which `is_alive` returns `false`, because they have failed or left. A node that still has

@@ -20,6 +20,9 @@ use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 
 const PREFIX: &str = "report/";
 
+/// The most missing nodes that the hub shows for one site.
+const DEPARTURES_MAX: usize = 32;
+
 /// The maximum size of the JSON that `StoredReport::encode_json_fields` returns. Hub servers send this JSON to each
 /// other in the same message as the report, and a server of version 0.7 accepts messages of only up to 32 KiB.
 const REPORT_JSON_FIELDS_BYTES_MAX: usize = 16 << 10;
@@ -76,6 +79,9 @@ pub struct StoredReport {
     /// The traffic that the hub has counted for the reporting device. The postcard encoding omits this field.
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub traffic: MonthlyTraffic,
+    /// When the hub first saw each of the report's departed nodes missing. The postcard encoding omits this field.
+    #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
+    pub departures: Arc<[(String, UnixMs)]>,
 }
 
 /// The parts of a [`StoredReport`] that version 0.7 lacks.
@@ -86,6 +92,7 @@ struct ReportJsonFields {
     attribution: Arc<ProblemAttribution>,
     labels: Option<Arc<Labels>>,
     traffic: MonthlyTraffic,
+    departures: Arc<[(String, UnixMs)]>,
 }
 
 impl StoredReport {
@@ -112,7 +119,23 @@ impl StoredReport {
         let sequence = previous.map_or(0, |previous| previous.sequence.saturating_add(1)).max(now_ms);
         let labels = previous.and_then(|previous| previous.site_labels_if_same_bundle(&report)).cloned();
         let (received_ms, traffic) = (now_ms, previous.map(|previous| previous.traffic).unwrap_or_default());
-        StoredReport { report, received_ms, sequence, device_ms, applied_ms, onsets, attribution, labels, traffic }
+        let departure = |node: &String| {
+            let known = previous.and_then(|previous| previous.departures.iter().find(|(known, _)| known == node));
+            known.cloned().unwrap_or_else(|| (node.clone(), now_ms))
+        };
+        let departures = report.details.departed_nodes.iter().take(DEPARTURES_MAX).map(departure).collect();
+        StoredReport {
+            report,
+            received_ms,
+            sequence,
+            departures,
+            device_ms,
+            applied_ms,
+            onsets,
+            attribution,
+            labels,
+            traffic,
+        }
     }
 
     /// Returns the site labels stored with this report, if they also apply to the `later` report. They do if both
@@ -156,8 +179,13 @@ impl StoredReport {
     /// with another hub server.
     pub fn encode_json_fields(&self) -> Vec<u8> {
         let (details, labels) = (self.report.details.clone(), self.labels.clone());
-        let shared =
-            ReportJsonFields { details, attribution: Arc::clone(&self.attribution), labels, traffic: self.traffic };
+        let shared = ReportJsonFields {
+            details,
+            attribution: Arc::clone(&self.attribution),
+            labels,
+            traffic: self.traffic,
+            departures: Arc::clone(&self.departures),
+        };
         let bytes = trailer::encode(&shared);
         if bytes.len() <= REPORT_JSON_FIELDS_BYTES_MAX {
             return bytes;
@@ -175,9 +203,10 @@ impl StoredReport {
     /// # Errors
     /// [`InvalidTrailer`].
     pub fn with_decoded_json_fields(mut self, bytes: &[u8]) -> Result<StoredReport, InvalidTrailer> {
-        let ReportJsonFields { details, attribution, labels, traffic } = trailer::decode(bytes)?.unwrap_or_default();
+        let ReportJsonFields { details, attribution, labels, traffic, departures } =
+            trailer::decode(bytes)?.unwrap_or_default();
         Arc::make_mut(&mut self.report).details = details;
-        Ok(StoredReport { attribution, labels, traffic, ..self })
+        Ok(StoredReport { attribution, labels, traffic, departures, ..self })
     }
 
     /// Whether this report is newer than `other`. The sequence numbers are compared first, and the traffic counts only

@@ -12,7 +12,10 @@ use agent_cluster::rpc::{CatalogRequestHead, RequestHead, TrafficLane};
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::fleet::report::{NodeStatus, NodeStatusMessage, Problem, ProblemKind};
+use agent_core::local::{DefinitionSource, LocalView};
 use agent_core::shortage::{CHECK_PREFIX, ResourceShortage};
+use agent_core::state::catalog::SERVICE_MAINTENANCE_PREFIX;
+use agent_core::state::tables::{Check, Status as CheckStatus};
 use agent_fleet::supports_node_statuses;
 use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
@@ -58,6 +61,7 @@ pub async fn run(api: Arc<Api>) {
         (message.sequence, message.status) = (message.sequence + 1, build_node_status(&api));
         is_needed |= !message.status.has_nothing_to_report();
         let outdated = async {
+            let mut local = api.local.view();
             while !build_node_status(&api).differs_from(&message.status) {
                 tokio::select! {
                     biased;
@@ -65,6 +69,7 @@ pub async fn run(api: Arc<Api>) {
                     _ = update.changed() => {}
                     _ = templates.changed() => {}
                     _ = shortages.changed() => {}
+                    view = wait_for_withdrawal(&api, &local) => local = view,
                     Some(_) = async { Some(plugins.as_mut()?.changed().await) } => {}
                 }
                 sleep(BATCH_DELAY).await;
@@ -84,6 +89,34 @@ fn new_problem(kind: ProblemKind, name: &str, detail: String) -> Problem {
 
 fn shortage_problem(ResourceShortage { resource, detail }: ResourceShortage) -> Problem {
     new_problem(ProblemKind::Check, &format!("{CHECK_PREFIX}{}", resource.name()), detail)
+}
+
+/// The checks of the services that the agent keeps out of the catalog, where nobody would notice their failure.
+fn withdrawn_checks(view: &LocalView) -> Vec<Problem> {
+    // After a restart, the agent knows only that ACLs deny the service's token.
+    let denied = view.blocked.iter().filter(|id| !view.withdrawn.contains(*id)).filter(|id| {
+        view.services.get(*id).is_some_and(|local| !local.token.is_empty() && local.source != DefinitionSource::Hub)
+    });
+    let checks = view.withdrawn.iter().chain(denied).flat_map(|id| {
+        let all = || view.checks_of(id).map(|local| &local.check);
+        let is_paused = all().any(|check| check.id.starts_with(SERVICE_MAINTENANCE_PREFIX));
+        // A service that has recovered is still missing.
+        let has_recovered = all().all(|check| check.status != CheckStatus::Critical);
+        all().filter(move |check| !is_paused && (has_recovered || check.status == CheckStatus::Critical))
+    });
+    let problem = |check: &Check| {
+        let detail = format!("the service is out of the catalog until ACLs accept its token: {}", check.output);
+        Problem { service: check.service_name.clone(), ..new_problem(ProblemKind::Check, &check.id, detail) }
+    };
+    checks.map(problem).collect()
+}
+
+async fn wait_for_withdrawal(api: &Api, seen: &LocalView) -> Arc<LocalView> {
+    let mut view = api.local.view();
+    while (&view.withdrawn, &view.blocked) == (&seen.withdrawn, &seen.blocked) {
+        view = api.local.wait_for_view_change(view.version).await;
+    }
+    view
 }
 
 fn template_problems(states: &TemplateStates) -> Vec<Problem> {
@@ -108,6 +141,7 @@ fn build_node_status(api: &Api) -> NodeStatus {
         update.add_to_progress(&mut progress);
     }
     let mut problems: Vec<Problem> = api.shortages.all().into_iter().map(shortage_problem).collect();
+    problems.extend(withdrawn_checks(&api.local.view()));
     problems.extend(template_problems(&api.templates));
     let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
     problems.extend(slots.values().filter_map(|slot| plugin_problem(slot)));

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_api::site::{CauseView, FleetSummary, Health, Labels, SiteDetails, SiteStatus, timestamp};
+use agent_api::site::{CauseView, FleetSummary, Health, Labels, SiteStatus, timestamp};
 use agent_core::filter::{Filter, RecordKind};
 use agent_core::fleet::registry::SiteChangeError;
 use agent_core::fleet::report::{
@@ -130,7 +130,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     };
     let found = run_blocking_query(api, &options, page).await?;
     let (total, sites) = &found.value;
-    let views: Vec<SiteDetails> =
+    let views: Vec<_> =
         sites.iter().map(|site| api.fleet.build_site_details(site, |name| query.selects_service(name))).collect();
     let mut response = found.json(api, request, &views);
     response.set_header("x-lictor-total", &total.to_string());

@@ -31,7 +31,11 @@ pub(super) fn has_values_block(bundle: &Bundle) -> bool {
 /// Sends a batch now and after each interval, until the connection fails. Calls `delivered` for each acknowledgment.
 pub(super) async fn send_batches(uplink: &Uplink, instance: u64, delivered: impl Fn()) -> io::Result<Infallible> {
     let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
-    let request = trailer::encode(&ValueStreamRequest { values_instance: instance, acknowledged_sequence: 0 });
+    let request = trailer::encode(&ValueStreamRequest {
+        values_instance: instance,
+        acknowledged_sequence: 0,
+        wants_receipts: false,
+    });
     let message = postcard::to_allocvec(&SiteRequest::Ping).map(|head| [head, request].concat());
     write_wan_message(&mut stream, message).await?;
     read_wan_message(&mut stream).await?;

@@ -23,7 +23,7 @@ use super::plugin_uses::PluginUseReader;
 use super::releases::{Release, Releases, decode_release_paths, is_release_file};
 use super::syntax::{Block, LineError, error, labeled_blocks, list_elements, unknown_field_error};
 use super::tree::Tree;
-use super::values::decode_values_block;
+use super::values::{budget_warning, decode_values_block};
 
 /// A blob and its optional signature. The blob is a plugin file or a release.
 type SignedBlob = (BlobRef, Option<BlobRef>);
@@ -259,8 +259,9 @@ impl<'a> AssignmentDraft<'a> {
         if !is_valid_name(name) {
             return Err(error(line, "the name must have 1 to 63 lowercase letters, digits, dashes or underscores"));
         }
-        let json =
-            serde_json::to_vec_pretty(&decode_values_block(block)?).expect("strings and numbers can be serialized");
+        let rule = decode_values_block(block)?;
+        self.warnings.extend(budget_warning(name, &rule).map(|warning| error(line, warning)));
+        let json = serde_json::to_vec_pretty(&rule).expect("strings and numbers can be serialized");
         let content = self.parse_content(ItemKind::Key, json).map_err(|reason| error(line, reason.to_string()))?;
         let empty = self.contents.add(Vec::new());
         self.items.entry((ItemKind::Prefix, VALUES_KEY_PREFIX.to_owned())).or_insert((empty, line));

@@ -3,6 +3,7 @@
 use agent_compat::duration;
 use agent_compat::hcl::outline::Node;
 use agent_core::fleet::values::{RuleError, ValueRule};
+use agent_fleet_rules::values::pacer::minimum_megabytes_per_month;
 use serde_json::Value;
 
 use super::syntax::{Block, LineError, error};
@@ -23,6 +24,16 @@ pub(super) fn decode_values_block(mut block: Block) -> Result<ValueRule, LineErr
     block.reject_remaining_fields("checks, metrics, interval or megabytes_per_month")?;
     rule.validate().map_err(|reason| error(line, reason.to_string()))?;
     Ok(rule)
+}
+
+/// Warns if the budget of a block cannot pay for its interval.
+pub(super) fn budget_warning(name: &str, rule: &ValueRule) -> Option<String> {
+    let ValueRule { interval_seconds, megabytes_per_month, .. } = *rule;
+    let needed = minimum_megabytes_per_month(interval_seconds);
+    (needed > megabytes_per_month.into()).then(|| format!(
+            "values {name:?}: an interval of {interval_seconds}s needs at least {needed} MB a month, so sites drop values \
+             unless other blocks add to the budget: raise megabytes_per_month ({megabytes_per_month}) or the interval"
+))
 }
 
 fn take_field<T>(

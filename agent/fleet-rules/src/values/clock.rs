@@ -1,0 +1,40 @@
+//! A site's estimate of the time at its hub. A site's own clock may be wrong, and a batch may be on its way for a
+//! minute, so neither the site's time nor the time of arrival can date a value.
+
+use agent_core::Instant;
+use agent_core::state::tables::UnixMs;
+
+/// A smaller error is not corrected, so that a value has the same time whenever it is sent.
+pub const CLOCK_ERROR_MS_MAX: u64 = 500;
+
+/// Converts the site's monotonic time to the hub's time.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HubClock {
+    offset_ms: i64,
+    /// By how much the first guess was wrong. `None` until the hub has told its time.
+    pub(super) first_error_ms: Option<i64>,
+}
+
+impl HubClock {
+    /// Guesses that the hub's time at `now` is `wall_ms`.
+    pub fn guess(wall_ms: UnixMs, now: Instant) -> HubClock {
+        HubClock {
+            offset_ms: wall_ms.wrapping_sub(HubClock::default().time_at(now)).cast_signed(),
+            first_error_ms: None,
+        }
+    }
+
+    /// The hub's time at `instant`.
+    pub fn time_at(&self, instant: Instant) -> UnixMs {
+        (instant.since_start().as_millis() as u64).saturating_add_signed(self.offset_ms)
+    }
+
+    /// Learns that the hub's clock showed `hub_ms` at some moment between `asked` and `answered`.
+    pub fn correct(&mut self, hub_ms: UnixMs, asked: Instant, answered: Instant) {
+        let nearest_ms = hub_ms.max(self.time_at(asked)).min(self.time_at(answered));
+        let is_wrong = hub_ms.abs_diff(nearest_ms) > CLOCK_ERROR_MS_MAX;
+        let error_ms = if is_wrong { hub_ms.wrapping_sub(nearest_ms).cast_signed() } else { 0 };
+        self.offset_ms = self.offset_ms.saturating_add(error_ms);
+        self.first_error_ms.get_or_insert(error_ms);
+    }
+}

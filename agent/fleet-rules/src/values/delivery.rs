@@ -1,0 +1,168 @@
+//! How far the values of a site are delivered: to the remote write receiver if there is one, and otherwise to the hub.
+
+use std::sync::Arc;
+
+use agent_core::fleet::Labels;
+use agent_core::state::tables::UnixMs;
+use serde::{Deserialize, Serialize};
+
+use super::recent::RecentValues;
+use super::remote_write::{AttemptOutcome, PendingWrite, PendingWrites, WriteRequest};
+use super::series::exported_site_labels;
+use super::{ReceivedBatch, SamplingWithAge};
+
+/// How far out of order a value may be, and still get the next free time. Version 0.8 sends only ages, so its times
+/// vary with the network's delay.
+const REORDERING_MS_MAX: u64 = 2000;
+const REORDERING_OF_AGES_MS_MAX: u64 = 60_000;
+
+/// A position in a site's sequence of samplings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Position {
+    pub time_ms: UnixMs,
+    pub instance: u64,
+    pub sequence: u64,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Arrival {
+    New,
+    Repeated,
+    /// Newer values came first, and Prometheus accepts samples only in order.
+    Late,
+}
+
+impl Position {
+    /// Moves past a sampling. `is_known` recognizes by its time a sampling that an earlier leader has sent.
+    pub fn advance(
+        &mut self,
+        received: &ReceivedBatch,
+        aged: &SamplingWithAge,
+        is_known: impl Fn(UnixMs) -> bool,
+    ) -> Arrival {
+        let (stream, time_ms) = (received.stream, received.sent_ms.saturating_sub(aged.age_ms));
+        if self.instance == stream.values_instance && aged.sequence <= self.sequence {
+            return Arrival::Repeated;
+        }
+        (self.instance, self.sequence) = (stream.values_instance, aged.sequence);
+        let tolerance_ms = if stream.wants_receipts { REORDERING_MS_MAX } else { REORDERING_OF_AGES_MS_MAX };
+        match self.time_ms.checked_sub(time_ms) {
+            Some(_) if is_known(time_ms) => Arrival::Repeated,
+            Some(behind_ms) if behind_ms > tolerance_ms => Arrival::Late,
+            _ => {
+                self.time_ms = time_ms.max(self.time_ms + 1);
+                Arrival::New
+            }
+        }
+    }
+}
+
+/// The state of a site's delivery. Hub servers exchange it, so it gains no field.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivery {
+    pub(super) position: Position,
+    /// The time up to which the site's earlier leaders have delivered.
+    inherited_ms: UnixMs,
+    /// When the next sampling is due, unless the last one only ended series.
+    due_ms: Option<UnixMs>,
+    /// The site's labels in the last sample that was forwarded.
+    labels: Option<Arc<Labels>>,
+    /// The number of values that came too late.
+    pub(super) late: u64,
+    /// The total time for which the site's values are missing.
+    pub(super) gap_ms: u64,
+}
+
+impl Delivery {
+    pub(super) fn time_ms(&self) -> UnixMs {
+        self.position.time_ms
+    }
+
+    /// Continues at `position`, without counting the time in between as a gap.
+    pub(super) fn skip_to(&mut self, position: Position) {
+        (self.position, self.due_ms) = (position, None);
+    }
+
+    /// Moves past a sampling, and returns whether to forward it.
+    fn advance(&mut self, recent: &RecentValues, received: &ReceivedBatch, aged: &SamplingWithAge) -> bool {
+        if self.position.instance != received.stream.values_instance {
+            self.inherited_ms = self.time_ms();
+        }
+        let (sampling, is_resent) = (&aged.sampling, aged.sequence <= received.stream.acknowledged_sequence);
+        let is_known = |time_ms| is_resent || time_ms <= self.inherited_ms && recent.has_sampling_at(sampling, time_ms);
+        let arrival = self.position.advance(received, aged, is_known);
+        self.late += if arrival == Arrival::Late { sampling.values.len() as u64 } else { 0 };
+        if arrival == Arrival::New {
+            let interval_ms = u64::from(sampling.interval_s) * 1000;
+            let overdue_ms =
+                self.due_ms.filter(|_| !is_resent).map_or(0, |due_ms| self.time_ms().saturating_sub(due_ms));
+            self.gap_ms += if overdue_ms > REORDERING_MS_MAX.max(interval_ms / 2) { overdue_ms } else { 0 };
+            self.due_ms = sampling.values.values().any(Option::is_some).then(|| self.time_ms() + interval_ms);
+        }
+        arrival == Arrival::New && !is_resent
+    }
+}
+
+impl RecentValues {
+    /// Counts a batch as delivered, at a hub without remote write.
+    pub fn deliver_locally(&mut self, received: &ReceivedBatch) {
+        let mut next = self.delivery.clone();
+        received.batch.samplings.iter().for_each(|aged| _ = next.advance(self, received, aged));
+        self.delivery = next;
+    }
+
+    /// Encodes the samplings of a batch that the receiver lacks, as far as `pending` has room. Does nothing while
+    /// an earlier batch is pending.
+    pub fn forward(&mut self, site: &str, labels: &Labels, received: &ReceivedBatch, pending: &mut PendingWrites) {
+        if pending.has_site(site) {
+            return;
+        }
+        let (labels, mut room) = (Arc::new(exported_site_labels(site, labels)), pending.room_bytes());
+        let (mut next, mut writes) = (self.delivery.clone(), Vec::<PendingWrite>::new());
+        for aged in &received.batch.samplings {
+            if !next.advance(self, received, aged) {
+                writes.last_mut().map_or(&mut self.delivery, |write| &mut write.delivery).clone_from(&next);
+                continue;
+            }
+            let former = next.labels.replace(Arc::clone(&labels)).filter(|former| *former != labels);
+            let mut request = former.map(|former| self.stale_markers(&former, next.time_ms())).unwrap_or_default();
+            aged.sampling
+                .values
+                .iter()
+                .for_each(|(series, value)| request.append(&labels, series, next.time_ms(), *value));
+            request.samples = aged.sampling.values.len() as u64;
+            request.body.shrink_to_fit();
+            room = room.saturating_sub(request.body.len());
+            writes.push(PendingWrite { delivery: next.clone(), request });
+            if room == 0 {
+                break;
+            }
+        }
+        writes.into_iter().for_each(|write| pending.push(site, write));
+    }
+
+    /// Records that the receiver has accepted or rejected `write`.
+    pub fn finish_write(&mut self, write: PendingWrite, outcome: AttemptOutcome) {
+        self.count_dropped(if outcome == AttemptOutcome::Rejected { write.request.samples } else { 0 });
+        (self.delivery, self.is_forwarded_here) = (write.delivery, true);
+    }
+
+    /// Returns the stale markers for a removed site, if this server was the last to forward its values.
+    pub fn into_last_write(self, now_ms: UnixMs) -> Option<PendingWrite> {
+        let time_ms = now_ms.max(self.newest_ms() + 1);
+        let request = self.stale_markers(self.delivery.labels.as_ref().filter(|_| self.is_forwarded_here)?, time_ms);
+        let delivery = Delivery { position: Position { time_ms, ..Position::default() }, ..Delivery::default() };
+        (!self.is_empty()).then_some(PendingWrite { delivery, request })
+    }
+
+    fn stale_markers(&self, labels: &Labels, time_ms: UnixMs) -> WriteRequest {
+        let mut request = WriteRequest::default();
+        self.all_series().for_each(|series| request.append(labels, series, time_ms, None));
+        request
+    }
+
+    /// The sequence number up to which the samplings of a site's leader `instance` are delivered.
+    pub fn delivered_sequence(&self, instance: u64) -> u64 {
+        if self.delivery.position.instance == instance { self.delivery.position.sequence } else { 0 }
+    }
+}
