@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::certificates::{ReloadingTlsConfig, read_certificates, read_key};
+use super::dead_visitors::DeadVisitorDetector;
 use super::overload::OverloadGuard;
 use super::{Gateway, Snapshots};
 use crate::counter::ConcurrencyCounter;
@@ -27,6 +28,7 @@ use crate::http::{
     self, Body, FORWARDING_HEADERS, Handler, Head, apply_header_changes, apply_request_header_changes, apply_rewrite,
     normalize_or_reject, remove_header, remove_identity_headers, text_response, with_connection_close,
 };
+use crate::inbound::enable_keepalive_probes;
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
 use crate::source::latest_value;
 use crate::upstream::UpstreamClient;
@@ -149,8 +151,10 @@ impl Ingress {
     fn listen(&mut self, number: u16, port: Arc<ListenerState>) -> (watch::Sender<Arc<ListenerState>>, ShutdownGuard) {
         let (env, address) = (self.gateway.host.env.clone(), self.gateway.spec.listen_address(number));
         let (gateway, tls) = (self.gateway.spec.name.clone(), port.tls.is_some());
-        let opened =
-            move |address: &str, _: &dyn env::Listener| tracing::info!(gateway, address, tls, "Gateway is listening");
+        let opened = move |address: &str, listener: &dyn env::Listener| {
+            enable_keepalive_probes(listener);
+            tracing::info!(gateway, address, tls, "Gateway is listening");
+        };
         let ((tx, current), (guard, shutdown)) = (watch::channel(port), Shutdown::channel());
         let current = Arc::new(CurrentListenerState {
             port: current,
@@ -158,7 +162,11 @@ impl Ingress {
             connections: Arc::default(),
             overload: OverloadGuard::new(&self.gateway.capacity, &self.gateway.source),
         });
-        let connection = move |stream, caller, shutdown| Arc::clone(&current).serve(stream, caller, shutdown);
+        let (detector, shared_env) = (Arc::<DeadVisitorDetector>::default(), env.clone());
+        let connection = move |stream, caller, shutdown| {
+            let served = Box::pin(Arc::clone(&current).serve(stream, caller, shutdown));
+            Arc::clone(&detector).run_while_alive(shared_env.clone(), caller, served)
+        };
         let name = self.gateway.spec.name.clone();
         self.tasks.spawn_boxed(async move {
             listener::bind_and_serve(&env, &name, &address, opened, shutdown, connection).await

@@ -10,6 +10,7 @@
 //! linked services. Both kinds keep their configuration while the servers are unreachable.
 
 mod certificates;
+mod dead_visitors;
 mod ingress;
 mod overload;
 mod terminating;

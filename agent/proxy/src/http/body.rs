@@ -39,12 +39,6 @@ impl Body {
         Body { source, delay: None, backpressure: None, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
     }
 
-    /// Wraps the body of an HTTP/2 request. If the body is dropped early, its unread part is discarded in the
-    /// background for a short time, so that the stream is not reset at once.
-    pub(super) fn from_http2_upload(incoming: Incoming) -> Body {
-        Body::new(BodySource::Upload(Upload(Some(incoming))))
-    }
-
     /// Keeps a value, such as a pooled connection, until the body ends or is dropped.
     pub fn retain_until_end(&mut self, value: impl Send + Sync + 'static) {
         self.held.push(Box::new(value));
@@ -95,6 +89,12 @@ impl From<Incoming> for Body {
     }
 }
 
+impl From<Upload> for Body {
+    fn from(upload: Upload) -> Body {
+        Body::new(BodySource::Upload(upload))
+    }
+}
+
 impl From<ReplayBody> for Body {
     fn from(replay: ReplayBody) -> Body {
         Body::new(BodySource::Replay(replay))
@@ -115,17 +115,18 @@ impl hyper::body::Body for Body {
             return Poll::Pending;
         }
         let polled = match source {
-            BodySource::Empty | BodySource::Upload(Upload(None)) => Poll::Ready(None),
+            BodySource::Empty => Poll::Ready(None),
             BodySource::Bytes(bytes) => {
                 let frame = Frame::data(std::mem::take(bytes));
                 *source = BodySource::Empty;
                 Poll::Ready(Some(Ok(frame)))
             }
-            BodySource::Incoming(incoming) | BodySource::Upload(Upload(Some(incoming))) => {
-                Pin::new(incoming).poll_frame(cx).map(|frame| {
-                    frame?.map(|frame| filter_trailers(frame, removed_trailers)).map_err(BoxError::from).transpose()
-                })
-            }
+            BodySource::Incoming(incoming) => Pin::new(incoming).poll_frame(cx).map(|frame| {
+                frame?.map(|frame| filter_trailers(frame, removed_trailers)).map_err(BoxError::from).transpose()
+            }),
+            BodySource::Upload(upload) => upload
+                .poll_frame(cx)
+                .map(|frame| frame?.map(|frame| filter_trailers(frame, removed_trailers)).transpose()),
             BodySource::Replay(replay) => replay.poll_frame(cx),
         };
         let Some(deadline) = deadline else { return polled };
@@ -140,20 +141,21 @@ impl hyper::body::Body for Body {
 
     fn is_end_stream(&self) -> bool {
         match &self.source {
-            BodySource::Empty | BodySource::Upload(Upload(None)) => true,
+            BodySource::Empty => true,
             BodySource::Bytes(_) => false,
-            BodySource::Incoming(incoming) | BodySource::Upload(Upload(Some(incoming))) => incoming.is_end_stream(),
+            BodySource::Incoming(incoming) => incoming.is_end_stream(),
+            BodySource::Upload(upload) => upload.is_end_stream(),
             BodySource::Replay(replay) => replay.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.source {
-            BodySource::Empty | BodySource::Upload(Upload(None)) => SizeHint::with_exact(0),
+            BodySource::Empty => SizeHint::with_exact(0),
             BodySource::Bytes(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            BodySource::Incoming(incoming) | BodySource::Upload(Upload(Some(incoming))) => incoming.size_hint(),
+            BodySource::Incoming(incoming) => incoming.size_hint(),
             // No size hint is needed, because the request's `Content-Length` header applies.
-            BodySource::Replay(_) => SizeHint::default(),
+            BodySource::Upload(_) | BodySource::Replay(_) => SizeHint::default(),
         }
     }
 }

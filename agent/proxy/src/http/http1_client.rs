@@ -13,7 +13,6 @@ use agent_runtime::env::Stream;
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
-use hyper::header::EXPECT;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -21,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::backpressure::{Backpressure, ReadSizeLimit};
+use super::message::expects_continue;
 use super::{Body, HEAD_BYTES_MAX};
 
 /// How long a request body waits for `100 Continue`. Many services ignore `Expect`, and just wait for the body.
@@ -75,7 +75,7 @@ impl Http1Sender {
         &mut self,
         mut request: Request<Body>,
     ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Body>>>> {
-        if request.headers().get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
+        if expects_continue(request.headers()) {
             delay_body_until_100_continue(&mut request);
         }
         request.body_mut().set_backpressure(self.backpressure.clone());
@@ -109,7 +109,7 @@ struct ServiceStream {
     expects_head: Arc<AtomicBool>,
     backpressure: Backpressure,
     read_limit: ReadSizeLimit,
-    /// Repairs the response head that is being read, if there is one.
+    /// Repairs the response that is being read, if there is one.
     repairer: Option<ResponseHeadRepairer>,
     /// The bytes that `repairer` has produced and that have not been read yet.
     repaired: Bytes,
@@ -146,6 +146,9 @@ impl AsyncRead for ServiceStream {
                 this.repairer = Some(ResponseHeadRepairer::new(HEAD_BYTES_MAX));
             }
             let Some(repairer) = &mut this.repairer else { return Poll::Ready(Ok(())) };
+            if repairer.skip_chunk_data(input.len()) {
+                return Poll::Ready(Ok(()));
+            }
             let mut output = Vec::with_capacity(input.len());
             let fed = repairer.feed(input, &mut output);
             buffer.set_filled(start);

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use agent_core::mesh::normalization::{HeaderAction, PathError, RequestNormalizer, has_dot_segment};
 use agent_core::mesh::routing::{HeaderChanges, RequestHead};
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderName, HeaderValue, LOCATION, TE, TRANSFER_ENCODING,
-    UPGRADE,
+    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderName, HeaderValue, LOCATION, TE,
+    TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
@@ -53,6 +53,18 @@ pub(crate) fn host(head: &Parts) -> &str {
 /// Whether a request asks to switch to another protocol, such as WebSocket.
 pub(crate) fn is_upgrade(head: &Parts) -> bool {
     head.headers.contains_key(UPGRADE)
+}
+
+/// Whether a request is a gRPC call, which excludes gRPC-Web.
+pub(super) fn is_grpc(head: &Parts) -> bool {
+    let kind = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+    head.version == Version::HTTP_2
+        && kind.strip_prefix(b"application/grpc").is_some_and(|rest| !rest.starts_with(b"-"))
+}
+
+/// Whether the client waits for `100 Continue` before it sends the body.
+pub(super) fn expects_continue(headers: &HeaderMap) -> bool {
+    headers.get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
 /// Builds a plain-text response that comes from the proxy itself.
@@ -260,7 +272,7 @@ fn header_has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool 
     headers.get_all(name).into_iter().flat_map(header_tokens).any(|listed| listed.eq_ignore_ascii_case(token))
 }
 
-fn remove_hop_by_hop(headers: &mut HeaderMap) {
+pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let is_fixed = |name: &&HeaderName| {
         matches!(
             name.as_str(),

@@ -9,6 +9,7 @@ mod client_stream;
 mod connection_limit;
 mod deadline;
 mod http1_client;
+mod http2_exchange;
 mod message;
 mod multiplexed;
 mod path_rewrite;

@@ -1,13 +1,13 @@
-//! Applies a route's path rewrite to a request, and reverses that rewrite in the redirect URLs of the response.
+//! Applies a route's path rewrite to a request, and reverses that rewrite in the redirects and cookies of the response.
 
 use agent_core::mesh::routing::{PrefixMapping, Rewrite};
 use hyper::HeaderMap;
-use hyper::header::{CONTENT_LOCATION, HeaderValue, LOCATION};
+use hyper::header::{CONTENT_LOCATION, HeaderValue, LOCATION, SET_COOKIE};
 use hyper::http::request::Parts;
 
 use super::message::{PREFIX_HEADER, host, rewrite_path};
 
-/// Reverses a path rewrite in the `Location` and `Content-Location` headers of one response. Holds `None`, the default,
+/// Reverses a path rewrite in `Location`, `Content-Location` and `Set-Cookie` of one response. Holds `None`, the default,
 /// if there is nothing to reverse.
 #[derive(Default)]
 pub(crate) struct RedirectTranslator(Option<PrefixMappings>);
@@ -39,9 +39,30 @@ pub(crate) fn apply_rewrite(head: &mut Parts, rewrite: Option<Rewrite>) -> Optio
     Some(RedirectTranslator(Some(PrefixMappings { of_route, combined, host: host(head).to_owned() })))
 }
 
+impl PrefixMappings {
+    fn translate_cookie(&self, cookie: &HeaderValue) -> Option<HeaderValue> {
+        let translate = |attribute: &[u8]| {
+            let (name, path) = std::str::from_utf8(attribute).ok()?.split_once('=')?;
+            let is_internal = name.trim().eq_ignore_ascii_case("path")
+                && !self.combined.is_client_facing_url(path.trim(), &self.host);
+            let public = self.of_route.client_facing_cookie_path(is_internal.then(|| path.trim())?)?;
+            (!public.contains(';')).then(|| format!("{name}={public}").into_bytes())
+        };
+        let mut parts = cookie.as_bytes().split(|byte| *byte == b';');
+        let mut translated = vec![parts.next()?.to_vec()];
+        translated.extend(parts.map(|attribute| translate(attribute).unwrap_or_else(|| attribute.to_vec())));
+        HeaderValue::try_from(translated.join(&b';')).ok()
+    }
+}
+
 impl RedirectTranslator {
     pub fn apply(&self, headers: &mut HeaderMap) {
-        let Some(PrefixMappings { of_route, combined, host }) = &self.0 else { return };
+        let Some(mappings @ PrefixMappings { of_route, combined, host }) = &self.0 else { return };
+        for (_, cookie) in headers.iter_mut().filter(|(name, _)| *name == SET_COOKIE) {
+            if let Some(translated) = mappings.translate_cookie(cookie) {
+                *cookie = translated;
+            }
+        }
         for name in [LOCATION, CONTENT_LOCATION] {
             let url = headers.get(&name).and_then(|url| std::str::from_utf8(url.as_bytes()).ok());
             // A service that reads `X-Forwarded-Prefix` has already put the client-facing prefix in the URL. Do not

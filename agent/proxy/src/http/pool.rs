@@ -8,7 +8,7 @@ use agent_core::mesh::routing::{AttemptOutcome, Protocol, is_idempotent};
 use agent_runtime::env::{BoxFuture, Stream};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::{TrySendError, http2};
-use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode, Uri, Version};
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ use tokio_util::io::InspectReader;
 
 use super::connection_limit::ConnectionLimiter;
 use super::http1_client::{Http1Sender, open_http1};
-use super::message::sanitize_response_head;
+use super::message::{is_grpc, sanitize_response_head};
 use super::multiplexed::Http2Connection;
 use super::per_client_pools::PerClientPools;
 use super::replay::RecordedBody;
@@ -31,6 +31,11 @@ pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
 /// The idle timeout of pooled connections. An unused connection is closed after at least this time, and at most twice
 /// this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A service with a connection limit up to this has few sockets, which its users outside the mesh need too. Its
+/// HTTP/1.1 connections have the shorter timeout.
+const FEW_SOCKETS_MAX: usize = 16;
+const IDLE_TIMEOUT_WITH_FEW_SOCKETS: Duration = Duration::from_millis(250);
 
 /// The maximum number of times that a request is resent after a pooled connection turned out to be closed.
 const RESENDS_MAX: usize = 2;
@@ -77,10 +82,7 @@ impl OutgoingRequest {
         service: &str,
         deadline: Option<&Deadline>,
     ) -> OutgoingRequest {
-        let kind = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
-        let is_grpc = head.version == Version::HTTP_2
-            && kind.strip_prefix(b"application/grpc").is_some_and(|rest| !rest.starts_with(b"-"));
-        let is_http2 = !is_upgrade(&head) && (protocol == Protocol::Http2 || is_grpc);
+        let is_http2 = !is_upgrade(&head) && (protocol == Protocol::Http2 || is_grpc(&head));
         if host(&head).is_empty() {
             head.headers.insert(HOST, HeaderValue::try_from(service).unwrap_or(HeaderValue::from_static("localhost")));
         }
@@ -232,6 +234,7 @@ pub(super) struct Connections {
     /// connection in any of those pools. It does not close a connection that is still reserved.
     reservation: Duration,
     has_reaper: bool,
+    has_few_sockets: bool,
 }
 
 /// A connection that one request uses.
@@ -366,6 +369,8 @@ impl Pool {
         match available {
             ConnectionOrSlot::Connection(lease) => Ok((lease, true)),
             ConnectionOrSlot::Slot(slot) => {
+                self.connections.lock().has_few_sockets =
+                    self.reuse_limit.is_some() && limits.max_connections.is_some_and(|limit| limit <= FEW_SOCKETS_MAX);
                 let stream = hold_slot_until_closed(to.connect(limits.connect_timeout).await?, slot);
                 let sender = Box::pin(open_http1(stream)).await.map_err(|error| error.to_string())?;
                 Ok((ConnectionLease::Http1(Some(sender), Arc::downgrade(&self.connections)), false))
@@ -458,6 +463,10 @@ impl Pool {
 }
 
 impl Connections {
+    fn http1_idle_timeout(&self) -> Duration {
+        if self.has_few_sockets { IDLE_TIMEOUT_WITH_FEW_SOCKETS } else { IDLE_TIMEOUT }
+    }
+
     /// Closes the oldest connection that is neither in use nor reserved. Returns whether there was one.
     pub(super) fn close_one_unused(&mut self) -> bool {
         let is_free = |used: &Instant| used.elapsed() >= self.reservation;
@@ -479,10 +488,10 @@ impl Connections {
             return;
         }
         self.has_reaper = true;
-        let pool = Arc::downgrade(pool);
+        let (pool, interval) = (Arc::downgrade(pool), self.http1_idle_timeout());
         tokio::spawn(async move {
             loop {
-                sleep(IDLE_TIMEOUT).await;
+                sleep(interval).await;
                 if !pool.upgrade().is_some_and(|pool| pool.lock().close_expired_connections()) {
                     return;
                 }
@@ -492,7 +501,8 @@ impl Connections {
 
     /// Closes the connections that have been unused for too long. Returns whether any connection remains.
     fn close_expired_connections(&mut self) -> bool {
-        self.idle.retain(|(used, _)| used.elapsed() < IDLE_TIMEOUT);
+        let timeout = self.http1_idle_timeout();
+        self.idle.retain(|(used, _)| used.elapsed() < timeout);
         self.shared.retain(|(used, sender, _)| used.elapsed() < IDLE_TIMEOUT || Arc::strong_count(sender) > 1);
         self.has_reaper = !self.idle.is_empty() || !self.shared.is_empty();
         self.has_reaper

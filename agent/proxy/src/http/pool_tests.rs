@@ -162,3 +162,12 @@ async fn the_connections_of_a_replaced_pool_still_count_toward_the_limit() {
     drop(unfinished);
     assert!(service.send_with_connection_limit(&successor, None).await.is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_only_socket_of_a_device_is_released_within_a_second() {
+    let service = Service::new(KEEP_ALIVE_BEHAVIOR);
+    assert!(service.send_with_connection_limit(&service.pool, None).await.is_some());
+    assert_eq!(service.pool.idle_count(), 1);
+    sleep(SECOND).await;
+    assert_eq!(service.pool.idle_count(), 0);
+}

@@ -9,13 +9,14 @@ use std::time::Duration;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::RequestId;
 use agent_tls::PrefixedStream;
+use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::header::{CONNECTION, CONTENT_LENGTH};
-use hyper::server::conn::{http1, http2};
+use hyper::header::CONNECTION;
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
@@ -25,8 +26,8 @@ use super::client_stream::ClientStream;
 use super::message::sanitize_request_head;
 use super::per_client_pools::{PerClientPools, uses_connection_based_auth};
 use super::{
-    Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, is_upgrade, text_response,
-    with_connection_close,
+    Body, BoxError, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, http2_exchange, is_upgrade,
+    text_response, with_connection_close,
 };
 use crate::copy_both_ways;
 use crate::counter::ConcurrencyCounter;
@@ -92,8 +93,8 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
     });
     // Box both futures, so that a connection reserves no memory for the HTTP version that it does not use.
     let served = match stream.first.starts_with(b"PRI ") {
-        true => Box::pin(connection.serve_http2(stream)).await,
-        false => Box::pin(connection.serve_http1(stream)).await,
+        true => Box::pin(connection.serve_http2(stream)).await.map_err(BoxError::from),
+        false => Box::pin(connection.serve_http1(stream)).await.map_err(BoxError::from),
     };
     if let Err(error) = served {
         tracing::debug!(%error, "HTTP connection of the proxy failed");
@@ -133,6 +134,10 @@ impl Connection {
 
     /// Serves requests until the connection ends or switches protocols.
     async fn serve_http1_requests(self: &Arc<Self>, stream: ClientStream) -> hyper::Result<()> {
+        let respond = |request: Request<Incoming>| {
+            let connection = Arc::clone(self);
+            async move { Ok::<_, Infallible>(connection.respond(request.map(Body::from)).await) }
+        };
         let connection = http1::Builder::new()
             .half_close(true)
             .timer(TokioTimer::new())
@@ -140,7 +145,7 @@ impl Connection {
             .max_buf_size(HEAD_BYTES_MAX)
             .preserve_header_case(true)
             .auto_date_header(false)
-            .serve_connection(TokioIo::new(stream), service_fn(|request| Arc::clone(self).respond(request)));
+            .serve_connection(TokioIo::new(stream), service_fn(respond));
         let mut connection = pin!(connection.with_upgrades());
         let lingered = async {
             self.shutdown.until_requested().await;
@@ -156,33 +161,43 @@ impl Connection {
         }
     }
 
-    async fn serve_http2(self: Arc<Self>, stream: PrefixedStream) -> hyper::Result<()> {
+    async fn accept_streams(
+        self: &Arc<Self>,
+        connection: &mut h2::server::Connection<PrefixedStream, Bytes>,
+        in_flight: &Arc<ConcurrencyCounter>,
+    ) -> Result<(), h2::Error> {
+        while let Some((request, responder)) = connection.accept().await.transpose()? {
+            let (shared, slot) = (Arc::clone(self), in_flight.try_acquire_slot(None));
+            tokio::spawn(async move {
+                if let Err(error) =
+                    http2_exchange::exchange(request, responder, |request| shared.respond(request)).await
+                {
+                    tracing::debug!(%error, "HTTP/2 stream of the proxy failed");
+                }
+                drop(slot);
+            });
+        }
+        Ok(())
+    }
+
+    async fn serve_http2(self: Arc<Self>, stream: PrefixedStream) -> Result<(), h2::Error> {
         let in_flight = Arc::<ConcurrencyCounter>::default();
-        let respond = |request| {
-            let (connection, slot) = (Arc::clone(&self), in_flight.try_acquire_slot(None));
-            async move {
-                let Ok(mut response) = connection.respond(request).await;
-                response.body_mut().retain_until_end(slot);
-                Ok::<_, Infallible>(response)
-            }
-        };
-        let connection = http2::Builder::new(TokioExecutor::new())
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        let handshake = h2::server::Builder::new()
+            .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_send_buf_size(HEAD_BYTES_MAX)
+            .max_send_buffer_size(HEAD_BYTES_MAX)
             .max_header_list_size(HEAD_BYTES_MAX as u32)
             .max_concurrent_streams(STREAMS_MAX)
-            .auto_date_header(false)
-            .serve_connection(TokioIo::new(stream), service_fn(respond));
-        let mut connection = pin!(connection);
+            .handshake(stream);
+        let mut connection = timeout(IDLE_TIMEOUT, handshake).await.map_err(|_| h2::Reason::SETTINGS_TIMEOUT)??;
         tokio::select! {
             biased;
-            served = connection.as_mut() => return served,
+            served = self.accept_streams(&mut connection, &in_flight) => return served,
             () = self.shutdown.until_requested() => {}
             () = self.close.notified() => {}
             () = self.until_idle() => {}
         }
-        connection.as_mut().graceful_shutdown();
+        connection.graceful_shutdown();
         // A graceful shutdown waits for the client, which may never respond. Wait until no request is in flight and
         // then for another `IDLE_TIMEOUT`. If there is still no request in flight, give up on the client.
         let abandoned = async {
@@ -196,7 +211,7 @@ impl Connection {
         };
         tokio::select! {
             biased;
-            served = connection => served,
+            served = self.accept_streams(&mut connection, &in_flight) => served,
             () = abandoned => Ok(()),
         }
     }
@@ -212,12 +227,12 @@ impl Connection {
         }
     }
 
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+    async fn respond(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         let mut response = match self.validate_request(request) {
             Ok((request, client)) => {
                 let response = self.handle_with_request_id(request).await;
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                    return Ok(self.switch_protocols(client, response));
+                    return self.switch_protocols(client, response);
                 }
                 response
             }
@@ -232,7 +247,7 @@ impl Connection {
         if let Some(stream) = self.http1.get() {
             response.body_mut().set_backpressure(stream.backpressure());
         }
-        Ok(response)
+        response
     }
 
     /// Whether a response with `status` rejects a request that the client is still sending. The client may then omit
@@ -261,7 +276,7 @@ impl Connection {
     }
 
     /// Validates a request. If the request asks for an upgrade, also returns the client's side of the upgrade.
-    fn validate_request(&self, request: Request<Incoming>) -> Result<(Request<Body>, Option<OnUpgrade>), &'static str> {
+    fn validate_request(&self, request: Request<Body>) -> Result<(Request<Body>, Option<OnUpgrade>), &'static str> {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         if self.http1.get().is_some_and(|stream| stream.has_ambiguous_length(number)) {
             return Err("the request has both Content-Length and Transfer-Encoding");
@@ -272,11 +287,7 @@ impl Connection {
             head.extensions.insert(self.private.get_or_init(PerClientPools::default).clone());
         }
         let client = head.extensions.remove::<OnUpgrade>().filter(|_| is_upgrade(&head));
-        // The service may reject an HTTP/2 upload before the client has sent all of it. The proxy then reads and
-        // discards the remaining data, instead of resetting the stream. It does so only for a request with a
-        // `Content-Length`. A stream of unknown length, as in gRPC, is reset at once.
-        let is_http2_upload = self.http1.get().is_none() && head.headers.contains_key(CONTENT_LENGTH);
-        let body = if is_http2_upload { Body::from_http2_upload(body) } else { body.into() };
+
         Ok((Request::from_parts(head, body), client))
     }
 
@@ -335,6 +346,22 @@ mod tests {
             served.await.unwrap();
             assert_eq!(started.elapsed().as_secs(), ends_after);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reset_http2_stream_cancels_its_request() {
+        let ((client, server), (_guard, shutdown), started) = (duplex(4096), Shutdown::channel(), Instant::now());
+        let handler = Arc::new(SlowHandler);
+        tokio::spawn(serve(Box::new(server), Caller::default(), handler.clone(), shutdown));
+        let (mut sender, connection) = h2::client::handshake(client).await.unwrap();
+        tokio::spawn(connection);
+        let request = sender.send_request(Request::get("http://api/").body(()).unwrap(), true).unwrap();
+        sleep(Duration::from_secs(1)).await;
+        drop((request, sender));
+        while Arc::strong_count(&handler) > 1 {
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert!(started.elapsed() < IDLE_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]

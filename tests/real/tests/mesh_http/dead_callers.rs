@@ -111,3 +111,36 @@ fn an_inbound_proxy_sets_a_tcp_keepalive_of_less_than_a_minute() {
         (listed.contains("timer:(keepalive") && !listed.contains("min")).then_some(())
     });
 }
+
+#[test]
+fn a_gateway_drops_a_vanished_visitor_but_not_a_slow_one() {
+    let network = Network::with_hosts(2);
+    let (host, flags) =
+        (network.host(0), ["-dev", "-hcl=connect { sidecars = true gateways = true }"].map(String::from));
+    let mut agent = Agent::start_on_host(host, &[], &flags);
+    agent.wait_for_leadership();
+    let start = || {
+        host.enter();
+        Backend::start(host.address, "api")
+    };
+    let backend = std::thread::scope(|scope| scope.spawn(start).join().unwrap());
+    let listeners = json!([{"Port": 8080, "Services": [{"Name": "api"}]}]);
+    put(&network, 0, "/v1/config", &json!({"Kind": "ingress-gateway", "Name": "front", "Listeners": listeners}));
+    let gateway = json!({"Kind": "ingress-gateway", "Name": "front", "Address": host.address.to_string()});
+    for service in [service_definition_with_sidecar(&agent, "api", "api", backend.port, json!({})), gateway] {
+        put(&network, 0, "/v1/agent/service/register", &service);
+    }
+    let _visitors = [(0, "/bytes/1000000000"), (1, "/events")].map(|(place, path)| {
+        let visit = || {
+            network.host(place).enter();
+            let mut connection =
+                Connection::from_stream(std::net::TcpStream::connect((host.address, 8080)).ok()?).ok()?;
+            connection.send(format!("GET {path} HTTP/1.1\r\nHost: api\r\n\r\n").as_bytes()).ok()?;
+            connection.read_response_head().ok().map(|_| connection)
+        };
+        std::thread::scope(|scope| scope.spawn(|| poll_until(AGENT_TIMEOUT, "a response", visit)).join().unwrap())
+    });
+    network.cut_off(&[1]);
+    let closed = || Some(backend.state.closed_connections.load(Ordering::Relaxed)).filter(|count| *count > 0);
+    assert_eq!(poll_until(Duration::from_secs(180), "a closed connection", closed), 1);
+}

@@ -10,6 +10,7 @@ mod headers;
 mod matching;
 mod outlier;
 mod policy;
+mod response_chunks;
 mod response_head;
 mod rewrite;
 mod settings;

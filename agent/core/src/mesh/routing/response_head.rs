@@ -6,6 +6,8 @@
 
 use std::mem::take;
 
+use super::response_chunks::ChunkRepairer;
+
 /// The headers that decide where a response ends.
 const FRAMING_HEADERS: [&[u8]; 2] = [b"content-length", b"transfer-encoding"];
 
@@ -40,6 +42,8 @@ pub struct ResponseHeadRepairer {
     /// The bytes of the current line that have arrived so far.
     line: Vec<u8>,
     head: RepairedResponseHead,
+    /// Set once the head of a chunked response is complete.
+    chunks: Option<ChunkRepairer>,
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +54,8 @@ struct RepairedResponseHead {
     last_line: PreviousLineKind,
     framing_headers: usize,
     has_repaired_framing: bool,
+    is_chunked: bool,
+    has_identity_encoding: bool,
 }
 
 /// The kind of the previous line. A folded line continues the previous line.
@@ -65,16 +71,30 @@ impl ResponseHeadRepairer {
     /// Creates a repairer that accepts heads of up to `bytes_max` in total.
     #[must_use]
     pub fn new(bytes_max: usize) -> ResponseHeadRepairer {
-        ResponseHeadRepairer { bytes_left: bytes_max, line: Vec::new(), head: RepairedResponseHead::default() }
+        ResponseHeadRepairer {
+            bytes_left: bytes_max,
+            line: Vec::new(),
+            head: RepairedResponseHead::default(),
+            chunks: None,
+        }
+    }
+
+    /// Returns true if the next `length` bytes need no repair. They must then not be fed.
+    pub fn skip_chunk_data(&mut self, length: usize) -> bool {
+        self.chunks.as_mut().is_some_and(|chunks| chunks.skip_data(length))
     }
 
     /// Reads the next bytes from the service, and appends each complete head to `output`. When the final head is
-    /// complete, also appends the rest of `input` and returns true.
+    /// complete, also appends the rest of `input` and returns true. A chunked body must be fed to its end.
     ///
     /// # Errors
     /// The head cannot be repaired safely.
     pub fn feed(&mut self, mut input: &[u8], output: &mut Vec<u8>) -> Result<bool, ResponseHeadError> {
         while !input.is_empty() {
+            if let Some(chunks) = &mut self.chunks {
+                chunks.feed(input, output);
+                break;
+            }
             let end = input.iter().position(|byte| *byte == b'\n');
             let (piece, rest) = input.split_at(end.map_or(input.len(), |end| end + 1));
             input = rest;
@@ -95,7 +115,9 @@ impl ResponseHeadRepairer {
                 let head = take(&mut self.head);
                 output.extend_from_slice(&head.bytes);
                 output.extend_from_slice(b"\r\n\r\n");
-                if !head.is_interim {
+                if head.is_chunked && !head.is_informational() {
+                    self.chunks = Some(ChunkRepairer::new());
+                } else if !head.is_interim {
                     output.extend_from_slice(input);
                     return Ok(true);
                 }
@@ -113,14 +135,30 @@ impl RepairedResponseHead {
         }
         match line.first() {
             _ if self.bytes.is_empty() => self.add_status_line(line.trim_ascii()),
-            None if self.has_repaired_framing && self.framing_headers > 1 => {
-                return Err(ResponseHeadError::AmbiguousFraming);
-            }
-            None => return Ok(true),
+            None => return self.finish_framing().map(|()| true),
             Some(b' ' | b'\t') => self.add_folded_line(line.trim_ascii())?,
             Some(_) => self.add_header(line)?,
         }
         Ok(false)
+    }
+
+    fn is_informational(&self) -> bool {
+        self.bytes.get("HTTP/1.1 ".len()) == Some(&b'1')
+    }
+
+    /// HTTP/1.0 has no chunks, but devices send them. Their connections are not reused, as HTTP/1.0 has it.
+    fn finish_framing(&mut self) -> Result<(), ResponseHeadError> {
+        let is_outdated = self.is_chunked && self.bytes.starts_with(b"HTTP/1.0");
+        if (self.has_repaired_framing || is_outdated) && self.framing_headers > 1
+            || self.has_identity_encoding && self.is_chunked
+        {
+            return Err(ResponseHeadError::AmbiguousFraming);
+        }
+        if is_outdated {
+            self.bytes["HTTP/1.".len()] = b'1';
+            self.bytes.extend_from_slice(b"\r\nConnection: close");
+        }
+        Ok(())
     }
 
     /// Adds the status line. An empty line before it is skipped.
@@ -154,6 +192,14 @@ impl RepairedResponseHead {
         self.last_line = PreviousLineKind::Header;
         if FRAMING_HEADERS.iter().any(|framing| name.eq_ignore_ascii_case(framing)) {
             self.last_line = PreviousLineKind::FramingHeader;
+            let is_encoding = |encoding: &[u8]| {
+                name.eq_ignore_ascii_case(b"transfer-encoding") && value.trim_ascii().eq_ignore_ascii_case(encoding)
+            };
+            if is_encoding(b"identity") {
+                self.has_identity_encoding = true;
+                return Ok(());
+            }
+            self.is_chunked |= is_encoding(b"chunked");
             self.framing_headers += 1;
             self.has_repaired_framing |= name != sent_name || value.iter().copied().any(is_forbidden_in_value);
         }
@@ -221,6 +267,16 @@ mod tests {
     }
 
     #[test]
+    fn only_the_line_feeds_that_frame_a_chunk_are_completed() {
+        let sent = "HTTP/1.0 200 OK\nTransfer-Encoding: chunked\n\n3\n\na\r\n1;x\r\n\n\r\n1;y\nb\n0\nA: 1\n\n";
+        let repaired = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n\
+                        3\r\n\na\r\r\n1;x\r\n\n\r\n1;y\nb\r\n0\r\nA: 1\r\n\r\n";
+        for size in 1..=sent.len() {
+            assert_eq!(repair_response(sent, size).as_deref(), Ok(repaired), "{size}");
+        }
+    }
+
+    #[test]
     fn the_bytes_after_a_protocol_switch_are_unchanged() {
         let sent = "HTTP/1.1 101 Switching\r\nUpgrade: raw\r\n\r\n\0 a :\n";
         assert_eq!(repair_response(sent, 100).as_deref(), Ok(sent));
@@ -233,6 +289,7 @@ mod tests {
             "A: 1\r\n Content-Length: 1",
             "Content-Length: 1\r\n 0",
             "Content-Length 1",
+            "Transfer-Encoding: identity\r\nTransfer-Encoding: chunked",
             "Transfer-Encoding\x0b: chunked",
             "Content-Length: 1\r\nTransfer-Encoding : chunked",
             "Content-Length: 1\r\nTransfer-Encoding: \x0bchunked",

@@ -62,6 +62,18 @@ impl PrefixMapping {
         let target = format!("{}{slash}{rest}", self.public);
         (!starts_with_host(&target)).then(|| format!("{origin}{target}"))
     }
+
+    /// Translates the `Path` of a cookie like a URL. A path above the service's prefix becomes the public prefix.
+    /// Returns `None` if it needs no change, as `/` never does.
+    #[must_use]
+    pub fn client_facing_cookie_path(&self, path: &str) -> Option<String> {
+        let is_above = |prefix: &str| strip_path_prefix(prefix, path.trim_end_matches('/')).is_some();
+        match self.client_facing_url(path, "") {
+            _ if is_above(&self.public) => None,
+            None if is_above(&self.internal) => self.client_facing_url(&self.internal, ""),
+            public => public,
+        }
+    }
 }
 
 /// Removes `prefix` from `target` if the prefix ends at a path segment boundary. `target` is a path that may be

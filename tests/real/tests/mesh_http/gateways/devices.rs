@@ -27,6 +27,18 @@ fn serve_one_device_request(mut stream: TcpStream) -> io::Result<()> {
             reader.take(4).read_to_string(&mut echo)?;
             "HTTP/1.1 200 OK"
         }
+        "/reject-slowly" => {
+            stream.write_all(b"HTTP/1.1 413 Too Large\r\nConnection: close\r\nContent-Length: 2\r\n\r\n")?;
+            // Like a device that drains its socket first.
+            stream.set_read_timeout(Some(std::time::Duration::from_millis(100)))?;
+            let _ = io::copy(&mut reader.take(1 << 20), &mut io::sink());
+            return stream.write_all(b"no");
+        }
+        "/reject-unsized" => return stream.write_all(b"HTTP/1.0 413 Too Large\r\n\r\nno"),
+        "/identity" => "HTTP/1.1 200 OK\r\nTransfer-Encoding: identity",
+        "/chunks" => return stream.write_all(b"HTTP/1.0 200 OK\nTransfer-Encoding: chunked\n\n2\nok\n0\n\n"),
+        "/login" => "HTTP/1.1 200 OK\r\nSet-Cookie: path=/a; path=/admin; HttpOnly",
+        "/shared-login" => "HTTP/1.1 200 OK\r\nSet-Cookie: __Host-id=1; Path=/",
         "/sloppy" => "HTTP/1.0  200  OK\nX-Folded: a\r\n b\r\nX-Spaced : c\r\nnot a header",
         "/ambiguous" => "HTTP/1.1 200 OK\r\nX-Folded: a\r\n Transfer-Encoding: chunked",
         "/redirect" => "HTTP/1.1 302 Found\r\nLocation: /login?a=1",
@@ -205,5 +217,56 @@ fn x_forwarded_prefix_is_set_by_routes_and_cannot_be_forged_by_clients() {
         let echo = mesh.send_to(port, &format!("GET {path}"), forged, "").unwrap().text();
         assert!(echo.starts_with("GET /a ") && !echo.contains("forged"), "{port}: {echo}");
         assert_eq!(echo.lines().find_map(|line| line.strip_prefix("X-Forwarded-Prefix: ")), expected, "{port}{path}");
+    }
+}
+
+#[test]
+fn an_http2_upload_gets_100_continue_or_the_whole_rejection() {
+    let (mesh, upload) = (start_mesh_with_device(), tempfile::NamedTempFile::new().unwrap());
+    upload.as_file().set_len(16 << 20).unwrap();
+    for port in DEVICE_ACCESS_PORTS {
+        for (path, flags, status) in [
+            ("reject", ["-T", "-"], 413),
+            ("reject-unsized", ["-T", "-"], 413),
+            ("reject-slowly", ["--data-binary", "@-"], 413),
+            ("accept", ["-HExpect: 100-continue", "-ddata"], 100),
+            ("reject", ["-HExpect: 100-continue", "-ddata"], 413),
+        ] {
+            let mut curl = Command::new("curl");
+            curl.args(["-sSi", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge"])
+                .args(flags)
+                .stdin(upload.reopen().unwrap());
+            let printed = real::tools::expect_success(
+                curl.arg(format!("http://{}:{port}/{path}", mesh.agent.address)).output().unwrap(),
+            );
+            assert!(printed.starts_with(&format!("HTTP/2 {status}")), "{port}/{path}: {printed}");
+        }
+    }
+}
+
+#[test]
+fn outdated_transfer_encodings_are_accepted_only_in_responses() {
+    let mesh = start_mesh_with_device();
+    for port in DEVICE_ACCESS_PORTS {
+        let send = |target: &str, headers: &str| mesh.send_to(port, target, headers, "").unwrap();
+        assert!(send("GET /identity", "").text().starts_with("GET /identity"), "{port}");
+        assert_eq!(send("GET /chunks", "").text(), "ok", "{port}");
+        assert_eq!(send("PUT /", "Transfer-Encoding: identity\r\n").status, 400, "{port}");
+    }
+}
+
+#[test]
+fn a_stripped_route_prefix_is_restored_in_the_path_of_a_cookie() {
+    let mesh = start_mesh_with_device();
+    for (port, path, expected) in [
+        (HTTP_GATEWAY_PORT, "/camera/login", "path=/a; path=/camera/admin; HttpOnly"),
+        (API_GATEWAY_PORT, "/site/camera/login", "path=/a; path=/site/camera/admin; HttpOnly"),
+        (API_GATEWAY_PORT, "/site/camera/shared-login", "__Host-id=1; Path=/"),
+    ] {
+        assert_eq!(
+            mesh.get_with_host_header(port, "api", path).unwrap().header("set-cookie"),
+            Some(expected),
+            "{path}"
+        );
     }
 }

@@ -1,0 +1,134 @@
+//! Serves one HTTP/2 stream. It uses `h2` directly, because hyper's server cannot send `100 Continue`.
+
+use std::error::Error;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream, SendStream};
+use hyper::body::{Body as _, Frame};
+use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH};
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::message::{expects_continue, is_grpc, remove_hop_by_hop};
+use super::upload::Upload;
+use super::{Body, BoxError};
+
+/// A client such as curl cuts its upload short when it sees a rejection, which resets the stream. So the head of a
+/// rejection waits this long for this much of its body.
+const REJECTION_WAIT: Duration = Duration::from_secs(1);
+const REJECTION_FRAMES_MAX: usize = 8;
+
+/// A frame, and whether it ends the body.
+type Piece = Result<(Frame<Bytes>, bool), BoxError>;
+
+/// Passes a request to `handle`, and sends the response. Ends early if the client resets the stream.
+pub(super) async fn exchange<F: Future<Output = Response<Body>>>(
+    request: Request<RecvStream>,
+    mut responder: SendResponse<Bytes>,
+    handle: impl FnOnce(Request<Body>) -> F,
+) -> Result<(), h2::Error> {
+    let (head, stream) = request.into_parts();
+    // A gRPC client expects the reset of a stream that the service has ended.
+    let (is_upload, is_head) = (!stream.is_end_stream() && !is_grpc(&head), head.method == Method::HEAD);
+    let (wanted_tx, mut wanted) = expects_continue(&head.headers).then(oneshot::channel).unzip();
+    let mut handled = pin!(handle(Request::from_parts(head, Upload::new(stream, wanted_tx, is_upload).into())));
+    let response = loop {
+        tokio::select! {
+            biased;
+            response = &mut handled => break response,
+            reset = poll_fn(|cx| responder.poll_reset(cx)) => return reset.map(drop),
+            Some(signal) = async { Some(wanted.as_mut()?.await) } => {
+                wanted = None;
+                if signal.is_ok() {
+                    let mut interim = Response::new(());
+                    *interim.status_mut() = StatusCode::CONTINUE;
+                    responder.send_informational(interim)?;
+                }
+            }
+        }
+    };
+    let (mut head, mut body) = response.into_parts();
+    // A route's header changes may have added some, which HTTP/2 forbids.
+    remove_hop_by_hop(&mut head.headers);
+    if is_head || body.is_end_stream() {
+        return responder.send_response(Response::from_parts(head, ()), true).map(drop);
+    }
+    if let Some(length) = body.size_hint().exact() {
+        head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
+    }
+    let first = if is_upload && !head.status.is_success() { read_ahead(&mut body).await } else { Vec::new() };
+    match first.last() {
+        // A device that closes its socket during an upload resets the connection. Resetting the stream in turn would
+        // lose the status, so the client gets the status without the broken body.
+        Some(Err(_)) => {
+            head.headers.insert(CONTENT_LENGTH, 0.into());
+            head.headers.remove(CONTENT_ENCODING);
+            return responder.send_response(Response::from_parts(head, ()), true).map(drop);
+        }
+        // Without a length, curl 7 waits for the end of its own upload.
+        Some(Ok((_, true))) => {
+            let length: usize = first.iter().flatten().filter_map(|(frame, _)| frame.data_ref()).map(Bytes::len).sum();
+            head.headers.insert(CONTENT_LENGTH, length.into());
+        }
+        _ => {}
+    }
+    send_body(responder.send_response(Response::from_parts(head, ()), false)?, first, body).await
+}
+
+async fn next_piece(body: &mut Body) -> Piece {
+    Ok(match poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await.transpose()? {
+        Some(frame) if frame.is_data() => (frame, body.is_end_stream()),
+        last => (last.unwrap_or_else(|| Frame::data(Bytes::new())), true),
+    })
+}
+
+async fn read_ahead(body: &mut Body) -> Vec<Piece> {
+    let (mut pieces, deadline) = (Vec::new(), Instant::now() + REJECTION_WAIT);
+    while pieces.len() < REJECTION_FRAMES_MAX
+        && matches!(pieces.last(), None | Some(Ok((_, false))))
+        && let Ok(piece) = timeout_at(deadline, next_piece(body)).await
+    {
+        pieces.push(piece);
+    }
+    pieces
+}
+
+async fn send_body(mut stream: SendStream<Bytes>, first: Vec<Piece>, mut body: Body) -> Result<(), h2::Error> {
+    let mut first = first.into_iter();
+    loop {
+        let piece = match first.next() {
+            Some(piece) => piece,
+            None => tokio::select! {
+                biased;
+                piece = next_piece(&mut body) => piece,
+                reset = poll_fn(|cx| stream.poll_reset(cx)) => return reset.map(drop),
+            },
+        };
+        let (frame, is_last) =
+            piece.map_err(|error| reset_reason(&*error)).inspect_err(|reason| stream.send_reset(*reason))?;
+        let data = match frame.into_data() {
+            Ok(data) => data,
+            Err(frame) => return stream.send_trailers(frame.into_trailers().unwrap_or_default()),
+        };
+        // Waiting for one byte of the window limits the buffer to one more frame, and takes nothing from other streams.
+        stream.reserve_capacity(data.len().min(1));
+        while !data.is_empty() && stream.capacity() == 0 {
+            poll_fn(|cx| stream.poll_capacity(cx)).await.ok_or(Reason::CANCEL)??;
+        }
+        stream.send_data(data, is_last)?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// Passes on the reason with which the service has reset its stream.
+fn reset_reason(error: &(dyn Error + 'static)) -> Reason {
+    let mut causes = std::iter::successors(Some(error), |&error| error.source());
+    causes.find_map(|cause| cause.downcast_ref::<h2::Error>()?.reason()).unwrap_or(Reason::INTERNAL_ERROR)
+}
