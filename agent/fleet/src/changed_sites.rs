@@ -41,12 +41,17 @@ impl ChangedSites {
             fleet: (state.last_document_removal_index(Collection::Site), TargetRevisions::last_change_index(state)),
         };
         let mut names = self.names.take_changed_names();
-        let Some(seen) = self.seen.replace(now).filter(|seen| seen.fleet == now.fleet) else {
+        // Restoring a snapshot without sites removes them all, but leaves no removal index.
+        let has_sites = state.site_documents().next().is_some();
+        let is_comparable =
+            |seen: &RegistryChangeIndexes| seen.fleet == now.fleet && (has_sites || seen.records == now.records);
+        let Some(seen) = self.seen.replace(now).filter(is_comparable) else {
             return SitesToVisit::All;
         };
         if seen.records != now.records {
             // This scan is cheap: it reads only each record's modify index, and decodes no record.
-            let changed = state.site_documents().filter(|(_, document)| document.modify_index > seen.records);
+            let documents = state.site_documents().chain(state.report_documents());
+            let changed = documents.filter(|(_, document)| document.modify_index > seen.records);
             names.extend(changed.map(|(name, _)| ServerName::from(name)));
         }
         SitesToVisit::Only(names)
@@ -140,6 +145,14 @@ mod tests {
         write_changed_document(&mut state, Collection::Rollout, "targets");
         assert_eq!(take_changed_names(&mut changed, &state), "*");
         assert_eq!(take_changed_names(&mut changed, &state), "");
+    }
+
+    #[test]
+    fn a_saved_report_and_a_restored_snapshot_are_changes() {
+        let (mut state, mut changed) = three_sites_with_tracker(Arc::default());
+        write_changed_document(&mut state, Collection::Site, "report/b");
+        assert_eq!(take_changed_names(&mut changed, &state), "b");
+        assert_eq!(take_changed_names(&mut changed, &State::default()), "*");
     }
 
     #[test]

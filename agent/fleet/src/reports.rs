@@ -22,7 +22,7 @@ use agent_core::state::tables::{Collection, DocumentOp, Index, UnixMs};
 use agent_core::token_bucket::{Rate, TokenBucket};
 use agent_core::watch::Topic;
 use agent_fleet_rules::batches::split_into_batches;
-use agent_fleet_rules::report::{RelabeledSites, ReportUpdate};
+use agent_fleet_rules::report::{RelabeledSites, ReportUpdate, SiteIndex};
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::changed_sites::SitesToVisit;
+use crate::changed_sites::{ChangedSites, SitesToVisit};
 use crate::connections::{Connections, SiteChangeSubscription};
 use crate::context::Context;
 use crate::delivery::BundleCache;
@@ -157,6 +157,8 @@ pub struct Reports {
     failures: history::ReportedFailures,
     /// Caches whether a label change has altered a site's bundle.
     relabeled: Mutex<RelabeledSites>,
+    /// The sites as of the last query, and those that have changed since.
+    index: Mutex<(SiteIndex, ChangedSites)>,
 }
 
 /// Why a report stream ended.
@@ -188,6 +190,7 @@ impl Reports {
             table: Mutex::default(),
             failures: history::ReportedFailures::default(),
             relabeled: Mutex::default(),
+            index: Mutex::new((SiteIndex::default(), connections.changed_sites())),
         })
     }
 

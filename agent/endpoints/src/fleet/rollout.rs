@@ -12,6 +12,7 @@ use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_fleet_rules::history;
+use agent_fleet_rules::report::SiteGroup;
 use agent_fleet_rules::rollout::operations::{self, Action, RolloutError, StartRequest};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::decode_typed_body;
@@ -72,11 +73,11 @@ fn add_reported_state(api: &ServerApi, status: &mut DeliveryStatus) {
     view.updated_outside_window = api.fleet.count_sites_outside_window(view.to);
     let head = api.store.read(State::rollout_head);
     let Some(head) = head.filter(|head| head.rollout.id == view.id && !view.phase.is_active()) else { return };
-    let sites = api.fleet.reports.site_overviews();
+    let index = api.fleet.reports.site_index();
     (view.late_failure_count, view.late_failures) =
-        count_and_list_failed_sites(failures_after_rollout(&head.rollout, &sites));
+        count_and_list_failed_sites(failures_after_rollout(&head.rollout, index.sites(SiteGroup::All)));
     (view.undo_failure_count, view.undo_failures) =
-        count_and_list_failed_sites(failed_rollbacks(&head.rollout, &sites));
+        count_and_list_failed_sites(failed_rollbacks(&head.rollout, index.sites(SiteGroup::All)));
 }
 
 fn count_and_list_failed_sites(failures: Vec<PostRolloutFailure<'_>>) -> (usize, Vec<FailedSite>) {

@@ -16,6 +16,8 @@ use proptest::prelude::*;
 
 use super::*;
 
+mod index;
+
 fn instant_at_seconds(seconds: u64) -> Instant {
     Instant::from_start(Duration::from_secs(seconds))
 }

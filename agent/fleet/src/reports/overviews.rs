@@ -5,9 +5,14 @@ use std::sync::Arc;
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::report::SiteOverview;
 use agent_core::state::State;
+use agent_fleet_rules::report::{SiteGroup, SiteIndex};
 
 use super::Reports;
 use crate::changed_sites::SitesToVisit;
+
+/// If more sites than this have changed, and more than a quarter of the fleet, one pass over all tables replaces the
+/// lookups by name.
+const SITE_LOOKUPS_MAX: usize = 100;
 
 fn site_overview_from_record(name: String, record: Arc<Site>) -> SiteOverview {
     SiteOverview {
@@ -54,10 +59,24 @@ impl Reports {
 
     /// Returns an overview of every site in the registry, sorted by name.
     pub fn site_overviews(&self) -> Vec<SiteOverview> {
+        self.site_index().sites(SiteGroup::All).cloned().collect()
+    }
+
+    /// Returns all sites as they are now. Reads only those that have changed since the last call.
+    pub fn site_index(&self) -> SiteIndex {
+        let (index, changed) = &mut *self.index.lock();
         let state = self.context.store.snapshot();
-        let mut sites = self.basic_site_overviews(&state);
-        self.fill_in_desired_revisions(&state, &mut sites);
-        sites
+        match changed.take_changes(&state) {
+            SitesToVisit::Only(names) if names.len() <= SITE_LOOKUPS_MAX.max(index.sites(SiteGroup::All).len() / 4) => {
+                names.iter().for_each(|name| index.set(name, self.site_overview(name)));
+            }
+            _ => {
+                let mut sites = self.basic_site_overviews(&state);
+                self.fill_in_desired_revisions(&state, &mut sites);
+                index.replace_all(sites);
+            }
+        }
+        index.clone()
     }
 
     /// Returns the state of one site in the registry.

@@ -166,9 +166,9 @@ impl SitesWithSameCause<'_> {
 
 /// Groups the online sites by cause, with the most widespread cause first. Offline sites are skipped, because their
 /// problems may have ended long ago.
-pub fn group_by_cause(sites: &[SiteOverview]) -> Vec<SitesWithSameCause<'_>> {
+pub fn group_by_cause<'a>(sites: impl IntoIterator<Item = &'a SiteOverview>) -> Vec<SitesWithSameCause<'a>> {
     let mut groups: BTreeMap<&ProblemCause, SitesWithSameCause<'_>> = BTreeMap::new();
-    for site in sites.iter().filter(|site| site.connection.is_some()) {
+    for site in sites.into_iter().filter(|site| site.connection.is_some()) {
         for onset in site.report.iter().flat_map(|stored| stored.onsets.iter()) {
             let (cause, since_ms) = (&onset.cause, onset.since_ms);
             let new = || SitesWithSameCause { cause, sites: Vec::new(), since_ms, revisions: BTreeMap::new() };

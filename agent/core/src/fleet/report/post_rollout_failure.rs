@@ -17,7 +17,10 @@ pub struct PostRolloutFailure<'a> {
 
 /// Lists the sites that have failed since `rollout` was completed. A site stays listed while it is offline. Earlier
 /// failures are omitted, because the rollout passed its health gates despite them.
-pub fn failures_after_rollout<'a>(rollout: &Rollout, sites: &'a [SiteOverview]) -> Vec<PostRolloutFailure<'a>> {
+pub fn failures_after_rollout<'a>(
+    rollout: &Rollout,
+    sites: impl IntoIterator<Item = &'a SiteOverview>,
+) -> Vec<PostRolloutFailure<'a>> {
     if rollout.phase != Phase::Complete {
         return Vec::new();
     }
@@ -32,19 +35,24 @@ pub fn failures_after_rollout<'a>(rollout: &Rollout, sites: &'a [SiteOverview]) 
         };
         Some(PostRolloutFailure { site: &site.name, reason: reason? })
     };
-    sites.iter().filter_map(failure).collect()
+    sites.into_iter().filter_map(failure).collect()
 }
 
 /// Lists the sites that could not go back to the previous revision after `rollout` was undone. Either the site has
 /// rejected that revision, or the hub does not send it, because the hub cannot expand its placeholders for the site.
-pub fn failed_rollbacks<'a>(rollout: &Rollout, sites: &'a [SiteOverview]) -> Vec<PostRolloutFailure<'a>> {
+pub fn failed_rollbacks<'a>(
+    rollout: &Rollout,
+    sites: impl IntoIterator<Item = &'a SiteOverview>,
+) -> Vec<PostRolloutFailure<'a>> {
+    if rollout.phase != Phase::Undone {
+        return Vec::new();
+    }
     let failure = |site: &'a SiteOverview| {
         let report = site.last_report().filter(|report| report.applied == rollout.to)?;
         let rejected = report.rejected.as_ref().filter(|rejected| rejected.revision == rollout.from)?;
-        (rollout.phase == Phase::Undone)
-            .then(|| PostRolloutFailure { site: &site.name, reason: rejected.error.clone() })
+        Some(PostRolloutFailure { site: &site.name, reason: rejected.error.clone() })
     };
-    sites.iter().filter_map(failure).collect()
+    sites.into_iter().filter_map(failure).collect()
 }
 
 fn describe_problem_after_rollout(stored: &StoredReport, completed_ms: UnixMs) -> Option<String> {

@@ -5,18 +5,16 @@
 //! immediately.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_api::site::{CauseView, FleetSummary, Health, Labels, SiteStatus, timestamp};
+use agent_api::site::{CauseView, FleetSummary, Labels, SiteStatus, timestamp};
 use agent_core::filter::{Filter, RecordKind};
 use agent_core::fleet::registry::SiteChangeError;
-use agent_core::fleet::report::{
-    ProblemCause, SiteOverview, SiteQuery, SitesWithSameCause, SitesWithSameLimits, group_by_cause,
-};
+use agent_core::fleet::report::{ProblemCause, SiteQuery, SitesWithSameCause, SitesWithSameLimits, group_by_cause};
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
+use agent_fleet_rules::report::{SiteGroup, SiteIndex};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use tokio::time::{Instant, sleep_until};
@@ -121,13 +119,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
         text.parse().ok().filter(|limit| *limit > 0)
     })?;
     let after = request.parameter("after").unwrap_or_default();
-    let page = || {
-        let mut sites = api.fleet.reports.site_overviews();
-        sites.retain(|site| query.matches(site));
-        let total = sites.len();
-        let page = sites.into_iter().skip_while(|site| site.name.as_str() <= after).take(limit.unwrap_or(usize::MAX));
-        (total, page.collect::<Vec<_>>())
-    };
+    let page = || api.fleet.reports.site_index().page(&query, after, limit.unwrap_or(usize::MAX));
     let found = run_blocking_query(api, &options, page).await?;
     let (total, sites) = &found.value;
     let views: Vec<_> =
@@ -151,7 +143,7 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 pub(super) async fn show_fleet_summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let current = || summarize(&api.fleet.reports.site_overviews(), api.store.read(State::is_hub));
+    let current = || summarize(&api.fleet.reports.site_index(), api.store.read(State::is_hub));
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
     Ok(found.json(api, request, &found.value))
 }
@@ -162,33 +154,23 @@ pub(super) async fn list_site_limits(api: &ServerApi, request: &Request) -> Resu
     Ok(found.json(api, request, &found.value))
 }
 
-fn summarize(sites: &[SiteOverview], is_hub: bool) -> FleetSummary {
-    let mut summary = FleetSummary { is_hub, ..FleetSummary::default() };
-    let mut versions: BTreeMap<&str, usize> = BTreeMap::new();
-    for site in sites {
-        let health = (site.status() == SiteStatus::Online).then(|| site.health());
-        summary.online += usize::from(health.is_some());
-        summary.offline += usize::from(site.status() == SiteStatus::Offline);
-        summary.pending += site.record.pending.len();
-        summary.failing += usize::from(health == Some(Health::Failing));
-        summary.warning += usize::from(health == Some(Health::Warning));
-        summary.behind += usize::from(site.is_behind_desired_revision());
-        if let Some(report) = site.last_report() {
-            *summary.revisions.entry(report.applied).or_default() += 1;
-        }
-        if let Some(server) = site.server() {
-            *versions.entry(&server.version).or_default() += 1;
-        }
-    }
-    let mut versions: Vec<_> = versions.into_iter().collect();
-    versions.sort_by_key(|(_, count)| Reverse(*count));
-    summary.versions =
-        versions.into_iter().take(LISTED_AGENT_VERSIONS_MAX).map(|(name, count)| (name.to_owned(), count)).collect();
-    let groups = group_by_cause(sites);
+fn summarize(index: &SiteIndex, is_hub: bool) -> FleetSummary {
+    let (counts, groups) = (index.counts(), group_by_cause(index.sites(SiteGroup::Troubled)));
+    let mut versions: Vec<_> = counts.versions.iter().collect();
+    versions.sort_by_key(|(_, count)| Reverse(**count));
+    versions.truncate(LISTED_AGENT_VERSIONS_MAX);
     FleetSummary {
+        is_hub,
+        online: index.sites(SiteGroup::Online).len(),
+        offline: index.sites(SiteGroup::Offline).len(),
+        pending: counts.pending_devices,
+        failing: counts.failing,
+        warning: counts.warning,
+        behind: index.sites(SiteGroup::Behind).len(),
+        revisions: counts.revisions.clone(),
+        versions: versions.into_iter().map(|(name, count)| (name.clone(), *count)).collect(),
         cause_count: groups.len(),
         causes: groups.iter().take(PROBLEM_CAUSES_MAX).map(problem_cause_view).collect(),
-        ..summary
     }
 }
 
