@@ -6,7 +6,7 @@ use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 
 use crate::load::{Client, LoadOutcome, LoadPlan, run};
-use crate::process_under_test::{LoadTarget, ProcessUnderTest};
+use crate::process_under_test::LoadTarget;
 use crate::wire::Connection;
 
 /// Identifies a request by its client and sequence number.
@@ -64,7 +64,7 @@ where
 ///
 /// # Errors
 /// A request fails.
-pub fn send_each_once<R>(subject: &ProcessUnderTest, clients: usize, count: u64, render: R) -> io::Result<()>
+pub fn send_each_once<R>(subject: &impl LoadTarget, clients: usize, count: u64, render: R) -> io::Result<()>
 where
     R: Fn(u64, &mut Vec<u8>) + Copy + 'static,
 {

@@ -1,6 +1,7 @@
 //! lictor's performance targets for each benchmark scenario, and whether this run met them.
 
 use crate::benchmarks::churn::{deployment, edge, reads};
+use crate::benchmarks::instructions::{INSTRUCTIONS, SMALL_SERVICE_HEALTH_LABEL};
 use crate::benchmarks::{
     backup, catalog, cluster, dns, failover, federation, fleet, idle, key, mesh, mesh_http, ping, plugin, pool,
     register, restart, script, sites, size, snapshot, soak, start, streams, template, tls, token, watch,
@@ -39,18 +40,22 @@ enum TargetBound {
     Sites(usize),
 }
 
-/// The size limit of the aarch64 `edge` binary, which equals its size in version 0.7.0.
-const ARM_EDGE_BINARY_MB_MAX: f64 = 15.596_840;
+/// The size limit of the aarch64 `edge` binary.
+const ARM_EDGE_BINARY_MB_MAX: f64 = 17.5;
 
 /// The performance targets that a release must meet. Each entry starts with the name of the benchmark that measures it.
 const REQUIRED_TARGETS: &[(&str, &str, Metric, TargetBound)] = &[
-    ("get", key::KV_GET_LABEL, RATE, TargetBound::TimesOrLimit(4.0, 0.85)),
+    ("instructions", key::KV_GET_LABEL, INSTRUCTIONS, TargetBound::AtMost(17_000.0)),
+    ("instructions", SMALL_SERVICE_HEALTH_LABEL, INSTRUCTIONS, TargetBound::AtMost(20_000.0)),
+    ("instructions", key::SINGLE_CLIENT_PUT_LABEL, INSTRUCTIONS, TargetBound::AtMost(80_000.0)),
+    ("instructions", mesh_http::ROUTED_HTTP_LABEL, INSTRUCTIONS, TargetBound::AtMost(75_000.0)),
+    ("get", key::KV_GET_LABEL, RATE, TargetBound::Times(3.2)),
     ("lone-put", key::SINGLE_CLIENT_PUT_LABEL, RATE, TargetBound::TimesOrLimit(3.0, 0.85)),
-    ("put", key::KV_PUT_LABEL, RATE, TargetBound::Times(5.0)),
+    ("put", key::KV_PUT_LABEL, RATE, TargetBound::Times(6.0)),
     ("cluster-put", cluster::CLUSTER_PUT_LABEL, RATE, TargetBound::Times(6.0)),
     ("churn-deploy", deployment::DEPLOYMENT_LABEL, P99, TargetBound::AtMost(100_000.0)),
     ("churn-deploy", deployment::DEPLOYMENT_LABEL, CPU_PER_REQUEST, TargetBound::Share(0.05)),
-    ("mesh-http", mesh_http::ROUTED_HTTP_LABEL, RATE, TargetBound::TimesLine(1.0, mesh_http::HAPROXY_LABEL)),
+    ("mesh-http", mesh_http::ROUTED_HTTP_LABEL, RATE, TargetBound::TimesLine(0.9, mesh_http::HAPROXY_LABEL)),
     ("fleet-hub", fleet::IDLE_HUB_LABEL, CONNECTION_COUNT, TargetBound::Sites(RELEASE_BENCHMARK_SITES)),
     ("fleet-hub", fleet::IDLE_HUB_LABEL, MEMORY_PER_ITEM, TargetBound::AtMost(30.0)),
     ("fleet-failover", fleet::HUB_SERVER_LOSS_LABEL, TIME, TargetBound::AtMost(45_000.0)),

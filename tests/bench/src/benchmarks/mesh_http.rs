@@ -74,8 +74,7 @@ impl Drop for Haproxy {
 pub fn measure_routed_http(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, LaunchMode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
-    start_service(subject.address)?;
-    configure_http_mesh(&mut subject)?;
+    start_proxies(&mut subject)?;
     let folder = tempfile::tempdir()?;
     let haproxy = match start_haproxy(&mut subject, folder.path()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -85,19 +84,31 @@ pub fn measure_routed_http(options: &Options, kind: SystemKind) -> io::Result<Ve
     let mut figures = Vec::new();
     for (line, port, process) in [(ROUTED_HTTP_LABEL, FIRST_UPSTREAM_PORT, subject.id())].into_iter().chain(peer) {
         wait_for_routes(&subject, port)?;
-        let request = |turn: RequestId, request: &mut Vec<u8>| {
-            let path = if turn.turn.is_multiple_of(2) { "/items" } else { "/v2/items" };
-            request.extend_from_slice(format!("GET {path} HTTP/1.1\r\nHost: api\r\nAccept: */*\r\n\r\n").as_bytes());
-        };
         let hops = ProxyPair { subject: &subject, port, process };
         figures.extend(
-            run_http_load(LoadPlan::from_options(options, CLIENTS), &hops, request)?.require_no_errors()?.figures(line),
+            run_http_load(LoadPlan::from_options(options, CLIENTS), &hops, encode_routed_request)?
+                .require_no_errors()?
+                .figures(line),
         );
     }
     drop(haproxy);
     figures.push(measure_large_download(&subject)?);
     figures.push(measure_idle_proxies(&mut subject)?);
     Ok(figures)
+}
+
+/// Starts a service behind two of the agent's proxies, and waits until they route requests.
+pub(super) fn start_proxies(subject: &mut ProcessUnderTest) -> io::Result<impl LoadTarget> {
+    start_service(subject.address)?;
+    configure_http_mesh(subject)?;
+    wait_for_routes(subject, FIRST_UPSTREAM_PORT)?;
+    Ok(ProxyPair { process: subject.id(), subject, port: FIRST_UPSTREAM_PORT })
+}
+
+/// Encodes a request. Every second one takes the route that rewrites the path.
+pub(super) fn encode_routed_request(turn: RequestId, request: &mut Vec<u8>) {
+    let path = if turn.turn.is_multiple_of(2) { "/items" } else { "/v2/items" };
+    request.extend_from_slice(format!("GET {path} HTTP/1.1\r\nHost: api\r\nAccept: */*\r\n\r\n").as_bytes());
 }
 
 fn configure_http_mesh(subject: &mut ProcessUnderTest) -> io::Result<()> {

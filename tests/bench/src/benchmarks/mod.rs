@@ -9,6 +9,7 @@ pub mod failover;
 pub mod federation;
 pub mod fleet;
 pub mod idle;
+pub mod instructions;
 pub mod key;
 pub mod mesh;
 pub mod mesh_http;
@@ -84,6 +85,12 @@ const fn define_benchmark(
 
 /// All parts, in the order in which they run.
 pub const PARTS: &[BenchmarkPart] = &[
+    define_benchmark(
+        "instructions",
+        "instructions per request, one client; needs valgrind",
+        NO_REFERENCE_SYSTEMS,
+        instructions::measure_instructions,
+    ),
     define_benchmark("put", "durable writes of 100 bytes, 64 clients", ALL_REFERENCE_SYSTEMS, key::measure_kv_writes),
     BenchmarkPart {
         together: true,
