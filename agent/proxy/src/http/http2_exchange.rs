@@ -9,7 +9,7 @@ use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
 use hyper::body::{Body as _, Frame};
-use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH};
+use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -22,6 +22,8 @@ use super::{Body, BoxError};
 /// rejection waits this long for this much of its body.
 const REJECTION_WAIT: Duration = Duration::from_secs(1);
 const REJECTION_FRAMES_MAX: usize = 8;
+
+const BROKEN_REJECTION_TEXT: &[u8] = b"the service closed the connection before the end of its response\n";
 
 /// A frame, and whether it ends the body.
 type Piece = Result<(Frame<Bytes>, bool), BoxError>;
@@ -61,21 +63,18 @@ pub(super) async fn exchange<F: Future<Output = Response<Body>>>(
     if let Some(length) = body.size_hint().exact() {
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
-    let first = if is_upload && !head.status.is_success() { read_ahead(&mut body).await } else { Vec::new() };
-    match first.last() {
-        // A device that closes its socket during an upload resets the connection. Resetting the stream in turn would
-        // lose the status, so the client gets the status without the broken body.
-        Some(Err(_)) => {
-            head.headers.insert(CONTENT_LENGTH, 0.into());
-            head.headers.remove(CONTENT_ENCODING);
-            return responder.send_response(Response::from_parts(head, ()), true).map(drop);
-        }
-        // Without a length, curl 7 waits for the end of its own upload.
-        Some(Ok((_, true))) => {
-            let length: usize = first.iter().flatten().filter_map(|(frame, _)| frame.data_ref()).map(Bytes::len).sum();
-            head.headers.insert(CONTENT_LENGTH, length.into());
-        }
-        _ => {}
+    let mut first = if is_upload && !head.status.is_success() { read_ahead(&mut body).await } else { Vec::new() };
+    // A device that closes its socket during an upload resets the connection. Resetting the stream in turn would lose
+    // the status.
+    if matches!(first.last(), Some(Err(_))) {
+        head.headers.remove(CONTENT_ENCODING);
+        head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        first = vec![Ok((Frame::data(Bytes::from_static(BROKEN_REJECTION_TEXT)), true))];
+    }
+    // Without a length, curl 7 waits for the end of its own upload.
+    if matches!(first.last(), Some(Ok((_, true)))) {
+        let length: usize = first.iter().flatten().filter_map(|(frame, _)| frame.data_ref()).map(Bytes::len).sum();
+        head.headers.insert(CONTENT_LENGTH, length.into());
     }
     send_body(responder.send_response(Response::from_parts(head, ()), false)?, first, body).await
 }
