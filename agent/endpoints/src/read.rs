@@ -209,7 +209,7 @@ pub async fn read_list(
 ) -> Result<ReadResult<Bytes>, ApiError> {
     let found = wait_for_query_index(api, options, topics, |state| query.index(state)).await?;
     let pretty = api.limits.pretty || request.has_parameter("pretty");
-    let body = api.lists.get_or_encode(request, query, pretty, found.value, &|| api.store.snapshot()).await;
+    let body = api.lists.get_or_encode(request, query, pretty, found.value, &|| api.store.snapshot()).await?;
     Ok(found.with_result(body))
 }
 

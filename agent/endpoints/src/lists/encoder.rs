@@ -8,8 +8,10 @@ use std::ops::Range;
 
 use agent_core::state::tables::Index;
 use agent_core::state::{QueryResult, State};
+use agent_http::message::ApiError;
 use agent_http::message::authorize::Authorizer;
 use bytes::Bytes;
+use hyper::StatusCode;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::ListQuery;
@@ -97,7 +99,7 @@ impl<'a> Encoder<'a> {
         Encoder { authorizer, pretty, previous, large_lists, permit: None, work: 0 }
     }
 
-    pub async fn encode(mut self, query: &dyn ListQuery, state: &State) -> EncodedList {
+    pub async fn encode(mut self, query: &dyn ListQuery, state: &State) -> Result<EncodedList, ApiError> {
         // The authorizer has a flag that it sets whenever it denies access. The loop below reads that flag to learn
         // whether ACLs hid any records. This request may have set the flag earlier, so clear it now and restore it
         // afterwards. Otherwise the list would be marked as filtered for all requests that share it.
@@ -127,8 +129,8 @@ impl<'a> Encoder<'a> {
         if had_refused {
             self.authorizer.set_access_denied_flag();
         }
-        list.body = self.concatenate_batches(brackets, runs, length).await;
-        list
+        list.body = self.concatenate_batches(brackets, runs, length).await?;
+        Ok(list)
     }
 
     fn find_previous_encoding(&self, id: Option<&BatchId>) -> Option<(Bytes, bool)> {
@@ -148,8 +150,18 @@ impl<'a> Encoder<'a> {
 
     /// Joins `runs`, the encoded elements of each batch, into one body. `length` is their total size plus one separator
     /// per batch.
-    async fn concatenate_batches(&mut self, [open, close]: [u8; 2], runs: Vec<Bytes>, length: usize) -> Bytes {
-        let mut body = Vec::with_capacity(length + 3);
+    async fn concatenate_batches(
+        &mut self,
+        [open, close]: [u8; 2],
+        runs: Vec<Bytes>,
+        length: usize,
+    ) -> Result<Bytes, ApiError> {
+        let mut body = Vec::new();
+        // Under strict overcommit, a full server may have no room for this second copy.
+        body.try_reserve_exact(length + 3).map_err(|_| {
+            let text = format!("not enough memory for a list of {length} bytes: use a longer prefix or a filter");
+            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
+        })?;
         body.push(open);
         for run in runs {
             if body.len() > 1 {
@@ -161,7 +173,7 @@ impl<'a> Encoder<'a> {
         body.extend((self.pretty && length > 0).then_some(b'\n'));
         body.push(close);
         body.extend(self.pretty.then_some(b'\n'));
-        body.into()
+        Ok(body.into())
     }
 
     /// Adds `work`, in bytes of JSON, to the work done so far. Yields to other tasks each time the total reaches
@@ -179,5 +191,18 @@ impl<'a> Encoder<'a> {
             self.permit = self.large_lists.acquire().await.ok();
         }
         tokio::task::yield_now().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_list_that_does_not_fit_in_memory_fails_only_its_request() {
+        let (authorizer, large_lists) = (super::super::tests::request("/v1/kv/", None).authorizer, Semaphore::new(1));
+        let mut encoder = Encoder::new(&authorizer, false, None, &large_lists);
+        let error = encoder.concatenate_batches(*b"[]", Vec::new(), usize::MAX / 4).await.unwrap_err();
+        assert_eq!(error.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
 }

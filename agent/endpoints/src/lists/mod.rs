@@ -81,6 +81,9 @@ impl ListCache {
     /// Returns the encoded list for a request, from the cache if possible.
     ///
     /// `wanted` is the query's current index. The returned list has that index or a later one.
+    ///
+    /// # Errors
+    /// There is not enough memory for the list.
     pub async fn get_or_encode(
         &self,
         request: &Request,
@@ -88,7 +91,7 @@ impl ListCache {
         pretty: bool,
         wanted: Index,
         latest: LatestStateFn<'_>,
-    ) -> QueryResult<Bytes> {
+    ) -> Result<QueryResult<Bytes>, ApiError> {
         // A list sorted by `near` is not shared, because distances change while the index stays the same.
         let key = (!request.has_parameter("near")).then(|| cache_key_with_permissions(request));
         self.get_or_encode_by_key(key, &request.authorizer, query, pretty, wanted, latest).await
@@ -104,9 +107,9 @@ impl ListCache {
         pretty: bool,
         wanted: Index,
         latest: LatestStateFn<'_>,
-    ) -> QueryResult<Bytes> {
+    ) -> Result<QueryResult<Bytes>, ApiError> {
         if let Some(list) = key.as_ref().and_then(|key| self.cached_list(key)).filter(|list| list.index == wanted) {
-            return list.to_query_result(authorizer);
+            return Ok(list.to_query_result(authorizer));
         }
         let encode = async |previous: Option<Arc<EncodedList>>| {
             let state = latest();
@@ -115,14 +118,14 @@ impl ListCache {
         };
         // Boxed, so that the futures of blocking queries reserve no space for the encoding.
         let list = Box::pin(async {
-            let Some(key) = &key else { return Arc::new(encode(None).await) };
+            let Some(key) = &key else { return encode(None).await.map(Arc::new) };
             let mut turn = self.lock_for_encoding(key).await;
             match turn.last_encoded_list() {
-                Some(list) if list.index >= wanted => list,
-                previous => turn.publish(encode(previous).await),
+                Some(list) if list.index >= wanted => Ok(list),
+                previous => Ok(turn.publish(encode(previous).await?)),
             }
         });
-        list.await.to_query_result(authorizer)
+        Ok(list.await?.to_query_result(authorizer))
     }
 
     /// Returns a body as [`ListCache::get_or_encode`] does, but for a result that `encode` must produce in one piece.

@@ -27,7 +27,7 @@ use crate::view::{CatalogServiceView, CheckView, HealthView, NodeView};
 const RULES: &str = r#"node_prefix "" { policy = "read" } node "n7" { policy = "deny" }
     service_prefix "" { policy = "read" } service "s3" { policy = "deny" }"#;
 
-fn request(uri: &str, rules: Option<&str>) -> Request {
+pub(super) fn request(uri: &str, rules: Option<&str>) -> Request {
     let mut request = Request::new(Method::GET, &uri.parse().unwrap(), &HeaderMap::new(), Bytes::new(), None).unwrap();
     let resolve = |rules| ResolvedToken::new(parse(rules, RuleSyntax::Current).unwrap(), DENY, "accessor").into();
     request.authorizer.restrict_to_permissions(Ok(rules.map(resolve)));
@@ -132,7 +132,8 @@ fn catalog_list<'a>(request: &'a Request, subject: &ListKind, variant: usize) ->
 async fn list_body(cache: &ListCache, request: &Request, query: &dyn ListQuery, state: &Arc<State>) -> Bytes {
     let found = cache
         .get_or_encode(request, query, request.has_parameter("pretty"), query.index(state), &|| Arc::clone(state))
-        .await;
+        .await
+        .expect("enough memory");
     assert_eq!(found.index, query.index(state));
     found.value
 }

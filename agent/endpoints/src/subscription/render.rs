@@ -71,7 +71,8 @@ async fn render_instances(
     let key = format!("{} {permissions} {} {}", cursor.publisher, cursor.is_filtered, question_of(request));
     let (lists, pretty) = (&via.api().subscriptions.lists, view.pretty || request.has_parameter("pretty"));
     let state = || Arc::clone(&view.state);
-    let body = lists.get_or_encode_by_key(Some(key), &request.authorizer, &query, pretty, view.index, &state).await;
+    let body =
+        lists.get_or_encode_by_key(Some(key), &request.authorizer, &query, pretty, view.index, &state).await.ok()?;
     let mut response = Response::from_encoded_json(body.value);
     response.set_static_header(&names::INDEX, body.index.into());
     response.set_static_header(&names::KNOWN_LEADER, HeaderValue::from_static("true"));
