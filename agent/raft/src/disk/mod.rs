@@ -13,6 +13,14 @@
 //!
 //! `open` and `verify` use `legacy` to read older formats, and `repair` to handle damage. A migration or repair uses
 //! `rebuild`, which replaces all of the files above at once.
+//!
+//! Saving a vote takes 2 syncs. When the journal is full or a batch exceeds about 64 KiB, the server writes to the
+//! database, which takes 3 syncs. The commit index is saved with the next write, or after 1 to 2 seconds without
+//! writes.
+//!
+//! A server under repair keeps its node ID, its membership and its last vote. A server that has discarded the end of
+//! its journal and finds no leader waits for every other voter to report its last log entry. It then votes only for a
+//! candidate with the newest log.
 
 mod backend;
 mod checksum;
