@@ -151,7 +151,7 @@ impl CommitBudget {
     pub fn heap_limit(&mut self, heap_bytes: u64, mapped_bytes: u64, uncommitted_bytes: u64) -> u64 {
         let unmapped = std::mem::replace(&mut self.mapped_bytes, mapped_bytes).saturating_sub(mapped_bytes);
         self.reusable_bytes = self.reusable_bytes.saturating_sub(unmapped).max(heap_bytes);
-        // Growth stops at 75%, and thus while twice the heap is left for a backup or a list of all keys.
+        // Growth stops at 75%, and thus while twice the heap is left for a backup.
         self.reusable_bytes + uncommitted_bytes / 6
     }
 }

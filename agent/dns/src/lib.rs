@@ -192,7 +192,7 @@ pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
     let mut loops = JoinSet::new();
     for (_, listener, sockets) in bound {
         for socket in sockets {
-            loops.spawn_boxed(udp::serve(socket, Arc::clone(&responder), Arc::clone(&recursors)));
+            loops.spawn(udp::serve(socket, Arc::clone(&responder), Arc::clone(&recursors)));
         }
         loops.spawn_boxed(tcp::serve(listener, answers.clone()));
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use agent_runtime::env::BoxFuture;
 use tokio::task::JoinSet;
 
 use super::cache::Cache;
@@ -17,7 +18,13 @@ const REQUEST_BYTES_MAX: usize = 4096;
 const REQUESTS_BEFORE_YIELD: usize = 64;
 
 /// Answers incoming requests until the task is dropped.
-pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: Arc<Recursors>) {
+///
+/// The future is boxed so that the request path is [compiled in this crate](agent_runtime::task).
+pub(super) fn serve(socket: Socket, responder: Arc<Responder>, recursors: Arc<Recursors>) -> BoxFuture<'static, ()> {
+    Box::pin(answer_requests(socket, responder, recursors))
+}
+
+async fn answer_requests(socket: Socket, responder: Arc<Responder>, recursors: Arc<Recursors>) {
     let socket = Arc::new(socket);
     let mut request = vec![0; REQUEST_BYTES_MAX];
     let mut reply = Vec::with_capacity(MESSAGE_BYTES_MAX);

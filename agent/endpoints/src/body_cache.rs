@@ -109,7 +109,7 @@ fn build_cache_key(request: &Request, whose: &str) -> String {
 
 /// Returns the suffix that every [`cache_key_with_token`] of a token ends with.
 pub(super) fn cache_key_suffix(token: &str) -> String {
-    format!("\0token={token}")
+    ["\0token=", token].concat()
 }
 
 #[cfg(test)]

@@ -192,7 +192,7 @@ pub(super) async fn connect(api: &Arc<Api>) -> (TcpStream, JoinHandle<()>) {
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let listener = api.env.network.listen(&any).await.unwrap();
     let ListenAddress::Tcp(address) = listener.local_address() else { unreachable!("it is TCP") };
-    let server = tokio::spawn(server::serve(listener, Arc::clone(api), std::future::pending()));
+    let server = tokio::spawn(server::serve(listener, Arc::clone(api), Box::pin(std::future::pending())));
     (TcpStream::connect(address).await.unwrap(), server)
 }
 

@@ -39,6 +39,7 @@ mod inbound;
 mod listener;
 mod metrics;
 mod node_failure;
+mod rare_event;
 mod remote_roots;
 mod revocable_stream;
 mod sidecar;

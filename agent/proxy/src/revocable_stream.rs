@@ -7,6 +7,8 @@ use std::task::{Context, Poll};
 use agent_runtime::env::{BoxFuture, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::rare_event::rare_event;
+
 pub(crate) struct RevocableStream {
     stream: Box<dyn Stream>,
     /// The future that resolves when the connection must end; `None` once it has resolved.
@@ -21,7 +23,7 @@ impl RevocableStream {
         revoked: impl Future<Output = ()> + Send + 'static,
         reason: &'static str,
     ) -> RevocableStream {
-        RevocableStream { stream, revoked: Some(Box::pin(revoked)), reason }
+        RevocableStream { stream, revoked: Some(Box::pin(rare_event(revoked))), reason }
     }
 
     fn stream_unless_revoked(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Box<dyn Stream>>> {

@@ -87,7 +87,7 @@ pub(crate) struct SnapshotHead {
 }
 
 fn encode<T: Serialize>(record: &T) -> Vec<u8> {
-    postcard::to_extend(record, vec![RECORD_VERSION]).expect("Raft records are serializable")
+    postcard::to_io(record, vec![RECORD_VERSION]).expect("Raft records are serializable")
 }
 
 /// Decodes a record from the start of `bytes`, and returns it with the remaining bytes.
@@ -150,7 +150,7 @@ fn decode_membership(MembershipRecord { voters, servers }: MembershipRecord, res
 fn append_cluster_id(cluster: u128, bytes: Vec<u8>) -> Vec<u8> {
     match cluster {
         0 => bytes,
-        cluster => postcard::to_extend(&cluster, bytes).expect("an integer is serializable"),
+        cluster => postcard::to_io(&cluster, bytes).expect("an integer is serializable"),
     }
 }
 

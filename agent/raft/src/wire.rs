@@ -82,8 +82,8 @@ pub(crate) struct Envelope {
 
 /// Encodes a message as `[version][envelope][message]`.
 pub(crate) fn encode_with_envelope<T: Serialize>(envelope: Envelope, message: &T) -> Vec<u8> {
-    let bytes = postcard::to_extend(&envelope, vec![WIRE_VERSION]).expect("Raft envelopes are serializable");
-    postcard::to_extend(message, bytes).expect("Raft messages are serializable")
+    let bytes = postcard::to_io(&envelope, vec![WIRE_VERSION]).expect("Raft envelopes are serializable");
+    postcard::to_io(message, bytes).expect("Raft messages are serializable")
 }
 
 /// Splits a message into its envelope and the rest.

@@ -2,6 +2,9 @@
 //!
 //! Tokio compiles about 1 kB of task code for each type of future or closure and each scheduler. Boxed tasks share that
 //! code, at the cost of an allocation. Code that spawns a future per request or per packet calls Tokio directly.
+//!
+//! An `async fn` is compiled in the crate that boxes or spawns its future, at that crate's optimization level. The
+//! daemon is optimized for size, so a listener returns a boxed future from a function without type parameters.
 
 use std::any::Any;
 use std::marker::PhantomData;

@@ -307,18 +307,20 @@ impl Future for PendingResponse {
 }
 
 /// Serves connections from `listener` until `stop` resolves, then briefly drains in-flight requests.
-pub async fn serve(
+///
+/// The futures are boxed so that the request path is [compiled in this crate](agent_runtime::task).
+pub fn serve(
     listener: Box<dyn Listener>,
     identity: PeerIdentity,
     serve: Arc<dyn RpcHandlers>,
     counts: Arc<RpcCounters>,
-    stop: impl Future<Output = ()>,
-) {
+    stop: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
     let budget = Arc::new(Semaphore::new(REQUEST_MEMORY_BUDGET_KIB));
     let handler = Arc::new(RequestHandler { identity, serve, counts, budget, logged: Mutex::default() });
     let (closing, told) = watch::channel(false);
     let by_address = ConnectionsPerAddress::default();
-    let admit = |open: &mut JoinSet<()>, stream, peer: Option<SocketAddr>| {
+    let admit = move |open: &mut JoinSet<()>, stream, peer: Option<SocketAddr>| {
         if open.len() >= CONNECTIONS_MAX {
             return handler.record_rejection(peer, "too many RPC connections");
         }
@@ -331,12 +333,12 @@ pub async fn serve(
             ),
         }
     };
-    let stop = async {
+    let stop = async move {
         stop.await;
         // From now on, new requests get an `Unprocessed` frame, so their callers try another server.
         closing.send_replace(true);
     };
-    accept::accept_connections(listener, "an rpc connection", admit, stop, WRITE_DRAIN_TIMEOUT).await;
+    Box::pin(accept::accept_connections(listener, "an rpc connection", admit, stop, WRITE_DRAIN_TIMEOUT))
 }
 
 async fn serve_connection(

@@ -141,7 +141,7 @@ async fn start_server_with_stop_signal(
     let listener = Env::real().network.listen(&any).await.unwrap();
     let ListenAddress::Tcp(address) = listener.local_address() else { panic!("it listens on TCP") };
     let counts = Arc::<RpcCounters>::default();
-    let served = serve(listener, peer_identity("dc1", Some(7)), Arc::new(echo), counts.clone(), stop);
+    let served = serve(listener, peer_identity("dc1", Some(7)), Arc::new(echo), counts.clone(), Box::pin(stop));
     tokio::spawn(served);
     (address, counts)
 }

@@ -234,7 +234,8 @@ fn decode_leniently(path: &str) -> String {
 
 /// Whether the path is unchanged by every normalization setting. This is the common case, and needs no allocation.
 fn needs_no_normalization(path: &str) -> bool {
-    !path.contains(['%', '\\']) && !path.contains("/.") && !path.contains("//")
+    !path.bytes().any(|byte| matches!(byte, b'%' | b'\\'))
+        && !path.as_bytes().windows(2).any(|pair| matches!(pair, b"/." | b"//"))
 }
 
 /// Decodes the escapes of unreserved characters, and writes the other escapes in uppercase. A stray percent sign is

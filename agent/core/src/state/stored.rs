@@ -64,9 +64,9 @@ pub(super) fn strip_version_byte<'a>(what: &'static str, bytes: &'a [u8], known:
     }
 }
 
-/// Appends the postcard form of `record` to `bytes`.
+/// Appends the postcard form of `record` to `bytes`. `to_extend` would copy a value byte by byte.
 pub(super) fn to_postcard<T: Serialize>(record: &T, bytes: Vec<u8>) -> Vec<u8> {
-    postcard::to_extend(record, bytes).expect("records are serializable, and writing to a Vec cannot fail")
+    postcard::to_io(record, bytes).expect("records are serializable, and writing to a Vec cannot fail")
 }
 
 /// Returns the number of bytes that [`to_postcard`] appends.

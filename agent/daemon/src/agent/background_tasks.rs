@@ -37,7 +37,7 @@ impl BackgroundTasks {
     /// Serves the HTTP API on the listeners.
     pub fn serve(&mut self, listeners: impl Iterator<Item = Box<dyn Listener>>, api: &Arc<Api>) {
         for listener in listeners {
-            self.tasks.spawn_boxed(agent_endpoints::server::serve(listener, Arc::clone(api), self.until_stopped()));
+            self.tasks.spawn(agent_endpoints::server::serve(listener, Arc::clone(api), Box::pin(self.until_stopped())));
         }
     }
 

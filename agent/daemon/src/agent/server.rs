@@ -262,7 +262,7 @@ impl ServerComponents {
             Arc::clone(&requests),
             known_cluster,
         ));
-        let serving = rpc::serve(listener, identity, requests, Arc::default(), running.until_stopped());
+        let serving = rpc::serve(listener, identity, requests, Arc::default(), Box::pin(running.until_stopped()));
         running.tasks.spawn(serving);
         api
     }

@@ -6,7 +6,7 @@ use agent_core::origin::{ApiAccessLevel, ORIGIN_HEADER};
 use agent_http::message::authorize::PERMISSION_DENIED_MESSAGE;
 use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
-use hyper::header::{HeaderMap, HeaderValue};
+use hyper::header::HeaderMap;
 
 /// Restricts a request if its header shows that an HTTP check sent it. A restricted request is either rejected or
 /// prevented from using the default token.
@@ -14,7 +14,9 @@ use hyper::header::{HeaderMap, HeaderValue};
 /// # Errors
 /// 403 if the check may not request this path.
 pub(crate) fn restrict_health_check_request(request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
-    match ApiAccessLevel::from_origin_headers(headers.get_all(ORIGIN_HEADER).iter().map(HeaderValue::as_bytes)) {
+    // A request has few headers, so comparing their names is cheaper than parsing and hashing this one.
+    let origins = headers.iter().filter(|(name, _)| *name == ORIGIN_HEADER);
+    match ApiAccessLevel::from_origin_headers(origins.map(|(_, value)| value.as_bytes())) {
         ApiAccessLevel::Full => return Ok(()),
         ApiAccessLevel::StatusOnly if !matches!(request.path.as_str(), "/v1/status/leader" | "/v1/status/peers") => {
             let message = format!(

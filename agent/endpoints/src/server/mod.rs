@@ -9,7 +9,6 @@ mod outgoing;
 mod upload;
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,7 +21,7 @@ use agent_http::message::request::UpgradeHandler;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::accept;
-use agent_runtime::env::{Listener, Stream};
+use agent_runtime::env::{BoxFuture, Listener, Stream};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};
@@ -52,7 +51,13 @@ const TOO_MANY_CONNECTIONS_MESSAGE: &str =
     "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
 /// Serves connections from `listener` until `stop` resolves, then briefly lets in-flight requests finish.
-pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future<Output = ()>) {
+///
+/// The futures are boxed so that the request path is [compiled in this crate](agent_runtime::task).
+pub fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+    Box::pin(accept_until_stopped(listener, api, stop))
+}
+
+async fn accept_until_stopped(listener: Box<dyn Listener>, api: Arc<Api>, stop: BoxFuture<'static, ()>) {
     let peers = ConnectionCounts::default();
     let compressor = Arc::new(Compressor::new());
     let turned_away = Arc::new(Semaphore::new(LINGERING_CONNECTIONS_MAX));

@@ -53,7 +53,7 @@ pub fn push_number(number: u64, out: &mut String) {
             break;
         }
     }
-    out.push_str(str::from_utf8(&digits[at..]).expect("digits are ASCII"));
+    out.extend(digits[at..].iter().copied().map(char::from));
 }
 
 /// Returns `true` only if `text` needs no Go-specific escaping: it contains no `<`, `>` or `&`, and no byte that could

@@ -34,9 +34,9 @@ pub fn normalized_key(key: &str) -> Option<String> {
 
 /// Whether a path has no `.`, `..` or empty segments. The last segment may be empty.
 fn is_clean(path: &str) -> bool {
-    let mut segments = path.split('/').peekable();
+    let mut segments = path.as_bytes().split(|byte| *byte == b'/').peekable();
     while let Some(segment) = segments.next() {
-        if matches!(segment, "." | "..") || (segment.is_empty() && segments.peek().is_some()) {
+        if matches!(segment, b"." | b"..") || (segment.is_empty() && segments.peek().is_some()) {
             return false;
         }
     }

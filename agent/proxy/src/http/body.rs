@@ -12,9 +12,12 @@ use super::replay::ReplayBody;
 use super::upload::Upload;
 use super::{BoxError, Deadline};
 
-/// A streaming body. The default is empty.
+/// A streaming body. The default is empty. It is boxed, because a message is moved dozens of times in a proxy.
 #[derive(Default)]
-pub(crate) struct Body {
+pub(crate) struct Body(Box<BodyState>);
+
+#[derive(Default)]
+struct BodyState {
     source: BodySource,
     /// A future that must resolve before the source is read.
     delay: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
@@ -36,34 +39,34 @@ enum BodySource {
 
 impl Body {
     fn new(source: BodySource) -> Body {
-        Body { source, delay: None, backpressure: None, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
+        Body(Box::new(BodyState { source, ..BodyState::default() }))
     }
 
     /// Keeps a value, such as a pooled connection, until the body ends or is dropped.
     pub fn retain_until_end(&mut self, value: impl Send + Sync + 'static) {
-        self.held.push(Box::new(value));
+        self.0.held.push(Box::new(value));
     }
 
     /// Removes the trailers with these names when they arrive.
     pub(crate) fn remove_trailers<'a>(&mut self, names: impl Iterator<Item = &'a String>) {
         if !hyper::body::Body::is_end_stream(self) {
-            self.removed_trailers.extend(names.cloned());
+            self.0.removed_trailers.extend(names.cloned());
         }
     }
 
     /// Leaves the source unread until `delay` resolves.
     pub(super) fn delay_until(&mut self, delay: impl Future<Output = ()> + Send + Sync + 'static) {
-        self.delay = Some(Box::pin(delay));
+        self.0.delay = Some(Box::pin(delay));
     }
 
     /// Makes the body pause while `backpressure` reports that the outgoing connection is blocked.
     pub(super) fn set_backpressure(&mut self, backpressure: Backpressure) {
-        self.backpressure = Some(backpressure);
+        self.0.backpressure = Some(backpressure);
     }
 
     /// Makes the body fail at a deadline.
     pub(crate) fn set_deadline(&mut self, deadline: Option<Deadline>) {
-        self.deadline = deadline;
+        self.0.deadline = deadline;
     }
 }
 
@@ -106,7 +109,7 @@ impl hyper::body::Body for Body {
     type Error = BoxError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let Body { source, delay, backpressure, deadline, removed_trailers, .. } = self.get_mut();
+        let BodyState { source, delay, backpressure, deadline, removed_trailers, .. } = &mut *self.get_mut().0;
         if let Some(future) = delay {
             ready!(future.as_mut().poll(cx));
             *delay = None;
@@ -140,7 +143,7 @@ impl hyper::body::Body for Body {
     }
 
     fn is_end_stream(&self) -> bool {
-        match &self.source {
+        match &self.0.source {
             BodySource::Empty => true,
             BodySource::Bytes(_) => false,
             BodySource::Incoming(incoming) => incoming.is_end_stream(),
@@ -150,7 +153,7 @@ impl hyper::body::Body for Body {
     }
 
     fn size_hint(&self) -> SizeHint {
-        match &self.source {
+        match &self.0.source {
             BodySource::Empty => SizeHint::with_exact(0),
             BodySource::Bytes(bytes) => SizeHint::with_exact(bytes.len() as u64),
             BodySource::Incoming(incoming) => incoming.size_hint(),

@@ -57,10 +57,10 @@ impl Deadline {
     }
 }
 
-/// Returns the output of `future`, or `None` if the deadline expires first.
+/// Returns the output of `future`, or `None` if the deadline expires first. Owning the future would copy it twice.
 pub(crate) async fn run_until_deadline<T>(
     deadline: &mut Option<Deadline>,
-    future: impl Future<Output = T>,
+    future: Pin<&mut impl Future<Output = T>>,
 ) -> Option<T> {
     let expired = poll_fn(|cx| deadline.as_mut().map_or(Poll::Pending, |deadline| deadline.poll_expired(cx)));
     let output = tokio::select! {

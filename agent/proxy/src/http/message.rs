@@ -85,7 +85,9 @@ pub(crate) fn with_connection_close(mut response: Response<Body>) -> Response<Bo
 /// read an underscore in a name as a hyphen.
 pub(crate) fn remove_header(headers: &mut HeaderMap, name: &str) {
     let fold = |byte: u8| if byte == b'_' { b'-' } else { byte };
-    let is_same = |sent: &&HeaderName| sent.as_str().bytes().map(fold).eq(name.bytes().map(fold));
+    let is_same = |sent: &&HeaderName| {
+        sent.as_str().len() == name.len() && sent.as_str().bytes().map(fold).eq(name.bytes().map(fold))
+    };
     let spellings: Vec<HeaderName> = headers.keys().filter(is_same).cloned().collect();
     for spelling in spellings {
         headers.remove(spelling);

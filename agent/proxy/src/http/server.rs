@@ -32,6 +32,7 @@ use super::{
 use crate::copy_both_ways;
 use crate::counter::ConcurrencyCounter;
 use crate::listener::{Caller, Shutdown};
+use crate::rare_event::rare_event;
 
 /// How long a connection may wait for its next request. This timeout does not affect requests in flight. A calling
 /// proxy's pool closes its idle connections much earlier.
@@ -154,7 +155,7 @@ impl Connection {
         tokio::select! {
             biased;
             served = connection.as_mut() => served,
-            () = lingered => {
+            () = rare_event(lingered) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }

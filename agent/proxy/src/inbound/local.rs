@@ -1,5 +1,6 @@
 //! Delivers connections and requests to the local service.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,8 +64,8 @@ impl LocalService {
         let outgoing = OutgoingRequest::new(head, body, protocol, service, deadline.as_ref());
         let connect_timeout = settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
         let limits = PoolLimits { connect_timeout, max_connections: settings.max_connections };
-        let sent = self.pool.send(&*self.address, limits, &outgoing);
-        match run_until_deadline(&mut deadline, sent).await {
+        let sent = run_until_deadline(&mut deadline, pin!(self.pool.send(&*self.address, limits, &outgoing))).await;
+        match sent {
             None => text_response(StatusCode::GATEWAY_TIMEOUT, "the request to the local service timed out"),
             Some(Ok(mut response)) => {
                 response.headers_mut().remove(NOT_DELIVERED_HEADER);

@@ -26,6 +26,7 @@ use self::request::InboundRequestHandler;
 use crate::counter::ConcurrencyCounter;
 use crate::http::{self, Connect};
 use crate::listener::{Caller, DRAIN_TIMEOUT, Shutdown};
+use crate::rare_event::rare_event;
 use crate::{Context, HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT, copy_both_ways};
 
 /// Forwards traffic from other services to one service. Dropping it stops its queries.
@@ -211,7 +212,7 @@ impl InboundProxy {
         };
         tokio::select! {
             biased;
-            () = supervised => {}
+            () = rare_event(supervised) => {}
             () = http::serve(stream, caller, requests.clone(), shutdown) => {}
         }
     }

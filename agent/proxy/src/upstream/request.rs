@@ -1,7 +1,9 @@
 //! Sends one HTTP request to an upstream: routes it, rewrites it, and retries it.
 
+use std::pin::pin;
+
 use agent_core::mesh::routing::{ActionAfterAttempt, AttemptOutcome, RetryPolicy, RoutePolicy, RoutingDecision};
-use hyper::header::{HeaderValue, SET_COOKIE};
+use hyper::header::{HeaderName, HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 use tokio::time::{Instant, sleep};
@@ -97,7 +99,7 @@ impl UpstreamClient {
             response.body_mut().retain_until_end((slot, in_flight));
             response
         };
-        let Some(mut response) = run_until_deadline(&mut deadline, exchange).await else {
+        let Some(mut response) = run_until_deadline(&mut deadline, pin!(exchange)).await else {
             return text_response(StatusCode::GATEWAY_TIMEOUT, "the upstream request timed out");
         };
         response.body_mut().set_deadline(deadline);
@@ -170,10 +172,12 @@ impl UpstreamClient {
 }
 
 fn outcome_of(response: &Response<Body>) -> AttemptOutcome {
+    static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+    static RATE_LIMITED: HeaderName = HeaderName::from_static("x-envoy-ratelimited");
     let headers = response.headers();
     AttemptOutcome::Response {
         status: response.status().as_u16(),
-        grpc_status: headers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok()),
-        rate_limited: headers.contains_key("x-envoy-ratelimited"),
+        grpc_status: headers.get(&GRPC_STATUS).and_then(|code| code.to_str().ok()?.parse().ok()),
+        rate_limited: headers.contains_key(&RATE_LIMITED),
     }
 }

@@ -53,7 +53,7 @@ impl FramingScanner {
             let skipped = usize::try_from(self.skip).unwrap_or(usize::MAX).min(bytes.len());
             self.skip -= skipped as u64;
             bytes = &bytes[skipped..];
-            let end = bytes.iter().position(|byte| *byte == b'\n');
+            let end = memchr::memchr(b'\n', bytes);
             let kept = end.unwrap_or(bytes.len()).min(LINE_PREFIX_BYTES_MAX - self.line.len());
             self.line.extend_from_slice(&bytes[..kept]);
             let Some(end) = end else { return };

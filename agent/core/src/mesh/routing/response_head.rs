@@ -95,7 +95,7 @@ impl ResponseHeadRepairer {
                 chunks.feed(input, output);
                 break;
             }
-            let end = input.iter().position(|byte| *byte == b'\n');
+            let end = memchr::memchr(b'\n', input);
             let (piece, rest) = input.split_at(end.map_or(input.len(), |end| end + 1));
             input = rest;
             self.bytes_left = self.bytes_left.checked_sub(piece.len()).ok_or(ResponseHeadError::TooLarge)?;
@@ -130,7 +130,7 @@ impl ResponseHeadRepairer {
 impl RepairedResponseHead {
     /// Adds a line without its ending. Returns whether the line ends the head.
     fn add_line(&mut self, line: &[u8]) -> Result<bool, ResponseHeadError> {
-        if line.contains(&b'\r') || line.contains(&0) {
+        if memchr::memchr2(b'\r', 0, line).is_some() {
             return Err(ResponseHeadError::AmbiguousLine);
         }
         match line.first() {
