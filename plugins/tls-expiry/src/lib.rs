@@ -5,6 +5,7 @@
 //! servers, and [`path`] selects the certificate to report.
 
 mod certificate;
+mod crypto;
 mod legacy;
 mod modern_handshake;
 mod path;

@@ -11,12 +11,12 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
 
-use crate::{Handshake, HandshakeOutcome};
+use crate::{Handshake, HandshakeOutcome, crypto};
 
 /// Performs the handshake. Fails if the server has sent no certificates, or needs something that rustls lacks.
 pub fn handshake(stream: &mut (impl Read + Write), name: ServerName<'static>) -> Result<Handshake> {
     let recorder = Arc::new(HandshakeRecorder::default());
-    let config = ClientConfig::builder_with_provider(Arc::new(rustls_rustcrypto::provider()))
+    let config = ClientConfig::builder_with_provider(Arc::new(crypto::provider()))
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(recorder.clone())

@@ -78,6 +78,18 @@ fn the_expiry_check_supports_servers_with_legacy_tls_settings() {
 }
 
 #[test]
+fn the_expiry_check_supports_each_tls_1_3_curve_and_cipher_suite() {
+    let servers = [
+        ("X25519", "TLS_CHACHA20_POLY1305_SHA256"),
+        ("P-256", "TLS_AES_128_GCM_SHA256"),
+        ("P-384", "TLS_AES_256_GCM_SHA384"),
+    ]
+    .map(|(curve, suite)| start_tls_server(90, &["-tls1_3", "-groups", curve, "-ciphersuites", suite]));
+    let cases = servers.each_ref().map(|server| tls_expiry_case(server.address, "passing", "90.0 more days"));
+    assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
+}
+
+#[test]
 fn a_certificate_is_read_after_starttls() {
     let server = start_tls_server(90, &[]);
     let tls_address = server.address;

@@ -1,0 +1,71 @@
+//! The cryptography of the handshake: ring, except for the P-384 key exchange.
+//!
+//! As portable code, ring's P-384 needs 75% more CPU time than the `p384` crate. That exceeds `limits.cpu` on slow
+//! hosts.
+
+use p384::ecdh::EphemeralSecret;
+use p384::{EncodedPoint, PublicKey};
+use rand_core::OsRng;
+use rustls::crypto::{ActiveKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup, ring};
+use rustls::{Error, NamedGroup, PeerMisbehaved};
+
+/// Returns a provider that offers the key exchange groups from the fastest to the slowest.
+pub fn provider() -> CryptoProvider {
+    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, &P384Group];
+    CryptoProvider { kx_groups, ..ring::default_provider() }
+}
+
+#[derive(Debug)]
+struct P384Group;
+
+impl SupportedKxGroup for P384Group {
+    fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
+        let secret = EphemeralSecret::random(&mut OsRng);
+        Ok(Box::new(P384KeyExchange { public_key: secret.public_key().into(), secret }))
+    }
+
+    fn name(&self) -> NamedGroup {
+        NamedGroup::secp384r1
+    }
+}
+
+struct P384KeyExchange {
+    secret: EphemeralSecret,
+    public_key: EncodedPoint,
+}
+
+impl ActiveKeyExchange for P384KeyExchange {
+    fn complete(self: Box<Self>, server_key: &[u8]) -> Result<SharedSecret, Error> {
+        let server_key = PublicKey::from_sec1_bytes(server_key).map_err(|_| PeerMisbehaved::InvalidKeyShare)?;
+        Ok(self.secret.diffie_hellman(&server_key).raw_secret_bytes()[..].into())
+    }
+
+    fn pub_key(&self) -> &[u8] {
+        self.public_key.as_bytes()
+    }
+
+    fn group(&self) -> NamedGroup {
+        NamedGroup::secp384r1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_p384_key_exchange_agrees_with_ring() -> Result<(), Error> {
+        let (client, server) = (P384Group.start()?, ring::kx_group::SECP384R1.start()?);
+        let (client_key, server_key) = (client.pub_key().to_vec(), server.pub_key().to_vec());
+        assert_eq!(client.complete(&server_key)?.secret_bytes(), server.complete(&client_key)?.secret_bytes());
+        Ok(())
+    }
+
+    #[test]
+    fn an_invalid_p384_key_is_rejected() -> Result<(), Error> {
+        for server_key in [&[][..], &[0], &[4; 96], &[4; 97]] {
+            assert_eq!(P384Group.start()?.complete(server_key).err(), Some(PeerMisbehaved::InvalidKeyShare.into()));
+        }
+        Ok(())
+    }
+}
