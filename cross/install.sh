@@ -14,6 +14,8 @@ An upgrade keeps the configuration and the data, and restarts a running agent if
 
   --flavor=full|edge       The edge binary is smaller, and cannot compile plugins. The default is the installed flavor,
                            or else edge on a host with up to 512 MiB of memory.
+  --plugins=NAME,...       The bundled plugins to install, or all, or none. Removes the others. The default is the
+                           previous selection, or else all.
   --root=DIRECTORY         Install into the root file system of a disk image, and start nothing.
   --arch=x86_64|aarch64    The architecture of that image. The default is this host's.
   --uninstall              Stop and remove lictor. Keeps the configuration, the data and the user.
@@ -24,6 +26,8 @@ SMALL_HOST_KIB=524288
 # Paths are relative to the root directory, and contain no spaces.
 CONFIG=etc/lictor.d
 FLAVOR_RECORD=usr/lib/lictor/flavor
+PLUGINS=usr/lib/lictor/plugins
+PLUGIN_RECORD=usr/lib/lictor/selected-plugins
 FILE_RECORD=usr/lib/lictor/files
 # Exists from a change of the files until the agent has been restarted.
 RESTART_MARKER=usr/lib/lictor/restart-needed
@@ -59,10 +63,16 @@ clean_up() {
 }
 
 parse_arguments() {
-  release='' root='' architecture='' flavor='' uninstalls=''
+  release='' root='' architecture='' flavor='' plugins='' uninstalls=''
   for argument; do
     case $argument in
     --flavor=full | --flavor=edge) flavor=${argument#*=} ;;
+    --plugins=*)
+      plugins=${plugins:+$plugins,}${argument#*=}
+      case ,$plugins, in
+      *,,* | *[!0-9A-Za-z_,-]*) fail "--plugins must be all, none, or a list of names such as script,ping" ;;
+      esac
+      ;;
     --root=?*) root=${argument#*=} ;;
     --arch=?*) architecture=${argument#*=} ;;
     --uninstall) uninstalls=1 ;;
@@ -190,19 +200,48 @@ choose_flavor() {
   fail "$origin/SHA256SUMS lists no ${flavor:+$flavor }binary for $architecture${flavor:+: choose another with --flavor}"
 }
 
+# Sets `selected` to the files of the support archive that this host needs.
+select_files() { # ARCHIVE_LISTING
+  if [ -z "$plugins" ] && [ -f $PLUGIN_RECORD ]; then plugins=$(cat $PLUGIN_RECORD); fi
+  plugins=${plugins:-all} selected='' available=,
+  for path in $1; do
+    case $flavor:$path in
+    */ | edge:*.wasm) ;;
+    *:common/"$PLUGINS"/*)
+      name=${path##*/}
+      name=${name%%.*}
+      case $available in *,"$name",*) ;; *) available=$available$name, ;; esac
+      case ,$plugins, in ,all, | *,"$name",*) selected="$selected $path" ;; esac
+      ;;
+    *:common/* | *:"$init"/* | *:lictor.hcl) selected="$selected $path" ;;
+    esac
+  done
+  case $plugins in all | none) return ;; esac
+  for name in $(echo "$plugins" | tr , ' '); do
+    case $available in *,"$name",*) continue ;; esac
+    available=${available#,}
+    fail "the release has no plugin '$name' for $flavor: set --plugins to all, none, or some of: ${available%,}"
+  done
+}
+
 # Assembles the files to install in $work/common and $work/$init.
 unpack_release() {
   binary=lictor-$version-$architecture-unknown-linux-musl-$flavor
   support=lictor-$version-$architecture-support.tar.gz
-  fetch_verified "$binary"
   fetch_verified "$support"
-  attempt "unpack $support in $root/usr" tar -xzf "$work/$support" -C "$work"
+  attempt "read $support" tar -tzf "$work/$support"
+  select_files "$output"
+  # shellcheck disable=SC2086 # Each word is a path.
+  attempt "unpack $support in $root/usr" tar -xzf "$work/$support" -C "$work" $selected
+  # The binary takes the archive's space, so the installation needs no more space than its result.
   rm "$work/$support"
+  fetch_verified "$binary"
   chmod 755 "$work/$binary"
   [ -n "$root" ] || attempt "run $binary on this host" "$work/$binary" version
-  attempt "write to $root/usr" mkdir -p "$work/common/usr/bin" "$work/$init"
+  attempt "write to $root/usr" mkdir -p "$work/common/usr/bin" "$work/common/$PLUGINS" "$work/$init"
   attempt "write to $root/usr" mv "$work/$binary" "$work/common/usr/bin/lictor"
   attempt "write to $root/usr" append_line "$flavor" "$work/common/$FLAVOR_RECORD"
+  attempt "write to $root/usr" append_line "$plugins" "$work/common/$PLUGIN_RECORD"
   files=$(for tree in common "$init"; do (cd "$work/$tree" && find . ! -type d); done | sort)
   attempt "write to $root/usr" append_line "$files" "$work/common/$FILE_RECORD"
 }
@@ -316,9 +355,20 @@ set_owners() {
   chmod 700 $data
 }
 
+# Removes only files that this script has installed. Runs before their record is replaced, so that it can be repeated.
+remove_unselected_plugins() {
+  [ -f $FILE_RECORD ] || return 0
+  while read -r path; do
+    case $path in
+    ./"$PLUGINS"/*) echo "$files" | grep -qxF "$path" || attempt "remove $root/${path#./}" rm -f "$path" ;;
+    esac
+  done <$FILE_RECORD
+}
+
 commit() {
   trap '' HUP INT TERM
   [ -z "$pending" ] || attempt "write $root/$RESTART_MARKER" touch $RESTART_MARKER
+  remove_unselected_plugins
   for path in $pending; do attempt "replace $root/$path" mv -f "$path$PENDING" "$path"; done
   # A renamed file keeps the SELinux label of the directory in which it was created.
   # shellcheck disable=SC2086
@@ -365,7 +415,7 @@ uninstall() {
   attempt "remove lictor" rm -f $(cat $FILE_RECORD) $RESTART_MARKER etc/runlevels/*/lictor etc/rc.d/[SK]??lictor \
     etc/systemd/system/*.wants/lictor.service
   rm $FILE_RECORD
-  rmdir usr/lib/lictor/plugins usr/lib/lictor usr/share/lictor/systemd usr/share/lictor 2>/dev/null || true
+  rmdir $PLUGINS usr/lib/lictor usr/share/lictor/systemd usr/share/lictor usr/share/doc/lictor 2>/dev/null || true
   [ -n "$root" ] || [ ! -d run/systemd/system ] || attempt "reload systemd's units" systemctl daemon-reload
   echo "Uninstalled lictor. The configuration in $root/$CONFIG, the data and the user remain."
   [ $init != none ] || echo "If an agent is running, stop it."
@@ -378,6 +428,7 @@ finish() {
   fi
   echo "Installed lictor $version ($flavor, $architecture) as $root/usr/bin/lictor."
   [ "$flavor" = full ] || echo "The edge binary runs only bundled and precompiled plugins. To change that, use --flavor=full."
+  [ "$plugins" = all ] || echo "Bundled plugins: $plugins. To change that, use --plugins."
   [ $init != none ] || echo "No service was installed, because there is no systemd, OpenRC or procd."
   find_running_service
   if [ -n "$restart" ]; then
@@ -426,6 +477,7 @@ main() {
   stage_first_configuration
   stage_tree "$work/$init"
   stage_tree "$work/common"
+  create_directory $PLUGINS
   set_owners
   commit
   finish

@@ -22,6 +22,12 @@ class Failure(Case):
         self.fails(self.on_host, "not a directory", "/missing")
         self.fails(self.root.run, "name the release", "sh", "-c", "cat /release/install.sh | sh")
 
+    def test_an_unknown_plugin(self) -> None:
+        self.succeeds(self.on_host())
+        self.fails(self.on_host, "no plugin 'http' .*: set --plugins to .*http-json,ping", "--plugins=ping,http")
+        for names in ("", ",", "ping,", "p*", "ping http-json"):
+            self.fails(self.on_host, "--plugins must be all, none, or", f"--plugins={names}")
+
     def test_a_32_bit_system(self) -> None:
         self.fails(self.into_image, "32-bit ARM", "--arch=armv7l")
         if ARCHITECTURE == "x86_64":
@@ -33,7 +39,7 @@ class Failure(Case):
 
     def test_a_corrupt_or_missing_file(self) -> None:
         url = self.serve_release()
-        for file in (self.release.file(f"*-{ARCHITECTURE}-support.tar.gz"), self.release.binary()):
+        for file in (self.release.binary(), self.release.file(f"*-{ARCHITECTURE}-support.tar.gz")):
             file.write_bytes(file.read_bytes()[:-1])
             self.fails(self.on_host, f"{file.name} does not match its checksum")
             self.fails(self.into_image, f"{file.name} does not match its checksum", url)
@@ -72,9 +78,9 @@ class Failure(Case):
         self.addCleanup(output, "umount", path)
 
     def test_a_full_disk_during_an_upgrade(self) -> None:
-        self.mount("usr", "size=512k")
+        self.mount("usr", "size=2m")
         self.succeeds(self.on_host())
-        write(self.release.binary(), "#" * 600_000)
+        write(self.release.binary(), "#" * 2_500_000)
         self.release.update_checksums()
         self.fails(self.on_host, "No space left on device")
         self.fails(self.into_image, "No space left on device", self.serve_release())

@@ -43,9 +43,10 @@ class Release:
 
     def __init__(self, directory: Path) -> None:
         self.path, plugins = directory / "release", directory / "plugins"
-        write(plugins / "http_json.wasm", "component")
         for architecture, machine in ELF_MACHINES.items():
-            write(plugins / f"http_json.{architecture}.cwasm", architecture)
+            for name in ("http_json", "ping"):
+                write(plugins / f"{name}.wasm", "component")
+                write(plugins / f"{name}.{architecture}.cwasm", architecture)
             header = directory / "lictor"
             header.write_bytes(bytes(18) + machine)
             output(CROSS / "release-directory", header, plugins, self.path)

@@ -1,0 +1,33 @@
+"""The selection of bundled plugins."""
+
+from fixtures import ARCHITECTURE, Case, Release, output, write
+
+DIRECTORY = "usr/lib/lictor/plugins"
+PING, HTTP_JSON = f"ping.{ARCHITECTURE}.cwasm", f"http-json.{ARCHITECTURE}.cwasm"
+
+
+class Plugins(Case):
+    def installed(self) -> set[str]:
+        return {path.name for path in (self.root.path / DIRECTORY).iterdir()}
+
+    def test_the_selection_is_remembered_and_other_files_are_removed(self) -> None:
+        self.root.write(f"{DIRECTORY}/own.wasm", "mine")
+        for install in (self.on_host, self.into_image):
+            for arguments, expected in [
+                (["--flavor=full", "--plugins=ping,http-json"], {PING, HTTP_JSON, "ping.wasm", "http-json.wasm"}),
+                (["--plugins=ping"], {PING, "ping.wasm"}),
+                (["--flavor=edge"], {PING}),
+                (["--plugins=none"], set()),
+                (["--plugins=all"], {PING, HTTP_JSON}),
+            ]:
+                self.succeeds(install(*arguments))
+                self.assertEqual(self.installed(), expected | {"own.wasm"}, arguments)
+
+    def test_omitted_plugins_need_no_space_during_the_installation(self) -> None:
+        write(self.directory / "plugins/large.wasm", "#" * 4_000_000)
+        release = Release(self.directory)
+        output("mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", self.root.path / "usr")
+        self.addCleanup(output, "umount", self.root.path / "usr")
+        self.assertIn("No space left", self.into_image(str(release.path)).stderr)
+        self.succeeds(self.into_image("--plugins=none", str(release.path)))
+        self.assertEqual(self.installed(), set())
