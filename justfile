@@ -70,6 +70,14 @@ deny:
         --hide-inclusion-graph --allow license-not-encountered --allow license-exception-not-encountered \
         bans licenses sources
 
+# Check the dependencies for security advisories. Downloads the advisory database; not part of `just ci`.
+advisories *ARGS:
+    tests/advisories "$@"
+
+# Regenerate the license notices that every artifact includes. Run it after a change of dependencies or of Rust.
+notices:
+    cross/notices/generate
+
 # Build the agent and the tests.
 build:
     cargo build --workspace --bin lictor --tests --examples
@@ -269,12 +277,17 @@ device-install *OPTIONS: plugins build
     if [ -z "${RELEASE:-}" ]; then
         RELEASE=$(mktemp -d)
         trap 'rm -rf "$RELEASE"' EXIT
-        COMPILER=$lictor cross/release-directory "$(cross/binary aarch64)" "$plugins/wasm32-wasip2/release" "$RELEASE"
+        flavor=full
+        [ "${1:-}" != --footprint ] || flavor=edge
+        COMPILER=$lictor cross/release-directory "$(cross/binary aarch64 $flavor)" "$plugins/wasm32-wasip2/release" "$RELEASE"
     fi
     tests/device/run "$lictor" "$RELEASE" {{OPTIONS}}
 
 # Update an emulated device with a read-only root from its hub, through power cuts. Needs root; not in CI.
 device-update *OPTIONS: (device-install "--update" OPTIONS)
+
+# Install `edge` with three plugins on an emulated device with little flash, and update it twice. Needs root; not in CI.
+device-footprint *OPTIONS: (device-install "--footprint" OPTIONS)
 
 # Run real clusters through short and long faults for MINUTES. CONTROL=consul tests Consul instead. Needs root.
 faults MINUTES="30" SEED="1" CLIENTS="2":

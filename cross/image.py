@@ -92,6 +92,9 @@ def root(binary, authorities, plugins, epoch, base):
         tar.folder(name)
     for file in sorted(pathlib.Path(plugins).iterdir()):
         tar.file(f"usr/lib/lictor/plugins/{file.name}", file.read_bytes())
+    for name in ["usr/share", "usr/share/doc", "usr/share/doc/lictor"]:
+        tar.folder(name)
+    tar.file("usr/share/doc/lictor/copyright", (pathlib.Path(__file__).parent / "notices/NOTICES.txt").read_bytes())
     if base:
         add_base(tar, base)
     return tar.finish()

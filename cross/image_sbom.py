@@ -1,6 +1,7 @@
-"""image_sbom.py ARCHITECTURE VERSION: prints the Debian packages of the default image as CycloneDX 1.5."""
+"""image_sbom.py ARCHITECTURE VERSION: prints the default image's Debian packages and CA list as CycloneDX 1.5."""
 
 import hashlib
+import importlib.metadata
 import json
 import sys
 from urllib.parse import quote
@@ -22,13 +23,23 @@ def component(package: Package) -> dict[str, object]:
     }
 
 
+def ca_list() -> dict[str, object]:
+    return {
+        "type": "data",
+        "name": "certifi",
+        "version": importlib.metadata.version("certifi"),
+        "purl": "pkg:pypi/certifi",
+        "licenses": [{"expression": "MPL-2.0"}],
+    }
+
+
 def main(architecture: str, version: str) -> None:
     bom = {
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
         "version": 1,
         "metadata": {"component": {"type": "container", "name": "lictor", "version": version}},
-        "components": [component(package) for package in packages_of(select(architecture))],
+        "components": [*map(component, packages_of(select(architecture))), ca_list()],
     }
     print(json.dumps(bom, indent=1, sort_keys=True))
 

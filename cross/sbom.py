@@ -54,6 +54,8 @@ def component(package, checksums, foreign):
     if package.get("license"):
         # Old crates write a slash where SPDX says OR.
         entry["licenses"] = [{"expression": package["license"].replace("/", " OR ")}]
+    elif package.get("license_file") == "LICENSE-MIT":
+        entry["licenses"] = [{"expression": "MIT"}]
     key = package["name"], package["version"]
     if key in checksums:
         entry["hashes"] = [{"alg": "SHA-256", "content": checksums[key]}]
@@ -70,7 +72,8 @@ def toolchain(target):
         description="Rust's standard library for the target as Rust's project compiled it, with the crates and the parts of LLVM in it",
     )
     if not target.endswith("-musl"):
-        return standard, part("generic", "wasi-libc", description="as Rust's project compiled it; it does not name its version")
+        licenses = [{"expression": "(Apache-2.0 WITH LLVM-exception OR Apache-2.0 OR MIT) AND MIT AND BSD-2-Clause AND CC0-1.0"}]
+        return standard, part("generic", "wasi-libc", licenses=licenses, description="as Rust's project compiled it; it does not name its version")
     library = f"{run('rustc', '--print', 'sysroot').strip()}/lib/rustlib/{target}/lib/self-contained/libc.a"
     # A musl without that part names no version, and then none is given.
     naming = subprocess.run(["ar", "p", library, "version.lo"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL).stdout
