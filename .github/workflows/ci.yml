@@ -13,6 +13,10 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
+env:
+  # Incremental compilation would more than double the build directory, and a runner has only 14 GB of disk.
+  CARGO_INCREMENTAL: "0"
+
 jobs:
   test:
     runs-on: ubuntu-24.04

@@ -11,6 +11,9 @@ jobs:
   ci:
     uses: ./.github/workflows/ci.yml
 
+  advisories:
+    uses: ./.github/workflows/advisories.yml
+
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
@@ -27,9 +30,14 @@ jobs:
           grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml ||
             { echo "the tag $GITHUB_REF_NAME is not the version in Cargo.toml" >&2; exit 1; }
       - uses: ./.github/actions/prepare
-      - run: |
-          bin=$(tests/setup)
-          "$bin/just" cross
+      - run: apt-get update -q && apt-get install -y -q --no-install-recommends python3-venv
+      - run: cross/build
+        # A runner has only 14 GB of disk.
+        env:
+          CARGO_INCREMENTAL: "0"
+          LICTOR_DISCARD_BUILDS: "1"
+      # Release assets have no directories. The plugins' archive has the same files.
+      - run: rm -r dist/plugins
       - uses: actions/upload-artifact@v4
         with:
           name: dist
@@ -39,7 +47,7 @@ jobs:
 
   # Only this job can write to the repository, and it runs none of the repository's code.
   publish:
-    needs: [ci, build]
+    needs: [ci, advisories, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -55,7 +63,7 @@ jobs:
           GH_REPO: ${{ github.repository }}
         run: |
           (cd dist && sha256sum --quiet -c SHA256SUMS)
-          mapfile -t files < <(find dist -type f)
+          files=(dist/*)
           if gh release view "$GITHUB_REF_NAME" >/dev/null 2>&1; then
             gh release upload "$GITHUB_REF_NAME" --clobber "${files[@]}"
           else
