@@ -83,7 +83,7 @@ async fn start_test_server(id: usize, listener: Box<dyn agent_runtime::env::List
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async move { drop(stopped.await) };
     let handler = Arc::new(RequestHandler(handle.clone()));
-    tokio::spawn(serve(listener, identity.clone(), handler, Arc::default(), stopped));
+    tokio::spawn(serve(listener, identity.clone(), handler, Arc::default(), Box::pin(stopped)));
     let (store, env) = (Arc::new(Store::new(State::default())), Env::real());
     let pool = Pool::new(env.clone(), identity);
     let server = raft_server(id, address);

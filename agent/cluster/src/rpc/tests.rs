@@ -127,7 +127,7 @@ async fn start_with_identity(identity: PeerIdentity) -> (std::net::SocketAddr, A
         identity,
         Arc::new(EchoHandlers::default()),
         Arc::clone(&counts),
-        std::future::pending(),
+        Box::pin(std::future::pending()),
     ));
     (address, counts)
 }

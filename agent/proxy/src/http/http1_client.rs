@@ -17,7 +17,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::backpressure::{Backpressure, ReadSizeLimit};
 use super::message::expects_continue;
@@ -32,6 +32,7 @@ pub(super) struct Http1Sender {
     /// Tells the [`ServiceStream`] that its next input is a response head.
     expects_head: Arc<AtomicBool>,
     backpressure: Backpressure,
+    pub opened: Instant,
 }
 
 /// Starts an HTTP/1.1 connection on `stream`. The connection's task ends when the sender is dropped and the last
@@ -53,7 +54,7 @@ pub(super) async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<Http1Se
     builder.max_buf_size(HEAD_BYTES_MAX).preserve_header_case(true).title_case_headers(true);
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection.with_upgrades());
-    Ok(Http1Sender { sender, expects_head, backpressure })
+    Ok(Http1Sender { sender, expects_head, backpressure, opened: Instant::now() })
 }
 
 impl Http1Sender {

@@ -21,7 +21,8 @@ use super::{Body, BoxError};
 /// A client such as curl cuts its upload short when it sees a rejection, which resets the stream. So the head of a
 /// rejection waits this long for this much of its body.
 const REJECTION_WAIT: Duration = Duration::from_secs(1);
-const REJECTION_FRAMES_MAX: usize = 8;
+const REJECTION_FRAMES_MAX: usize = 512;
+const REJECTION_BYTES_MAX: usize = 64 << 10;
 
 const BROKEN_REJECTION_TEXT: &[u8] = b"the service closed the connection before the end of its response\n";
 
@@ -61,7 +62,8 @@ pub(super) async fn exchange<F: Future<Output = Response<Body>>>(
         return responder.send_response(Response::from_parts(head, ()), true).map(drop);
     }
     if let Some(length) = body.size_hint().exact() {
-        head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
+        // This also replaces a repeated length such as `2, 2`, which only HTTP/1 tolerates.
+        head.headers.insert(CONTENT_LENGTH, length.into());
     }
     let mut first = if is_upload && !head.status.is_success() { read_ahead(&mut body).await } else { Vec::new() };
     // A device that closes its socket during an upload resets the connection. Resetting the stream in turn would lose
@@ -73,8 +75,7 @@ pub(super) async fn exchange<F: Future<Output = Response<Body>>>(
     }
     // Without a length, curl 7 waits for the end of its own upload.
     if matches!(first.last(), Some(Ok((_, true)))) {
-        let length: usize = first.iter().flatten().filter_map(|(frame, _)| frame.data_ref()).map(Bytes::len).sum();
-        head.headers.insert(CONTENT_LENGTH, length.into());
+        head.headers.insert(CONTENT_LENGTH, data_length(&first).into());
     }
     send_body(responder.send_response(Response::from_parts(head, ()), false)?, first, body).await
 }
@@ -86,9 +87,14 @@ async fn next_piece(body: &mut Body) -> Piece {
     })
 }
 
+fn data_length(pieces: &[Piece]) -> usize {
+    pieces.iter().flatten().filter_map(|(frame, _)| frame.data_ref()).map(Bytes::len).sum()
+}
+
 async fn read_ahead(body: &mut Body) -> Vec<Piece> {
     let (mut pieces, deadline) = (Vec::new(), Instant::now() + REJECTION_WAIT);
     while pieces.len() < REJECTION_FRAMES_MAX
+        && data_length(&pieces) < REJECTION_BYTES_MAX
         && matches!(pieces.last(), None | Some(Ok((_, false))))
         && let Ok(piece) = timeout_at(deadline, next_piece(body)).await
     {

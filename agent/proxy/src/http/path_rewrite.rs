@@ -40,28 +40,33 @@ pub(crate) fn apply_rewrite(head: &mut Parts, rewrite: Option<Rewrite>) -> Optio
 }
 
 impl PrefixMappings {
-    fn translate_cookie(&self, cookie: &HeaderValue) -> Option<HeaderValue> {
-        let translate = |attribute: &[u8]| {
+    /// Returns the cookies that replace `cookie`. One whose path lies above the service's prefix also keeps its
+    /// original, because other routes may lead to the rest of that path.
+    fn translate_cookie(&self, cookie: &HeaderValue) -> impl Iterator<Item = HeaderValue> {
+        let mut is_shared = false;
+        let mut translate = |attribute: &[u8]| {
             let (name, path) = std::str::from_utf8(attribute).ok()?.split_once('=')?;
             let is_internal = name.trim().eq_ignore_ascii_case("path")
                 && !self.combined.is_client_facing_url(path.trim(), &self.host);
             let public = self.of_route.client_facing_cookie_path(is_internal.then(|| path.trim())?)?;
+            is_shared = self.of_route.client_facing_url(path.trim(), "").is_none();
             (!public.contains(';')).then(|| format!("{name}={public}").into_bytes())
         };
         let mut parts = cookie.as_bytes().split(|byte| *byte == b';');
-        let mut translated = vec![parts.next()?.to_vec()];
+        let mut translated = vec![parts.next().unwrap_or_default().to_vec()];
         translated.extend(parts.map(|attribute| translate(attribute).unwrap_or_else(|| attribute.to_vec())));
-        HeaderValue::try_from(translated.join(&b';')).ok()
+        let translated = HeaderValue::try_from(translated.join(&b';')).ok();
+        (is_shared || translated.is_none()).then(|| cookie.clone()).into_iter().chain(translated)
     }
 }
 
 impl RedirectTranslator {
     pub fn apply(&self, headers: &mut HeaderMap) {
         let Some(mappings @ PrefixMappings { of_route, combined, host }) = &self.0 else { return };
-        for (_, cookie) in headers.iter_mut().filter(|(name, _)| *name == SET_COOKIE) {
-            if let Some(translated) = mappings.translate_cookie(cookie) {
-                *cookie = translated;
-            }
+        let cookies: Vec<_> = headers.get_all(SET_COOKIE).iter().flat_map(|it| mappings.translate_cookie(it)).collect();
+        headers.remove(SET_COOKIE);
+        for cookie in cookies {
+            headers.append(SET_COOKIE, cookie);
         }
         for name in [LOCATION, CONTENT_LOCATION] {
             let url = headers.get(&name).and_then(|url| std::str::from_utf8(url.as_bytes()).ok());

@@ -33,9 +33,10 @@ pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A service with a connection limit up to this has few sockets, which its users outside the mesh need too. Its
-/// HTTP/1.1 connections have the shorter timeout.
+/// HTTP/1.1 connections have the shorter timeout, and a limited lifetime, so that even a busy one makes way.
 const FEW_SOCKETS_MAX: usize = 16;
 const IDLE_TIMEOUT_WITH_FEW_SOCKETS: Duration = Duration::from_millis(250);
+const LIFETIME_WITH_FEW_SOCKETS: Duration = Duration::from_secs(1);
 
 /// The maximum number of times that a request is resent after a pooled connection turned out to be closed.
 const RESENDS_MAX: usize = 2;
@@ -257,6 +258,9 @@ impl Drop for ConnectionLease {
             && let (Some(sender), Some(pool)) = (sender.take().filter(|sender| !sender.is_closed()), pool.upgrade())
         {
             let mut connections = pool.lock();
+            if connections.has_few_sockets && sender.opened.elapsed() >= LIFETIME_WITH_FEW_SOCKETS {
+                return;
+            }
             connections.idle.push((Instant::now(), sender));
             connections.returned.notify_waiters();
             connections.start_idle_connection_reaper(&pool);
@@ -356,6 +360,8 @@ impl Pool {
                 None => Ok((Box::pin(self.open_http2(to, limits)).await?, false)),
             };
         }
+        self.connections.lock().has_few_sockets =
+            self.reuse_limit.is_some() && limits.max_connections.is_some_and(|limit| limit <= FEW_SOCKETS_MAX);
         // With a connection limit, requests normally wait their turn in the limiter's queue. A request to a
         // per-client pool may take one of that pool's connections without waiting, because no other client could use it
         // anyway.
@@ -369,8 +375,6 @@ impl Pool {
         match available {
             ConnectionOrSlot::Connection(lease) => Ok((lease, true)),
             ConnectionOrSlot::Slot(slot) => {
-                self.connections.lock().has_few_sockets =
-                    self.reuse_limit.is_some() && limits.max_connections.is_some_and(|limit| limit <= FEW_SOCKETS_MAX);
                 let stream = hold_slot_until_closed(to.connect(limits.connect_timeout).await?, slot);
                 let sender = Box::pin(open_http1(stream)).await.map_err(|error| error.to_string())?;
                 Ok((ConnectionLease::Http1(Some(sender), Arc::downgrade(&self.connections)), false))

@@ -171,3 +171,8 @@ async fn the_only_socket_of_a_device_is_released_within_a_second() {
     sleep(SECOND).await;
     assert_eq!(service.pool.idle_count(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_only_socket_of_a_busy_device_is_released_every_second() {
+    assert_eq!(send_concurrently(KEEP_ALIVE_BEHAVIOR, Some(1), 25).await, (25, 3));
+}

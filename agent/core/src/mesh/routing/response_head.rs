@@ -149,9 +149,7 @@ impl RepairedResponseHead {
     /// HTTP/1.0 has no chunks, but devices send them. Their connections are not reused, as HTTP/1.0 has it.
     fn finish_framing(&mut self) -> Result<(), ResponseHeadError> {
         let is_outdated = self.is_chunked && self.bytes.starts_with(b"HTTP/1.0");
-        if (self.has_repaired_framing || is_outdated) && self.framing_headers > 1
-            || self.has_identity_encoding && self.is_chunked
-        {
+        if self.has_repaired_framing && self.framing_headers > 1 || self.has_identity_encoding && self.is_chunked {
             return Err(ResponseHeadError::AmbiguousFraming);
         }
         if is_outdated {

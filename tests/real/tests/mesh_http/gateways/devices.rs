@@ -35,6 +35,19 @@ fn serve_one_device_request(mut stream: TcpStream) -> io::Result<()> {
             return stream.write_all(b"no");
         }
         "/reject-unsized" => return stream.write_all(b"HTTP/1.0 413 Too Large\r\n\r\nno"),
+        "/reject-in-chunks" => {
+            let chunks = "1\r\nx\r\n".repeat(20);
+            write!(
+                stream,
+                "HTTP/1.1 413 Too Large\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}0\r\n\r\n"
+            )?;
+            return io::copy(&mut reader, &mut io::sink()).map(drop);
+        }
+        "/twice" => return stream.write_all(b"HTTP/1.0 200 OK\r\nContent-Length: 2, 2\r\n\r\nok"),
+        "/sized-chunks" => {
+            return stream.write_all(b"HTTP/1.0 200 OK\nContent-Length: 9\nTransfer-Encoding: chunked\n\n2\nok\n0\n\n");
+        }
+        "/app/ui/login" => "HTTP/1.1 200 OK\r\nSet-Cookie: id=1; Path=/app",
         "/identity" => "HTTP/1.1 200 OK\r\nTransfer-Encoding: identity",
         "/chunks" => return stream.write_all(b"HTTP/1.0 200 OK\nTransfer-Encoding: chunked\n\n2\nok\n0\n\n"),
         "/login" => "HTTP/1.1 200 OK\r\nSet-Cookie: path=/a; path=/admin; HttpOnly",
@@ -81,6 +94,7 @@ fn start_mesh_with_device() -> Mesh {
     for entry in [
         json!({"Kind": "service-router", "Name": "api", "Routes": [
             {"Match": {"HTTP": {"PathPrefix": "/camera/"}}, "Destination": {"PrefixRewrite": "/"}},
+            {"Match": {"HTTP": {"PathPrefix": "/ui/"}}, "Destination": {"PrefixRewrite": "/app/ui/"}},
             {"Match": {"HTTP": {"PathExact": "/start"}}, "Destination": {"PrefixRewrite": "/redirect"}},
         ]}),
         json!({"Kind": "terminating-gateway", "Name": "terminating-gateway", "Services": [{"Name": "external"}]}),
@@ -251,6 +265,7 @@ fn outdated_transfer_encodings_are_accepted_only_in_responses() {
         let send = |target: &str, headers: &str| mesh.send_to(port, target, headers, "").unwrap();
         assert!(send("GET /identity", "").text().starts_with("GET /identity"), "{port}");
         assert_eq!(send("GET /chunks", "").text(), "ok", "{port}");
+        assert_eq!(send("GET /sized-chunks", "").text(), "ok", "{port}");
         assert_eq!(send("PUT /", "Transfer-Encoding: identity\r\n").status, 400, "{port}");
     }
 }
@@ -269,4 +284,32 @@ fn a_stripped_route_prefix_is_restored_in_the_path_of_a_cookie() {
             "{path}"
         );
     }
+}
+
+/// Returns the head and body of the response that curl gets from the ingress gateway over HTTP/2.
+fn curl_over_http2(mesh: &Mesh, path: &str, flags: &[&str]) -> String {
+    let mut curl = Command::new("curl");
+    curl.args(["-sSi", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge"]).args(flags);
+    let url = format!("http://{}:{HTTP_GATEWAY_PORT}{path}", mesh.agent.address);
+    real::tools::expect_success(curl.arg(url).output().expect("curl is installed"))
+}
+
+#[test]
+fn a_cookie_above_the_rewritten_prefix_applies_to_both_paths() {
+    let printed = curl_over_http2(&start_mesh_with_device(), "/ui/login", &[]);
+    let cookies: Vec<_> = printed.lines().filter_map(|line| line.strip_prefix("set-cookie: ")).collect();
+    assert_eq!(cookies, ["id=1; Path=/app", "id=1; Path=/ui"]);
+}
+
+#[test]
+fn an_http2_client_gets_one_content_length() {
+    let printed = curl_over_http2(&start_mesh_with_device(), "/twice", &[]);
+    assert!(printed.contains("content-length: 2\r\n") && printed.ends_with("ok"), "{printed}");
+}
+
+#[test]
+fn a_rejection_of_many_chunks_is_complete_before_an_http2_client_sees_it() {
+    let printed =
+        curl_over_http2(&start_mesh_with_device(), "/reject-in-chunks", &["-HExpect: 100-continue", "-ddata"]);
+    assert!(printed.starts_with("HTTP/2 413") && printed.contains("content-length: 20\r\n"), "{printed}");
 }
