@@ -75,9 +75,9 @@ fn add_reported_state(api: &ServerApi, status: &mut DeliveryStatus) {
     let Some(head) = head.filter(|head| head.rollout.id == view.id && !view.phase.is_active()) else { return };
     let index = api.fleet.reports.site_index();
     (view.late_failure_count, view.late_failures) =
-        count_and_list_failed_sites(failures_after_rollout(&head.rollout, index.sites(SiteGroup::All)));
+        count_and_list_failed_sites(failures_after_rollout(&head.rollout, index.sites(SiteGroup::Suspect)));
     (view.undo_failure_count, view.undo_failures) =
-        count_and_list_failed_sites(failed_rollbacks(&head.rollout, index.sites(SiteGroup::All)));
+        count_and_list_failed_sites(failed_rollbacks(&head.rollout, index.sites(SiteGroup::Suspect)));
 }
 
 fn count_and_list_failed_sites(failures: Vec<PostRolloutFailure<'_>>) -> (usize, Vec<FailedSite>) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use agent_core::filter::Filter;
 use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::report::{Health, SiteOverview, SiteQuery, SiteStatus};
+use agent_core::fleet::report::{Health, SiteOverview, SiteQuery, SiteStatus, may_have_failed_after_rollout};
 use imbl::OrdMap;
 
 type SitesByName = OrdMap<Arc<str>, Arc<SiteOverview>>;
@@ -28,11 +28,21 @@ pub enum SiteGroup {
     Behind,
     /// The sites that are failing or report a problem, whether or not they are online.
     Troubled,
+    /// The sites that the status of a finished rollout may list as failed.
+    Suspect,
 }
 
 impl SiteGroup {
-    const ALL: [SiteGroup; 7] =
-        [Self::All, Self::Listed, Self::Online, Self::Offline, Self::Pending, Self::Behind, Self::Troubled];
+    const ALL: [SiteGroup; 8] = [
+        Self::All,
+        Self::Listed,
+        Self::Online,
+        Self::Offline,
+        Self::Pending,
+        Self::Behind,
+        Self::Troubled,
+        Self::Suspect,
+    ];
 
     fn contains(self, site: &SiteOverview) -> bool {
         match self {
@@ -42,6 +52,7 @@ impl SiteGroup {
             Self::Offline => site.status() == SiteStatus::Offline,
             Self::Pending => !site.record.pending.is_empty(),
             Self::Behind => site.is_behind_desired_revision(),
+            Self::Suspect => may_have_failed_after_rollout(site),
             Self::Troubled => {
                 site.health() == Health::Failing || site.report.as_ref().is_some_and(|it| !it.onsets.is_empty())
             }

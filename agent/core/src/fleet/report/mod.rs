@@ -44,7 +44,9 @@ pub use limit_summary::{ReportedLimits, ReportedLimitsCache, SitesWithSameLimits
 pub use limits::{InvalidReport, PROBLEMS_MAX, REPORT_BYTES_MAX, SERVICES_MAX};
 pub use listing::{ConnectionDetails, SiteOverview, SiteQuery, SiteStatus};
 pub use nodes::{NodeState, NodeStatus, NodeStatusMessage, NodeStatuses};
-pub use post_rollout_failure::{PostRolloutFailure, failed_rollbacks, failures_after_rollout};
+pub use post_rollout_failure::{
+    PostRolloutFailure, failed_rollbacks, failures_after_rollout, may_have_failed_after_rollout,
+};
 pub use stored::{FailureOnset, SavedReport, StoredReport};
 
 /// The type of component that a `Problem` is about. New variants must be appended at the end.

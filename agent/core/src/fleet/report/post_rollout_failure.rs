@@ -15,6 +15,16 @@ pub struct PostRolloutFailure<'a> {
     pub reason: String,
 }
 
+/// Whether [`failures_after_rollout`] or [`failed_rollbacks`] could list `site`, for any rollout.
+pub fn may_have_failed_after_rollout(site: &SiteOverview) -> bool {
+    site.report.as_ref().is_some_and(|StoredReport { report, attribution, .. }| {
+        report.rejected.is_some()
+            || !report.problems.is_empty()
+            || attribution.problems_of_failed_nodes(report).next().is_some()
+            || site.connection.is_none() && !report.details.can_revert
+    })
+}
+
 /// Lists the sites that have failed since `rollout` was completed. A site stays listed while it is offline. Earlier
 /// failures are omitted, because the rollout passed its health gates despite them.
 pub fn failures_after_rollout<'a>(

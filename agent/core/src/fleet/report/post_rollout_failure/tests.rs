@@ -38,7 +38,8 @@ fn failure_reason_of_site(site: SiteOverview) -> Option<String> {
     let stages =
         vec![Stage { scope: StageScope::Total(CountOrPercent::Count(1)), expected: 1, counts: Counts::default() }];
     let rollout = Rollout { to: 2, stages, changed_ms: 100 * MINUTE_MS, ..Rollout::default() };
-    failures_after_rollout(&rollout, &[site]).pop().map(|failure| failure.reason)
+    let suspects = Some(&site).filter(|site| may_have_failed_after_rollout(site));
+    failures_after_rollout(&rollout, suspects).pop().map(|failure| failure.reason)
 }
 
 fn failure_reason_from_reports(reports: &[(u64, Report)]) -> Option<String> {
