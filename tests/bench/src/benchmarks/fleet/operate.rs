@@ -62,6 +62,11 @@ const VALUE_QUERIES: &[Query] = &[
     ("UI: values of one site", &["/v1/sites/values/shop-0"], values::METRIC_NAME),
 ];
 
+/// Whether the response of the query with this label has the same size in any fleet.
+pub fn is_page_or_summary(label: &str) -> bool {
+    label == FLEET_SUMMARY_LABEL || label.starts_with("UI: ")
+}
+
 /// The CPU time that the hub uses for one operation, including the keepalives during the operation.
 pub const HUB_CPU_TIME: Metric = Metric { name: "hub's CPU", unit: "ms" };
 /// The WAN traffic per site in both directions, including IPv4 and UDP headers and the keepalives during the
