@@ -18,7 +18,7 @@ use tracing::{Instrument, info_span};
 
 use crate::Fleet;
 
-/// The minimum pause after a controller step that writes nothing. Each step examines every site, so the pause lets one
+/// The minimum pause after a controller step that decides nothing. Each step examines every site, so the pause lets one
 /// step handle many changes.
 const CONTROLLER_PAUSE_MIN: Duration = Duration::from_millis(200);
 
@@ -66,10 +66,14 @@ async fn drive_rollouts(fleet: &Arc<Fleet>, leader: Leader) {
             store_progress(fleet, &leader, &before, step.ops)
                 .instrument(info_span!("rollout", rollout = before.id))
                 .await;
-            continue;
+            if !step.only_shows_progress {
+                continue;
+            }
         }
         tokio::select! {
             biased;
+            // The write may have failed, and would then wake nobody.
+            () = std::future::ready(()), if step.only_shows_progress => {}
             () = probes.process_next_result(fleet, &mut controller) => {}
             () = &mut records => {}
             Ok(()) = sites.changed(), if before.phase == Phase::Running => {}

@@ -47,6 +47,8 @@ const WIDESPREAD_FAILURE_PERCENT_MIN: usize = 5;
 pub struct ControllerStep {
     /// The operations to write as one Raft command. If there are any, run the controller again after writing them.
     pub ops: Vec<DocumentOp>,
+    /// Whether `ops` only update the displayed progress, so that the next step is not urgent.
+    pub only_shows_progress: bool,
     /// The sites to ask for a new report. Pass each result to [`Controller::record_requested_report`].
     pub probes: Vec<ReportRequest>,
     /// When to run the controller again, unless the stored rollout or the state of a site changes earlier.
@@ -119,6 +121,7 @@ impl Controller {
                 step.deadline = step.deadline.into_iter().chain([self.next_progress_write]).min();
             } else {
                 (step.ops, self.next_progress_write) = (head.to_ops(), now + PROGRESS_WRITE_INTERVAL);
+                step.only_shows_progress = true;
             }
         }
         step
