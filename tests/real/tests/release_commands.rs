@@ -22,6 +22,7 @@ dist() (
   for plugin in ping.wasm ping.aarch64.cwasm ping.portable.cwasm script.wasm; do
     { echo $2 $plugin; head -c 5000 ../noise; } >common/usr/lib/lictor/plugins/$plugin
   done
+  install -D <(echo notices) common/usr/share/doc/lictor/copyright
   tar -czf lictor-$2-aarch64-support.tar.gz common && rm -r common
   touch lictor-$2-aarch64-unknown-linux-musl-edge.spdx.json
   sha256sum lictor-* >SHA256SUMS
@@ -50,8 +51,8 @@ fn a_release_includes_plugins_and_deltas() {
     assert_eq!((manifest.name.as_str(), manifest.version.as_str()), ("r3", "0.8.2-rc.1"));
     assert!(manifest.sequence > 1_767_225_600);
     let plugins = |platform: &str| manifest.builds[platform].plugins.keys().map(String::as_str).collect::<Vec<_>>();
-    assert_eq!(plugins("aarch64-edge"), ["ping.aarch64.cwasm"]);
-    assert_eq!(plugins("aarch64-full"), ["ping.aarch64.cwasm", "script.wasm"]);
+    assert_eq!(plugins("aarch64-edge"), ["NOTICES.txt", "ping.aarch64.cwasm"]);
+    assert_eq!(plugins("aarch64-full"), ["NOTICES.txt", "ping.aarch64.cwasm", "script.wasm"]);
     assert!(plugins("x86_64-full").is_empty());
     let edge =
         |start: &str| BlobRef::of(&fs::read(shell.path(&format!("{start}-aarch64-unknown-linux-musl-edge"))).unwrap());
@@ -68,6 +69,21 @@ fn a_release_includes_plugins_and_deltas() {
     let has_small_delta = |file: &ReleaseFile| file.smallest_package(|_| true).unwrap().blob.size < 1000;
     assert!(manifest.files().all(has_small_delta), "{manifest:?}");
     assert!(shell.run_ok("lictor release show out/r3").contains("All files are intact."));
+}
+
+#[test]
+fn a_release_includes_only_the_selected_plugins() {
+    let shell = TempDirShell::with_release_key();
+    shell.run_ok("dist a 0.8.1; rm a/*x86_64*");
+    for (selection, expected) in [("ping", &["NOTICES.txt", "ping.aarch64.cwasm"][..]), ("none", &["NOTICES.txt"])] {
+        let printed = shell
+            .run_ok(&format!("lictor release create -key=release.key -binaries=a -plugins={selection} {selection}"));
+        assert!(!printed.contains("Warning"), "{printed}");
+        let builds = read_release(&shell.path(selection)).manifest.builds;
+        for platform in ["aarch64-edge", "aarch64-full"] {
+            assert_eq!(builds[platform].plugins.keys().map(String::as_str).collect::<Vec<_>>(), expected);
+        }
+    }
 }
 
 #[test]
@@ -119,6 +135,11 @@ fn release_create_writes_nothing_if_its_input_is_invalid() {
         ("-binaries=unlisted", "is not listed in SHA256SUMS"),
         ("-binaries=truncated", "could not unpack"),
         ("-binaries=good -base=empty", "has no lictor binary"),
+        ("-binaries=good -plugins=ping,script", "no plugin \"script\" for aarch64-edge: choose from ping"),
+        ("-binaries=good -plugins=ping", "for x86_64-full: add its support archive"),
+        ("-binaries=good -plugins=", "must be all, none, or a list"),
+        ("-binaries=good -plugins=none -plugins=ping", "must be all, none, or a list"),
+        ("-config=a.hcl -plugins=ping", "-plugins requires -binaries"),
         ("-config=bad.hcl", "no_such_key"),
         ("-config=a.hcl -key=a.hcl", "`lictor release keygen`"),
         ("-config=a.hcl -trust=release.key", "-trust: a release key must be"),

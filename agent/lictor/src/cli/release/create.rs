@@ -13,6 +13,7 @@ use agent_daemon::{config, release_package};
 use agent_runtime::env::{Clock, SystemClock};
 
 use super::dist::{Distribution, read_text};
+use super::plugin_selection::PluginSelection;
 use super::{ContentStore, directory, show, warn};
 use crate::cli::plugin::sign::read_signing_key;
 use crate::cli::plugin::single_argument;
@@ -76,9 +77,13 @@ fn build_manifest(run: &mut Invocation, out: &str, contents: &mut ContentStore) 
     if !flags.is_set("binaries") && !flags.is_set("config") {
         return Err(Failure::new("the release would be empty: specify -binaries, -config, or both"));
     }
+    if flags.is_set("plugins") && !flags.is_set("binaries") {
+        return Err(Failure::new("-plugins requires -binaries"));
+    }
+    let plugins = PluginSelection::parse(flags.all("plugins"))?;
     let directory_name = Path::new(out).file_name().unwrap_or_default().to_string_lossy();
     let trusted_keys: Result<Vec<ReleaseKey>, _> = flags.all("trust").iter().map(|key| key.parse()).collect();
-    let dist = flags.last("binaries").map(|path| Distribution::read(path, contents)).transpose()?;
+    let dist = flags.last("binaries").map(|path| Distribution::read(path, &plugins, contents)).transpose()?;
     let Distribution { version, builds, warnings } = dist.unwrap_or_default();
     let manifest = Manifest {
         name: flags.last("name").unwrap_or(&directory_name).to_owned(),
@@ -129,7 +134,7 @@ fn read_base_builds(path: &str, manifest: &Manifest, contents: &mut ContentStore
         builds
     };
     if !directory::is_release(path) {
-        return Ok(shared(Distribution::read(path, contents)?.builds));
+        return Ok(shared(Distribution::read(path, &PluginSelection::All, contents)?.builds));
     }
     let earlier = directory::read_release(path)?.manifest;
     if earlier.sequence >= manifest.sequence {

@@ -12,6 +12,7 @@ use agent_daemon::release_package::elf_architecture;
 use flate2::read::GzDecoder;
 
 use super::ContentStore;
+use super::plugin_selection::PluginSelection;
 use crate::cli::plugin::read_bounded_file;
 
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
@@ -20,6 +21,13 @@ const CHECKSUMS_BYTES_MAX: u64 = 1 << 20;
 
 /// The directory of the bundled plugins in a support archive.
 const PLUGIN_PREFIX: &str = "common/usr/lib/lictor/plugins/";
+
+/// The license notices in a support archive.
+const NOTICES_PATH: &str = "common/usr/share/doc/lictor/copyright";
+
+/// The name of the license notices in a release. They are listed with the plugins, because every version of the agent
+/// installs those files.
+pub(super) const NOTICES_FILE: &str = "NOTICES.txt";
 
 /// The builds of one lictor version. Their files are not packed yet, so each `ReleaseFile` has an empty list of
 /// packages.
@@ -56,8 +64,12 @@ impl<'a> BinaryName<'a> {
 }
 
 impl Distribution {
-    /// Reads the binaries of `directory` and their plugins into `contents`.
-    pub(super) fn read(directory: &str, contents: &mut ContentStore) -> Result<Distribution, Failure> {
+    /// Reads the binaries of `directory` and the selected plugins into `contents`.
+    pub(super) fn read(
+        directory: &str,
+        selection: &PluginSelection,
+        contents: &mut ContentStore,
+    ) -> Result<Distribution, Failure> {
         let source = DownloadDirectory::open(directory)?;
         let binaries: Vec<BinaryName> = source.names.iter().filter_map(|name| BinaryName::parse(name)).collect();
         let Some(first) = binaries.first() else {
@@ -73,7 +85,7 @@ impl Distribution {
             )));
         }
         let mut dist = Distribution { version: first.version.to_owned(), ..Distribution::default() };
-        binaries.iter().try_for_each(|binary| dist.add_build(&source, binary, contents))?;
+        binaries.iter().try_for_each(|binary| dist.add_build(&source, binary, selection, contents))?;
         Ok(dist)
     }
 
@@ -81,6 +93,7 @@ impl Distribution {
         &mut self,
         source: &DownloadDirectory,
         name: &BinaryName,
+        selection: &PluginSelection,
         contents: &mut ContentStore,
     ) -> Result<(), Failure> {
         let BinaryName { file, version, architecture, flavor } = *name;
@@ -96,16 +109,24 @@ impl Distribution {
         } else {
             self.warnings.push(format!("the release has no plugins for {platform}, because {archive} is missing"));
         }
-        let (mut plugins, mut included) = (BTreeMap::new(), BTreeSet::new());
+        let (mut plugins, mut loadable) = (BTreeMap::new(), BTreeSet::new());
         for suffix in name.plugin_file_suffixes() {
             for (file, bytes) in &available {
-                if file.strip_suffix(&suffix).is_some_and(|plugin| included.insert(plugin)) {
+                if file
+                    .strip_suffix(&suffix)
+                    .is_some_and(|plugin| loadable.insert(plugin) && selection.includes(plugin))
+                {
                     plugins.insert(file.clone(), contents.insert_file(bytes.clone()));
                 }
             }
         }
+        selection.check_available(&platform, &loadable)?;
+        if let Some(notices) = available.get(NOTICES_FILE) {
+            plugins.insert(NOTICES_FILE.to_owned(), contents.insert_file(notices.clone()));
+        }
         let components = available.keys().filter_map(|file| file.strip_suffix(".wasm"));
-        let omitted = components.filter(|plugin| !included.contains(plugin)).collect::<Vec<_>>().join(", ");
+        let omitted = components.filter(|plugin| selection.includes(plugin) && !loadable.contains(plugin));
+        let omitted = omitted.collect::<Vec<_>>().join(", ");
         if !omitted.is_empty() {
             self.warnings.push(format!("{platform} lacks the plugins that {archive} has not precompiled: {omitted}"));
         }
@@ -156,7 +177,7 @@ pub(super) fn read_text(path: &str, bytes_max: u64) -> Result<String, Failure> {
     Ok(decoded.into_owned())
 }
 
-/// Returns the plugin files in a `lictor-VERSION-ARCH-support.tar.gz` archive, keyed by file name.
+/// Returns the plugin files and license notices in a `lictor-VERSION-ARCH-support.tar.gz` archive, keyed by file name.
 fn read_plugins(compressed: &[u8]) -> io::Result<BTreeMap<String, Vec<u8>>> {
     // Read the stream to its end, because the gzip checksum is verified only there.
     let mut unpacked = Vec::new();
@@ -167,7 +188,8 @@ fn read_plugins(compressed: &[u8]) -> io::Result<BTreeMap<String, Vec<u8>>> {
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        if let Some(name) = path.strip_prefix(PLUGIN_PREFIX).filter(|_| entry.header().entry_type().is_file()) {
+        let name = if path == NOTICES_PATH { Some(NOTICES_FILE) } else { path.strip_prefix(PLUGIN_PREFIX) };
+        if let Some(name) = name.filter(|_| entry.header().entry_type().is_file()) {
             let mut bytes = Vec::new();
             entry.read_to_end(&mut bytes)?;
             plugins.insert(name.to_owned(), bytes);

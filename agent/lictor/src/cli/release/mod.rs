@@ -6,6 +6,7 @@
 mod create;
 mod directory;
 mod dist;
+mod plugin_selection;
 mod show;
 
 use std::collections::BTreeMap;
@@ -70,6 +71,12 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("key", "file", "A private key from `release keygen`. Required. May be repeated.")
                 .repeated(),
             FlagSpec::value("name", "string", "The name of the release. The default is the name of DIRECTORY."),
+            FlagSpec::value(
+                "plugins",
+                "names",
+                "The bundled plugins to include: comma-separated names, none, or all (the default). May be repeated.",
+            )
+            .repeated(),
             FlagSpec::uint("sequence", "The sequence number. The default is the Unix time in seconds."),
             FlagSpec::value(
                 "sites",

@@ -9,6 +9,7 @@ use agent_core::fleet::release::{Manifest, ReleaseFile, ReleaseKey};
 use serde_json::json;
 
 use super::directory;
+use super::dist::NOTICES_FILE;
 use crate::cli::plugin::single_argument;
 
 pub(super) fn show(run: &mut Invocation) -> Result<(), Failure> {
@@ -48,7 +49,8 @@ pub(super) fn summary(manifest: &Manifest, signers: &[String]) -> String {
     rows.extend(trusted_keys.iter().map(|key| ("Rotates to", key.to_string())));
     for (platform, build) in builds {
         let files: Vec<&ReleaseFile> = build.plugins.values().chain([&build.binary]).collect();
-        let plugins = format!("{} plugin{}", build.plugins.len(), if build.plugins.len() == 1 { "" } else { "s" });
+        let count = build.plugins.keys().filter(|file| *file != NOTICES_FILE).count();
+        let plugins = format!("{count} plugin{}", if count == 1 { "" } else { "s" });
         rows.push((platform.as_str(), format!("{plugins}, {}", format_sizes(&files))));
     }
     rows.extend(config.iter().map(|fragment| ("Fragment", format_sizes(&[fragment]))));
