@@ -34,17 +34,27 @@ IDLE_SAMPLES = 15
 
 
 class Appliance:
-    def __init__(self, site: Site, distribution: Path, digests: dict[str, str], pages: str, seed: int) -> None:
-        """`digests` has those of the `old` binary, which is in `distribution`, and of the `new` one."""
-        self.site, self.distribution, self.digests = site, distribution, digests
-        self.machine = Machine(pages, memory_mib=128, disk_mib=256, package=None, seed=seed, firmware=self._install)
+    def __init__(
+        self,
+        site: Site,
+        distribution: Path,
+        digests: dict[str, str],
+        pages: str,
+        seed: int,
+        disk_mib: int = 256,
+        install_flags: tuple[str, ...] = (),
+    ) -> None:
+        """`digests` has those of the `old` binary, which is in `distribution`, and of the later ones."""
+        self.site, self.distribution, self.digests, self.install_flags = site, distribution, digests, install_flags
+        self.machine = Machine(pages, memory_mib=128, disk_mib=disk_mib, package=None, seed=seed, firmware=self._install)
         self.keys: dict[str, str] = {}
         self.positions: deque[int] = deque(maxlen=REWIND_POLLS)
         self.boot_times_s: list[float] = []
 
     def _install(self, root: Path) -> None:
         flavor = find_binary(self.distribution).name.rpartition("-")[2]
-        run("sh", str(self.distribution / "install.sh"), f"--root={root}", "--arch=aarch64", f"--flavor={flavor}")
+        flags = (f"--root={root}", "--arch=aarch64", f"--flavor={flavor}", *self.install_flags)
+        run("sh", str(self.distribution / "install.sh"), *flags)
         (root / "etc/lictor.d/shop.json").write_text(json.dumps(self.site.config))
         (root / "etc/lictor.d/shop.json").chmod(0o644)
         units = root / "etc/systemd/system"

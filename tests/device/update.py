@@ -1,5 +1,6 @@
 """One rollout of a release to the device. It ends with the release confirmed, or with the device's return."""
 
+import re
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -8,7 +9,7 @@ from enum import IntEnum
 from appliance import Appliance
 from lab import LICTOR, http, run, until
 from probe import Sample
-from releases import VERSIONS, Releases
+from releases import FleetDirectory
 from shop import HUB
 
 ROLLOUT = f"http://{HUB}:8500/v1/fleet/rollout"
@@ -35,9 +36,10 @@ class TrialEndedError(Exception):
 
 
 class Update:
-    def __init__(self, device: Appliance, releases: Releases, name: str, is_kept: bool, timeout_s: int) -> None:
+    def __init__(self, device: Appliance, releases: FleetDirectory, name: str, is_kept: bool, timeout_s: int) -> None:
         """Starts the rollout. Unless the release `is_kept`, the rollout waits at its gate for `undo`."""
         self.device, self.name, self.is_kept, self.timeout_s = device, name, is_kept, timeout_s
+        self.versions = releases.versions
         self.is_undone = self.has_had_trial = self.has_halted = False
         # The samples of the current boot.
         self.samples: dict[Phase, list[Sample]] = defaultdict(list)
@@ -81,7 +83,7 @@ class Update:
         self._wait("the deletion of unused releases", lambda: not device.probe.latest.unconfirmed_directories())
         name = device.probe.latest.confirmed("Name")
         until(f"the member tag release={name}", lambda: device.release_tag() == name)
-        assert device.running_version() == VERSIONS.get(name, "old"), f"the release {name!r} runs the wrong binary"
+        assert device.running_version() == self.versions.get(name, "old"), f"the release {name!r} runs the wrong binary"
         device.expect_keys()
 
     def _wait(self, what: str, is_done: Callable[[], bool]) -> None:
@@ -128,6 +130,8 @@ class Update:
         rollout = http("GET", ROLLOUT)["Rollout"]
         if rollout["Phase"] != "halted":
             return
+        shortage = re.search(r"needs \d+ MiB free, and has \d+ MiB", str(http("GET", f"http://{HUB}:8500/v1/site/shop")))
+        assert not shortage, f"the release {self.name} {shortage[0]}"
         if not self.has_halted:
             self.has_halted = True
             print(f"  note: the gate has halted the rollout: {rollout['Failure']}", flush=True)
