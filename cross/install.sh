@@ -230,7 +230,8 @@ unpack_release() {
   support=lictor-$version-$architecture-support.tar.gz
   fetch_verified "$support"
   attempt "read $support" tar -tzf "$work/$support"
-  select_files "$output"
+  listing=$output
+  select_files "$listing"
   # shellcheck disable=SC2086 # Each word is a path.
   attempt "unpack $support in $root/usr" tar -xzf "$work/$support" -C "$work" $selected
   # The binary takes the archive's space, so the installation needs no more space than its result.
@@ -357,12 +358,14 @@ set_owners() {
 
 # Removes only files that this script has installed. Runs before their record is replaced, so that it can be repeated.
 remove_unselected_plugins() {
-  [ -f $FILE_RECORD ] || return 0
-  while read -r path; do
+  [ -f $FLAVOR_RECORD ] || return 0
+  # The script of 0.8 kept no record, and installed every plugin.
+  previous=$(cat $FILE_RECORD 2>/dev/null || echo "$listing" | sed 's|^common/|./|')
+  for path in $previous; do
     case $path in
-    ./"$PLUGINS"/*) echo "$files" | grep -qxF "$path" || attempt "remove $root/${path#./}" rm -f "$path" ;;
+    ./"$PLUGINS"/?*) echo "$files" | grep -qxF "$path" || attempt "remove $root/${path#./}" rm -f "$path" ;;
     esac
-  done <$FILE_RECORD
+  done
 }
 
 commit() {

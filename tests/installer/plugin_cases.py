@@ -23,6 +23,14 @@ class Plugins(Case):
                 self.succeeds(install(*arguments))
                 self.assertEqual(self.installed(), expected | {"own.wasm"}, arguments)
 
+    def test_the_plugins_of_an_installation_without_a_file_record_are_removed(self) -> None:
+        self.succeeds(self.into_image("--flavor=full"))
+        self.root.write(f"{DIRECTORY}/own.wasm", "mine")
+        for record in ("files", "selected-plugins"):
+            (self.root.path / "usr/lib/lictor" / record).unlink()
+        self.succeeds(self.into_image("--flavor=edge", "--plugins=ping"))
+        self.assertEqual(self.installed(), {PING, "own.wasm"})
+
     def test_omitted_plugins_need_no_space_during_the_installation(self) -> None:
         write(self.directory / "plugins/large.wasm", "#" * 4_000_000)
         release = Release(self.directory)
