@@ -302,6 +302,13 @@ upgrade OLD *OPTIONS:
         tests/fleet/upgrade.py "{{OLD}}" "${LICTOR:-${CARGO_TARGET_DIR:-target}/debug/lictor}" "$order" {{OPTIONS}}; \
     done
 
+# Upgrade a secured federation from the binary OLD, in both orders. LICTOR=path skips the build. Needs root.
+upgrade-federation OLD *OPTIONS:
+    [ -n "${LICTOR:-}" ] || cargo build --workspace --bin lictor --quiet
+    for order in primary-first secondaries-first; do \
+        tests/fleet/upgrade_federation.py "$1" "${LICTOR:-${CARGO_TARGET_DIR:-target}/debug/lictor}" "$order" "${@:2}"; \
+    done
+
 # Run a secured hub and 30 sites for MINUTES, with a fault every minute. LICTOR=path skips the build. Needs root.
 soak MINUTES="60" *OPTIONS:
     tests/fleet/soak.py "${LICTOR:-$(cross/binary "$(uname -m)" full)}" {{MINUTES}} {{OPTIONS}}

@@ -28,15 +28,16 @@ class Ledger:
     whose outcome is unknown may or may not appear. Check-and-set keeps such a write from replacing a later one.
     """
 
-    def __init__(self, agent, name, keys, value_bytes=8):
-        self.agent, self.value_bytes = agent, value_bytes
+    def __init__(self, agent, name, keys, value_bytes=8, datacenter=None):
+        self.agent, self.value_bytes, self.datacenter = agent, value_bytes, datacenter or agent.datacenter
         self.permitted = {f"load/{agent.name}/{name}/{number}": {None} for number in range(keys)}
         self.turn = itertools.cycle(self.permitted)
         self.acknowledged, self.losses = 0, []
 
     def read(self, key, reader):
         """Verifies the key at any agent of the datacenter, and returns its index."""
-        status, body = reader.request("GET", f"/v1/kv/{key}?consistent", token=reader.datacenter.tokens["app"])
+        path = f"/v1/kv/{key}?consistent&dc={self.datacenter.name}"
+        status, body = reader.request("GET", path, token=reader.datacenter.tokens["app"])
         expect(status in (200, 404), f"read: {status} {body[:200].decode(errors='replace')}")
         entry = json.loads(body)[0] if status == 200 else None
         value = entry and base64.b64decode(entry["Value"] or "")
@@ -51,7 +52,8 @@ class Ledger:
         index = self.read(key, self.agent)
         value = b"%d:%s" % (self.acknowledged, base64.b64encode(os.urandom(self.value_bytes * 3 // 4)))
         self.permitted[key].add(value)
-        is_written = self.agent.api("PUT", f"kv/{key}?cas={index}", value, self.agent.datacenter.tokens["app"])
+        path = f"kv/{key}?cas={index}&dc={self.datacenter.name}"
+        is_written = self.agent.api("PUT", path, value, self.agent.datacenter.tokens["app"])
         expect(is_written, f"check-and-set of {key} at index {index} was rejected")
         self.permitted[key] = {value}
         self.acknowledged += 1
@@ -59,7 +61,7 @@ class Ledger:
 
     def verify_all(self):
         """Reads every key at every server, each of which answers from its own copy."""
-        for server in self.agent.datacenter.servers:
+        for server in self.datacenter.servers:
             for key in self.permitted:
                 wait_for(f"a read of {key}", functools.partial(self.read, key, server))
 
