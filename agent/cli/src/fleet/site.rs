@@ -75,7 +75,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Disconnects a site, and rejects its future connections.\n\
                 If the site is online, prints a warning, and asks first on a terminal.\n\
             With -fingerprint, rejects one device that is waiting for approval instead.\n\
-            With -node, removes one client agent of the site for good, and revokes its certificate.\n\
+            With -node, removes one client agent of the site, and revokes its certificate.\n\
             To make a site leave its hub, run this command on the site and pass the hub's name.\n\
             For a federated datacenter, see `operator datacenter remove`.",
         examples: &["site remove shop-17", "site remove -node=till-2 shop-17"],

@@ -17,8 +17,9 @@ use crate::release::handover::Handover;
 /// The directory in which packages and images install the plugins.
 const SYSTEM_DIRECTORY: &str = "/usr/lib/lictor/plugins";
 
-/// How a user of a source build gets the plugins.
-pub const INSTALL_ADVICE: &str = "check the name, run cross/plugins in lictor's source directory";
+/// How to get a bundled plugin that is missing.
+pub const INSTALL_ADVICE: &str = "check the name, add it with `install.sh --plugins` or `lictor release create -plugins` \
+    (for a source build, run cross/plugins)";
 
 /// Returns the default of `plugin_dir`. On a host without the system's directory, that is the directory in which
 /// `cross/plugins` has installed the user's own plugins.
