@@ -62,6 +62,12 @@ clean_up() {
   for path in $new_directories; do rmdir "$path" 2>/dev/null || true; done
 }
 
+# The files that a power cut has left would take the space that this run needs. A failure shows at the first write.
+remove_interrupted_run() {
+  rm -rf usr/.lictor-install.* usr/bin/lictor$PENDING usr/lib/lictor/*"$PENDING" "${PLUGINS:?}"/*"$PENDING" \
+    usr/share/doc/lictor/*"$PENDING" 2>/dev/null || true
+}
+
 parse_arguments() {
   release='' root='' architecture='' flavor='' plugins='' uninstalls=''
   for argument; do
@@ -168,8 +174,10 @@ fetch() { # NAME
   esac
 }
 
+listed_checksum() { awk -v name="$1" '$2 == name { print $1 }' "$work/SHA256SUMS"; }
+
 fetch_verified() { # NAME
-  expected=$(awk -v name="$1" '$2 == name { print $1 }' "$work/SHA256SUMS")
+  expected=$(listed_checksum "$1")
   [ -n "$expected" ] || fail "the release in $origin is incomplete: SHA256SUMS does not list $1"
   fetch "$1"
   actual=$(sha256sum <"$work/$1")
@@ -224,6 +232,18 @@ select_files() { # ARCHIVE_LISTING
   done
 }
 
+# A change of the plugins needs neither the download nor the space for a second binary.
+fetch_binary_if_changed() {
+  if [ -f usr/bin/lictor ] && [ -x usr/bin/lictor ] && [ ! -L usr/bin/lictor ]; then
+    actual=$(sha256sum <usr/bin/lictor) || actual=unreadable
+    [ "${actual%% *}" != "$(listed_checksum "$binary")" ] || return 0
+  fi
+  fetch_verified "$binary"
+  chmod 755 "$work/$binary"
+  [ -n "$root" ] || attempt "run $binary on this host" "$work/$binary" version
+  attempt "write to $root/usr" mv "$work/$binary" "$work/common/usr/bin/lictor"
+}
+
 # Assembles the files to install in $work/common and $work/$init.
 unpack_release() {
   binary=lictor-$version-$architecture-unknown-linux-musl-$flavor
@@ -236,14 +256,12 @@ unpack_release() {
   attempt "unpack $support in $root/usr" tar -xzf "$work/$support" -C "$work" $selected
   # The binary takes the archive's space, so the installation needs no more space than its result.
   rm "$work/$support"
-  fetch_verified "$binary"
-  chmod 755 "$work/$binary"
-  [ -n "$root" ] || attempt "run $binary on this host" "$work/$binary" version
   attempt "write to $root/usr" mkdir -p "$work/common/usr/bin" "$work/common/$PLUGINS" "$work/$init"
-  attempt "write to $root/usr" mv "$work/$binary" "$work/common/usr/bin/lictor"
+  fetch_binary_if_changed
   attempt "write to $root/usr" append_line "$flavor" "$work/common/$FLAVOR_RECORD"
   attempt "write to $root/usr" append_line "$plugins" "$work/common/$PLUGIN_RECORD"
-  files=$(for tree in common "$init"; do (cd "$work/$tree" && find . ! -type d); done | sort)
+  files=$(for tree in common "$init"; do (cd "$work/$tree" && find . ! -type d); done)
+  files=$(printf '%s\n' "$files" ./usr/bin/lictor | sort -u)
   attempt "write to $root/usr" append_line "$files" "$work/common/$FILE_RECORD"
 }
 
@@ -356,11 +374,11 @@ set_owners() {
   chmod 700 $data
 }
 
-# Removes only files that this script has installed. Runs before their record is replaced, so that it can be repeated.
+# Removes only bundled plugins. Runs before their record is replaced, so that it can be repeated.
 remove_unselected_plugins() {
   [ -f $FLAVOR_RECORD ] || return 0
   # The script of 0.8 kept no record, and installed every plugin.
-  previous=$(cat $FILE_RECORD 2>/dev/null || echo "$listing" | sed 's|^common/|./|')
+  previous=$(cat $FILE_RECORD 2>/dev/null || true; echo "$listing" | sed 's|^common/|./|')
   for path in $previous; do
     case $path in
     ./"$PLUGINS"/?*) echo "$files" | grep -qxF "$path" || attempt "remove $root/${path#./}" rm -f "$path" ;;
@@ -461,6 +479,7 @@ main() {
   for tool in awk gzip sha256sum tar; do has $tool || fail "installing requires $tool"; done
   reject_package
   detect_init_system
+  remove_interrupted_run
   if [ -n "$uninstalls" ]; then
     uninstall
     return
@@ -468,9 +487,8 @@ main() {
 
   trap clean_up EXIT
   trap 'exit 1' HUP INT TERM
-  # Small hosts keep /tmp in memory. A power cut may have left the directory of an earlier run.
+  # Small hosts keep /tmp in memory.
   create_directory usr
-  rm -rf usr/.lictor-install.*
   attempt "write to $root/usr" mktemp -d usr/.lictor-install.XXXXXX
   work=$output
   fetch SHA256SUMS

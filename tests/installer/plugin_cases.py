@@ -31,6 +31,28 @@ class Plugins(Case):
         self.succeeds(self.into_image("--flavor=edge", "--plugins=ping"))
         self.assertEqual(self.installed(), {PING, "own.wasm"})
 
+    def test_unselected_plugins_are_removed_after_a_rollback(self) -> None:
+        self.succeeds(self.into_image("--flavor=edge", "--plugins=ping"))
+        self.root.write(f"{DIRECTORY}/{HTTP_JSON}", "installed by an older script")
+        self.succeeds(self.into_image())
+        self.assertEqual(self.installed(), {PING})
+
+    def test_the_files_of_an_interrupted_run_are_removed(self) -> None:
+        self.succeeds(self.into_image("--plugins=none"))
+        for arguments in ([], ["--uninstall"]):
+            for path in ("usr/bin/lictor", f"{DIRECTORY}/{PING}"):
+                self.root.write(f"{path}.lictor-new", "left by a power cut")
+            self.succeeds(self.into_image(*arguments))
+            self.assertEqual(list(self.root.path.rglob("*.lictor-new")), [], arguments)
+
+    def test_another_selection_does_not_fetch_the_binary_again(self) -> None:
+        self.succeeds(self.on_host("--flavor=full"))
+        self.release.binary().unlink()
+        self.succeeds(self.on_host("--plugins=none"))
+        self.assertEqual(self.installed(), set())
+        self.succeeds(self.on_host("--uninstall"))
+        self.assertFalse((self.root.path / "usr/bin/lictor").exists())
+
     def test_omitted_plugins_need_no_space_during_the_installation(self) -> None:
         write(self.directory / "plugins/large.wasm", "#" * 4_000_000)
         release = Release(self.directory)
