@@ -88,7 +88,7 @@ def substitute_texts(crate: Crate, crates: dict[str, Crate]) -> list[str]:
 def crate_notices(purl: str, crates: dict[str, Crate]) -> Iterator[Notice]:
     crate = crates[purl]
     for text in crate.license_texts() or substitute_texts(crate, crates):
-        names_holder = re.search(r"(?m)^\W*Copyright (?![\[{])", text)
+        names_holder = re.search(r"(?m)^\W*Copyright (?![\[{<])", text)
         remarks = [f"by {', '.join(crate.authors)}"] if crate.authors and not names_holder else []
         if "MPL" in crate.expression:
             if not crate.repository:

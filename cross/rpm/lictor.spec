@@ -3,7 +3,7 @@ Name: lictor
 Version: %{of_release}
 Release: 1
 Summary: Consul-compatible agent for the edge
-License: Apache-2.0
+License: %{licenses}
 Requires(pre): shadow-utils
 Recommends: ca-certificates
 # The binary is built, stripped and checked already.
