@@ -195,7 +195,7 @@ impl From<FetchError> for SourceError {
 
 fn variant_error_message(error: VariantError, component: &Digest, platform: &Platform) -> String {
     match error {
-        VariantError::Missing => format!("{NO_COMPILER_MESSAGE}, and {}", missing_variant_message(component, platform)),
+        VariantError::Missing => format!("{}; {NO_COMPILER_MESSAGE}", missing_variant_message(component, platform)),
         VariantError::Untrusted(SignatureError::Unknown(key)) => format!(
             "this agent needs the precompiled variant of the plugin, which is native code and must be signed by a key \
              in plugin_trust: add the signing key {} to plugin_trust and restart the agent, or push the plugin with a \
@@ -206,14 +206,14 @@ fn variant_error_message(error: VariantError, component: &Digest, platform: &Pla
     }
 }
 
-/// Returns the error message for a plugin version that has no precompiled build for `platform`. The message includes
-/// the remedy.
+/// Returns the error message for a plugin version that has no precompiled build for `platform`. The remedy precedes
+/// the details, because a site reports only the start of a message to its hub.
 pub(super) fn missing_variant_message(component: &Digest, platform: &Platform) -> String {
     format!(
-        "version {component} has no precompiled variant for {} and WebAssembly engine {}: run `lictor plugin push \
-         -variants-only -key KEY FILE` with the full binary of lictor {}",
+        "the plugin has no precompiled variant for {}: run `lictor plugin push -variants-only -key KEY FILE` with the \
+         full binary of lictor {} (WebAssembly engine {}, plugin version {component})",
         platform.architecture,
-        platform.engine,
-        env!("CARGO_PKG_VERSION")
+        env!("CARGO_PKG_VERSION"),
+        platform.engine
     )
 }

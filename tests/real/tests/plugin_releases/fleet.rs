@@ -63,7 +63,7 @@ fn an_edge_agent_runs_a_plugin_only_once_it_is_precompiled_and_signed_by_a_trust
     let (good, (foreign_key, _)) = (site.write_working_version(1), site.keygen("foreign.key"));
 
     assert!(site.run(&["plugin", "push", &good]).contains("If the cluster has edge agents, push again with -key"));
-    wait_for_plugin_status(&edge, "/SourceError", &format!("has no precompiled variant for {ARCH}"));
+    wait_for_plugin_status(&edge, "/SourceError", &format!("has no precompiled variant for {ARCH}: run `lictor"));
     site.run(&["plugin", "push", &good, "-variants-only", "-target=portable", "-key", &foreign_key]);
     wait_for_plugin_status(&edge, "/SourceError", "must be signed by a key in plugin_trust: add the signing key");
     assert!(files_in(&site.path("edge/plugins/files")).is_empty());
@@ -208,9 +208,8 @@ fn the_validate_command_warns_about_an_unloadable_plugin() {
     wait_for_plugin_status(&edge, "/SourceError", "has no precompiled variant");
 
     let warnings = validate(&config);
-    let expected =
-        format!("version {} has no precompiled variant for {ARCH} and WebAssembly engine", sha256_of_file(&good));
-    assert!(warnings.contains(&expected) && warnings.contains("plugin push -variants-only"), "{warnings}");
+    let expected = format!("has no precompiled variant for {ARCH}: run `lictor plugin push -variants-only");
+    assert!(warnings.contains(&expected) && warnings.contains(&sha256_of_file(&good)), "{warnings}");
     site.push(&good);
     wait_until_running(&edge, &good);
     assert_eq!(validate(&config), "Configuration is valid!\n");
