@@ -52,6 +52,7 @@ struct TimeProber {
     node: Node,
     time: WallClock,
     started_ms: u64,
+    last_value: Mutex<u64>,
     taken: Measurements,
 }
 
@@ -61,7 +62,10 @@ impl Prober for TimeProber {
     }
 
     fn latest_metrics(&self, is_registered: &dyn Fn(&str) -> bool) -> Vec<PluginMetric> {
-        let now_ms = self.time.wall_ms();
+        // A retry and the next regular measurement can fall into one simulation step. They are not duplicates.
+        let mut last_value = self.last_value.lock().expect("no holder panics");
+        let now_ms = self.time.wall_ms().max(*last_value + 1);
+        *last_value = now_ms;
         if is_registered(CHECK_ID_WITH_METRICS) && now_ms > self.started_ms + START_MS {
             self.taken.lock().expect("no holder panics").push((self.node, now_ms));
         }
@@ -128,6 +132,7 @@ impl Story<'_> {
             host.prober = Arc::new(TimeProber {
                 node: host.node,
                 started_ms: time.wall_ms(),
+                last_value: Mutex::default(),
                 time,
                 taken: Arc::clone(&self.taken),
             });
