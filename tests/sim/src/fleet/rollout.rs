@@ -22,6 +22,7 @@ use super::checks::RECONNECT_TIME_LIMIT;
 use super::model::{Node, site_name};
 use super::{Fleet, Plan, Site};
 use crate::environment::SimRandom;
+use crate::federation::api::ROOT_TOKEN;
 use crate::federation::driver::SimulationDriver;
 use crate::world::Report;
 
@@ -138,7 +139,8 @@ impl Fleet {
         if plan.has_offline_site {
             self.cut_power(&last.servers);
             ledger.offline = Some(SITE_COUNT - 1);
-            self.wait_for_listed_site_count("GET sites?status=offline", 1)?;
+            let query = format!("GET sites?status=offline&filter=Name==%22{}%22", site_name(SITE_COUNT - 1));
+            self.wait_for_listed_site_count(&query, 1)?;
         }
         let wait = if plan.waits_too_little { 1 } else { STAGE_WAIT_TIME.as_secs() };
         let stages = [format!("name={}", site_name(0)), "2".to_owned()];
@@ -190,10 +192,15 @@ impl Fleet {
         self.wait_for_listed_site_count(&format!("GET sites?status=online&filter={filter}"), SITE_COUNT)
     }
 
+    /// Asks every hub server, because one that has yet to connect to another lists that one's sites as offline.
     fn wait_for_listed_site_count(&mut self, query: &str, count: usize) -> Result<(), String> {
+        self.hub_servers().into_iter().try_for_each(|server| self.wait_until_server_lists(server, query, count))
+    }
+
+    fn wait_until_server_lists(&mut self, server: Node, query: &str, count: usize) -> Result<(), String> {
         let deadline_us = self.ground.clock.deadline_us(RECONNECT_TIME_LIMIT + RECONNECT_TIME_LIMIT);
         loop {
-            let sites = self.send_management_request(query, "")?.json();
+            let sites = self.request(server, ROOT_TOKEN, query, "")?.json();
             if sites.as_array().is_some_and(|sites| sites.len() == count) {
                 return Ok(());
             }
