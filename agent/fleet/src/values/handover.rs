@@ -6,7 +6,7 @@ use agent_cluster::ServerError;
 use agent_cluster::leader::Leader;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::ValueOutbox;
 use super::send::{QueuePhase, ValueQueue};
@@ -19,9 +19,19 @@ impl ValueOutbox {
         loop {
             self.context.leader_scope().run_for_one_term(|leader| self.adopt_saved_queues(leader)).await;
             self.enter(QueuePhase::Closed);
-            while self.save_queue().await.is_err() && !self.context.consensus.leadership().is_self {
-                sleep(WRITE_RETRY_DELAY).await;
+            self.save_queue_unless_reelected().await;
+        }
+    }
+
+    async fn save_queue_unless_reelected(&self) {
+        let consensus = &self.context.consensus;
+        loop {
+            let leadership = consensus.leadership();
+            // Raft still calls this server the leader after the quorum is lost, so only a new term counts.
+            if self.save_queue().await.is_ok() || consensus.leader_term().is_some() {
+                return;
             }
+            let _ = timeout(WRITE_RETRY_DELAY, consensus.wait_for_leadership_change(&leadership)).await;
         }
     }
 

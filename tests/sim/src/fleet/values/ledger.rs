@@ -30,6 +30,12 @@ const TIME_ERROR_MS_MAX: u64 = 2000;
 /// A node that has just started has no leader, and knows no series whose values it could count as skipped.
 const START_MS: u64 = 45_000;
 
+/// How long the site has no quorum.
+const QUORUM_LOSS_S: u64 = 120;
+
+/// The remaining server also skips values during the election, and until its next attempt.
+const LEADERLESS_INTERVALS_MAX: u64 = (QUORUM_LOSS_S + 60) * 1000 / INTERVAL_MS;
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Episode {
     /// The connections survive, and deliver a batch late.
@@ -42,6 +48,8 @@ enum Episode {
     Relabeling,
     /// The site with three servers loses its quorum while it is offline.
     LostQuorum,
+    /// Like `LostQuorum`, and another server wins the next election just as the uplink returns.
+    LostLeadership,
     SitePowerCut,
 }
 
@@ -105,13 +113,24 @@ impl Fleet {
 
 impl Story<'_> {
     fn play(&mut self) -> Result<(), String> {
-        use Episode::{HubPowerCut, LongOutage, LostQuorum, ReceiverOutage, Relabeling, ShortOutage, SitePowerCut};
+        use Episode::{
+            HubPowerCut, LongOutage, LostLeadership, LostQuorum, ReceiverOutage, Relabeling, ShortOutage, SitePowerCut,
+        };
         self.fleet.install_hub_and_sites()?;
         self.fleet.start_receiver(self.receiver.clone());
         self.restart(|_| true)?;
         self.fleet.configure_value_reporting(Some(SHORT_INTERVAL_S), 0)?;
         self.wait(120)?;
-        let mut episodes = [ShortOutage, LongOutage, ReceiverOutage, HubPowerCut, Relabeling, LostQuorum, SitePowerCut];
+        let mut episodes = [
+            ShortOutage,
+            LongOutage,
+            ReceiverOutage,
+            HubPowerCut,
+            Relabeling,
+            LostQuorum,
+            LostLeadership,
+            SitePowerCut,
+        ];
         episodes.sort_by_cached_key(|_| self.fleet.random.u64());
         for episode in episodes {
             self.fleet.ground.trace.note(format_args!("{episode:?}"));
@@ -159,6 +178,26 @@ impl Story<'_> {
         self.wait(seconds).map(|()| self.boot_stopped_hosts())
     }
 
+    fn is_leader(&self, node: Node) -> bool {
+        let consensus = self.fleet.host(node).life.as_ref().and_then(|life| life.consensus());
+        consensus.is_some_and(|raft| raft.leader_term().is_some())
+    }
+
+    /// Separates `servers` from all other hosts until one of them leads.
+    fn elect_one_of(&mut self, servers: &[Node]) -> Result<(), String> {
+        let addresses: Vec<_> = self.fleet.hosts.iter().map(|host| host.node.ip()).collect();
+        let is_candidate = |address| servers.iter().any(|node| node.ip() == address);
+        self.fleet.ground.net.set_partitions(&addresses, |from, to| is_candidate(from) != is_candidate(to));
+        for _ in 0..300 {
+            self.fleet.run_for(Duration::from_millis(100))?;
+            if servers.iter().any(|node| self.is_leader(*node)) {
+                self.fleet.apply_partitions();
+                return Ok(());
+            }
+        }
+        Err("the site elects no leader".to_owned())
+    }
+
     fn inject(&mut self, episode: Episode) -> Result<(), String> {
         let is_at_site = |node: &Node| node.site().is_some();
         if !matches!(episode, Episode::ReceiverOutage | Episode::HubPowerCut | Episode::Relabeling) {
@@ -182,11 +221,13 @@ impl Story<'_> {
                 let labels = json!({ "ring": "2" }).to_string();
                 self.fleet.send_management_request(&format!("PUT sites/labels/{}", site_name(0)), labels)?;
             }
-            Episode::LostQuorum => {
-                let mut servers = self.fleet.nodes(|node| node.site() == Some(0));
-                let consensus = |node: &Node| self.fleet.host(*node).life.as_ref()?.consensus();
-                servers.retain(|node| !consensus(node).is_some_and(|raft| raft.leadership().is_self));
-                self.cut_power_for(&servers, 120)?;
+            Episode::LostQuorum | Episode::LostLeadership => {
+                let mut followers = self.fleet.nodes(|node| node.site() == Some(0));
+                followers.retain(|node| !self.is_leader(*node));
+                self.cut_power_for(&followers, QUORUM_LOSS_S)?;
+                if episode == Episode::LostLeadership {
+                    self.elect_one_of(&followers)?;
+                }
             }
             Episode::SitePowerCut => self.cut_power_for(&self.fleet.nodes(|node| node.site() == Some(1)), 5)?,
         }
@@ -211,7 +252,9 @@ impl Story<'_> {
             let lost: u64 = nodes.iter().map(|node| count_lost(&taken, *node, &arrived[&node.name()])).sum();
             let is_right = match (episode, site) {
                 (Episode::SitePowerCut, 1) => (1..=growth("GapSeconds") * 1000 / INTERVAL_MS + 1).contains(&lost),
-                (Episode::LostQuorum, 0) => (1..=growth("Dropped")).contains(&lost),
+                (Episode::LostQuorum | Episode::LostLeadership, 0) => {
+                    (1..=growth("Dropped").min(LEADERLESS_INTERVALS_MAX)).contains(&lost)
+                }
                 // An election can take longer than an interval.
                 (Episode::LongOutage | Episode::ReceiverOutage, 0) => lost <= growth("Dropped").min(6),
                 // The hub may have lost the news that the receiver has a sample, and count its repetition as dropped.
