@@ -299,7 +299,7 @@ async fn send_reports(
         let due = match step {
             PacingDecision::Send(delta) => {
                 let update = ReportUpdate { request, delta };
-                write_message(to_hub, &update, &update.json_trailer()).await.map(|()| None)?
+                write_message(to_hub, &update, &update.json_trailer()).await.map(|()| Some(now))?
             }
             PacingDecision::Wait(due) => Some(due),
             PacingDecision::Idle => None,

@@ -5,6 +5,7 @@
 //! index.rs                   groups and counts the sites for the hub's queries
 //! pacing.rs                  decides when the leader sends a report
 //! relabeling.rs              finds the sites whose bundle is outdated because their labels have changed
+//! texts.rs                   limits how often the text of a problem changes at the hub
 //! ```
 
 mod delta;
@@ -13,6 +14,7 @@ mod pacing;
 mod relabeling;
 #[cfg(test)]
 mod tests;
+mod texts;
 
 pub use delta::{ReportDelta, ReportUpdate};
 pub use index::{SiteCounts, SiteGroup, SiteIndex};

@@ -18,6 +18,7 @@ use agent_core::fleet::report::{Problem, Report};
 use agent_core::token_bucket::{Rate, TokenBucket};
 
 use super::ReportDelta;
+use super::texts::{TextSchedule, differs_only_in_texts, without_detail};
 
 const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(300);
@@ -52,7 +53,7 @@ pub enum PacingDecision {
     Idle,
     /// Call again at this time, or when the report changes.
     Wait(Instant),
-    /// Send this delta now.
+    /// Send this delta now, and call again.
     Send(ReportDelta),
 }
 
@@ -68,6 +69,7 @@ pub struct ReportPacer {
     /// timer.
     penalty: Duration,
     exceptions: TokenBucket,
+    texts: TextSchedule,
     /// The problems that the hub has recently been told about, without their error texts. They do not count as new if
     /// they reappear. The set is cleared when reports become infrequent, when the site makes progress with a revision,
     /// or when the set gets too large.
@@ -83,26 +85,6 @@ pub struct ReportPacer {
     /// run it (`Report::converged`). The flag is set at both. After the second, the first report with a new problem
     /// clears it.
     awaits_first_problem: bool,
-}
-
-/// Returns the problem with an empty `detail`, so that problems can be compared regardless of their error texts. An
-/// informational notice (`Problem::is_notice`) keeps its `detail`. Without that text, a notice about a template would
-/// equal an error of that template.
-fn without_detail(problem: &Problem) -> Problem {
-    if problem.is_notice() { problem.clone() } else { Problem { detail: String::new(), ..problem.clone() } }
-}
-
-/// Copies the `detail` text of each problem in `sent` to the same problem in `problems`.
-///
-/// The output of a failing check can differ on every run, and that alone should not cause a new report. An empty text
-/// is not copied, so a check's first output is still reported.
-fn keep_previous_error_texts(problems: &mut [Problem], sent: &[Problem]) {
-    for problem in problems {
-        let known = sent.iter().find(|known| known.is_same_as(problem));
-        if let Some(known) = known.filter(|known| !known.detail.is_empty()) {
-            problem.detail.clone_from(&known.detail);
-        }
-    }
 }
 
 fn has_revision_changed(report: &Report, sent: &Report) -> bool {
@@ -128,17 +110,20 @@ impl ReportPacer {
     /// Decides whether to send the current report now, later or not at all.
     pub fn decide(&mut self, now: Instant, mut report: Report) -> PacingDecision {
         let Some(sent) = &self.sent else { return PacingDecision::Send(self.record_sent(now, report)) };
-        keep_previous_error_texts(&mut report.problems, &sent.problems);
-        keep_previous_error_texts(&mut report.details.warnings, &sent.details.warnings);
-        if report == *sent {
-            return PacingDecision::Idle;
-        }
         if has_revision_changed(&report, sent) {
             return PacingDecision::Send(self.record_sent(now, report));
         }
+        let next_text_at = self.texts.hold_back(&mut report, sent, now);
+        if report == *sent {
+            return next_text_at.map_or(PacingDecision::Idle, PacingDecision::Wait);
+        }
+        let (earliest, paced) = (self.sent_at + REPORT_INTERVAL_MIN, self.sent_at + self.report_interval());
+        if now >= paced && differs_only_in_texts(&report, sent) {
+            // Texts have their own backoff, and must not delay a recovery or a new problem.
+            return PacingDecision::Send(self.replace_sent(now, report));
+        }
         let has_new_problem = self.has_new_problem(&report);
         let is_prompt = has_revision_coverage_changed(&report, sent) || has_new_problem && self.awaits_first_problem;
-        let (earliest, paced) = (self.sent_at + REPORT_INTERVAL_MIN, self.sent_at + self.report_interval());
         let is_news = has_new_problem
             || report.details.warnings.iter().any(|it| !self.recent_warnings.contains(&without_detail(it)));
         let is_exception = is_prompt || is_news && now >= earliest;
@@ -161,10 +146,10 @@ impl ReportPacer {
     /// A report that the hub has requested must be sent regardless of the backoff. For such a report, call this method
     /// instead of `ReportPacer::decide`.
     pub fn record_sent(&mut self, now: Instant, report: Report) -> ReportDelta {
-        let sent = self.sent.take().unwrap_or_default();
-        let is_new_revision = has_revision_changed(&report, &sent);
+        let sent = self.sent.get_or_insert_default();
+        let is_new_revision = has_revision_changed(&report, sent);
         if is_new_revision {
-            self.exceptions = TokenBucket::default();
+            (self.exceptions, self.texts) = Default::default();
         }
         let is_progress = is_new_revision || report.converged && !sent.converged;
         self.awaits_first_problem = is_progress && report.applied > 0
@@ -179,6 +164,12 @@ impl ReportPacer {
         self.recent.extend(report.problems.iter().map(without_detail));
         self.recent_warnings.extend(report.details.warnings.iter().map(without_detail));
         self.recent_count = self.recent_count.max(report.problem_count);
+        self.replace_sent(now, report)
+    }
+
+    fn replace_sent(&mut self, now: Instant, report: Report) -> ReportDelta {
+        let sent = self.sent.take().unwrap_or_default();
+        self.texts.record_sent(&report, &sent, now);
         let delta = ReportDelta::between(&sent, &report);
         self.sent = Some(report);
         delta

@@ -241,12 +241,40 @@ fn flapping_report(second: u64, period: u64) -> Report {
 }
 
 #[test]
-fn no_report_is_sent_if_only_check_output_changes() {
-    let current = |second: u64| {
-        let detail = if second < 3 { String::new() } else { second.to_string() };
-        Report { problems: vec![problem("till", &detail)], ..converged_report(1, &["till"]) }
+fn output_that_keeps_changing_backs_off_to_a_day_and_delays_nothing_else() {
+    let report = |second: u64, cause: &str| {
+        let output = if second < 3 { String::new() } else { second.to_string() };
+        let problems = vec![problem("till", &output), problem("scale", cause)];
+        Report { problems, problem_count: 2, ..Report::default() }
     };
-    assert_eq!(simulate_send_times(&mut ReportPacer::default(), 0..3600, current), [0, 10]);
+    let mut pacer = ReportPacer::default();
+    let times = simulate_send_times(&mut pacer, 0..1000, |second| report(second, "refused"));
+    assert_eq!(times, [0, 10, 30, 90, 210, 450, 930]);
+    assert_eq!(simulate_send_times(&mut pacer, 1000..1001, |second| report(second, "denied")), [1000]);
+    assert_eq!(simulate_send_times(&mut pacer, 1001..1002, |_| Report::default()), [1001]);
+
+    let is_sent = |hour: &u64| {
+        matches!(pacer.decide(instant_at_seconds(hour * 3600), report(*hour, "denied")), PacingDecision::Send(_))
+    };
+    assert_eq!((3..30 * 24).filter(is_sent).filter(|hour| *hour >= 10 * 24).count(), 20);
+}
+
+#[test]
+fn the_last_text_of_a_problem_or_warning_is_sent_without_a_further_change() {
+    let failing = |text| Report { problems: vec![problem("till", text)], ..converged_report(1, &["till"]) };
+    let warning = |text| {
+        let details =
+            SiteReportDetails { warnings: vec![problem("till", text)], warning_count: 1, ..Default::default() };
+        Report { details, ..converged_report(1, &[]) }
+    };
+    for report in [failing, warning] {
+        let (mut pacer, due) = (ReportPacer::default(), instant_at_seconds(30));
+        pacer.record_sent(instant_at_seconds(0), report("refused"));
+        assert_eq!(pacer.decide(instant_at_seconds(1), report("denied")), PacingDecision::Wait(due));
+        let delta = ReportDelta::between(&report("refused"), &report("denied"));
+        assert_eq!(pacer.decide(due, report("denied")), PacingDecision::Send(delta));
+        assert_eq!(pacer.decide(due, report("denied")), PacingDecision::Idle);
+    }
 }
 
 #[test]
@@ -434,9 +462,6 @@ fn the_details_field_of_a_report_is_sent_only_when_it_changes() {
 #[test]
 fn an_informational_notice_does_not_hide_a_later_error_of_the_same_template() {
     let template = |detail| vec![Problem { kind: ProblemKind::Template, ..problem("file", detail) }];
-    let status = |detail| NodeStatus { problems: template(detail), ..NodeStatus::default() };
-    assert!(status("failed").differs_from(&status(FILE_RESTORED_NOTICE)));
-    assert!(status(FILE_LEFT_IN_PLACE_NOTICE).differs_from(&status(FILE_RESTORED_NOTICE)));
     let report = |detail| Report { problems: template(detail), problem_count: 1, ..converged_report(1, &[]) };
     let mut pacer = ReportPacer::default();
     pacer.record_sent(instant_at_seconds(0), report(FILE_RESTORED_NOTICE));

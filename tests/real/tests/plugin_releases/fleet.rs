@@ -54,6 +54,29 @@ fn a_server_and_an_edge_agent_run_a_pushed_plugin_but_reject_a_broken_version() 
 }
 
 #[test]
+fn the_hub_shows_the_next_cause_of_a_missing_plugin_with_its_remedy() {
+    let site = Site::new();
+    let hub = Agent::start_datacenter(site.directory.path(), "hub", &[]);
+    let invitation = hub.run_cli_ok(&["invite", "-site"]);
+    let _server = site.start_server(&[&format!("retry_join_wan = [{:?}]", invitation.lines().next().unwrap())]);
+    let edge = site.start_edge_client(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
+    let wait_for_problem = |text: &str| {
+        poll_until(WAIT_TIMEOUT, &format!("problem with {text:?}"), || {
+            let sites = get(hub.address, "/v1/sites");
+            let problem = sites[0]["Report"]["Problems"].as_array()?.iter().find(|it| it["Kind"] == "plugin")?;
+            problem["Detail"].as_str()?.contains(text).then_some(())
+        })
+    };
+    let (good, (foreign_key, _)) = (site.write_working_version(1), site.keygen("foreign.key"));
+
+    site.run(&["plugin", "push", &good]);
+    wait_for_problem("run `lictor plugin push -variants-only -key KEY FILE` with the full binary");
+    site.run(&["plugin", "push", &good, "-variants-only", "-target=portable", "-key", &foreign_key]);
+    wait_for_plugin_status(&edge, "/SourceError", "plugin_trust");
+    wait_for_problem("must be signed by a key in plugin_trust");
+}
+
+#[test]
 fn an_edge_agent_runs_a_plugin_only_once_it_is_precompiled_and_signed_by_a_trusted_key() {
     let site = Site::new();
     let (_server, edge) = (
@@ -210,6 +233,7 @@ fn the_validate_command_warns_about_an_unloadable_plugin() {
     let warnings = validate(&config);
     let expected = format!("has no precompiled variant for {ARCH}: run `lictor plugin push -variants-only");
     assert!(warnings.contains(&expected) && warnings.contains(&sha256_of_file(&good)), "{warnings}");
+    assert!(warnings.contains("WebAssembly engine"), "{warnings}");
     site.push(&good);
     wait_until_running(&edge, &good);
     assert_eq!(validate(&config), "Configuration is valid!\n");

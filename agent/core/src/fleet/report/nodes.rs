@@ -55,13 +55,6 @@ impl NodeStatus {
         self.revision == 0 && self.problems.is_empty()
     }
 
-    /// Whether the two statuses differ, ignoring changes in the error text (`Problem::detail`) of a problem.
-    pub fn differs_from(&self, other: &NodeStatus) -> bool {
-        (self.revision, self.settled, self.omitted) != (other.revision, other.settled, other.omitted)
-            || self.problems.len() != other.problems.len()
-            || self.problems.iter().zip(&other.problems).any(|(ours, theirs)| !ours.is_same_as(theirs))
-    }
-
     /// Truncates and cleans the problems, and attributes them all to `node`, because a node may report only its own
     /// problems.
     fn sanitized_for_node(mut self, node: &str) -> NodeStatus {

@@ -62,7 +62,7 @@ pub async fn run(api: Arc<Api>) {
         is_needed |= !message.status.has_nothing_to_report();
         let outdated = async {
             let mut local = api.local.view();
-            while !build_node_status(&api).differs_from(&message.status) {
+            while build_node_status(&api) == message.status {
                 tokio::select! {
                     biased;
                     _ = progress.changed() => {}
