@@ -260,6 +260,21 @@ fn output_that_keeps_changing_backs_off_to_a_day_and_delays_nothing_else() {
 }
 
 #[test]
+fn a_recovery_between_two_reports_ends_the_backoff_of_a_text() {
+    let failing =
+        |second: u64| Report { problems: vec![problem("link", &second.to_string())], ..flapping_report(1, 1) };
+    let flapping = |second: u64| if second.is_multiple_of(2) { failing(second) } else { converged_report(1, &[]) };
+    let mut pacer = ReportPacer::default();
+    simulate_send_times(&mut pacer, 0..1000, failing);
+    pacer.record_sent(instant_at_seconds(1000), failing(1000));
+    assert!(simulate_send_times(&mut pacer, 1001..1002, flapping).is_empty());
+    assert_eq!(simulate_send_times(&mut pacer, 1002..1020, failing), [1010]);
+
+    let times = simulate_send_times(&mut pacer, 1020..7200, flapping);
+    assert!(times.iter().filter(|second| **second >= 3600).count() <= 24, "{times:?}");
+}
+
+#[test]
 fn the_last_text_of_a_problem_or_warning_is_sent_without_a_further_change() {
     let failing = |text| Report { problems: vec![problem("till", text)], ..converged_report(1, &["till"]) };
     let warning = |text| {

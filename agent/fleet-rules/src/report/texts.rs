@@ -46,7 +46,9 @@ pub(super) struct TextSchedule(BTreeMap<Problem, (Instant, Backoff)>);
 
 impl TextSchedule {
     /// Replaces the texts that may not change yet with those of `sent`. Returns when the first of them may.
-    pub fn hold_back(&self, report: &mut Report, sent: &Report, now: Instant) -> Option<Instant> {
+    pub fn hold_back(&mut self, report: &mut Report, sent: &Report, now: Instant) -> Option<Instant> {
+        // A problem that returns starts afresh, even if the hub has not learned of the recovery.
+        self.0.retain(|known, _| problems_and_warnings(report).any(|problem| problem.is_same_as(known)));
         let hold = |(problem, text): (&mut Problem, &String)| {
             let (due, _) = self.0.get(&without_detail(problem)).filter(|(due, _)| now < *due)?;
             problem.detail.clone_from(text);
