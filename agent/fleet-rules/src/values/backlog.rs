@@ -63,6 +63,8 @@ pub struct ValueBacklog {
     reported_dropped: u64,
     /// The IDs of the saved backlogs that this one includes.
     adopted: BTreeSet<String>,
+    /// Whether adopted values have yet to be merged with this leader's, which needs the hub's time.
+    needs_sorting: bool,
     /// Dates the values.
     pub clock: HubClock,
 }

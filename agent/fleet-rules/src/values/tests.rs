@@ -342,3 +342,16 @@ lictor_values_gap_seconds_total{site="b"} 0
 "#;
     assert_eq!(exposition.finish(), expected);
 }
+
+#[test]
+fn only_the_first_stream_of_a_new_leader_waits_for_a_backlog() {
+    for (interval_seconds, wait_s) in [(1, 10), (30, 27), (3600, 60)] {
+        let mut pacer = BatchPacer::default();
+        pacer.configure(&ValueSelection(vec![ValueRule { interval_seconds, ..ValueRule::default() }]));
+        pacer.expect_handover();
+        for opened_s in [100, 200] {
+            pacer.record_new_stream(at_second(opened_s));
+            assert_eq!(pacer.next_batch_at(at_second(0)), at_second(100 + wait_s));
+        }
+    }
+}

@@ -70,6 +70,9 @@ impl ValueOutbox {
             sleep(WRITE_RETRY_DELAY).await;
         }
         self.adopt();
+        if self.context.consensus.servers().len() > 1 {
+            self.queue.lock().pacer.expect_handover();
+        }
         self.enter(QueuePhase::Open);
         let mut changed = self.changed.subscribe();
         loop {

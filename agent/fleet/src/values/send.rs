@@ -56,7 +56,7 @@ pub(super) struct ValueQueue {
     /// Identifies the backlog's sequence numbers.
     pub instance: u64,
     pub backlog: ValueBacklog,
-    pacer: BatchPacer,
+    pub pacer: BatchPacer,
 }
 
 impl ValueQueue {
@@ -117,6 +117,10 @@ impl ValueOutbox {
 
     /// Queues the values of a node for the hub. Returns false unless this server is the leader.
     pub fn queue_node_values(&self, values: NodeValues) -> bool {
+        // After a pause, old requests arrive before the queue is closed. Their nodes have counted them as dropped.
+        if self.context.consensus.leader_term().is_none() {
+            return false;
+        }
         let policy = self.context.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
         let mut queue = self.queue.lock();
         self.context.store.read(|state| queue.configure(state));
@@ -223,6 +227,7 @@ impl ValueOutbox {
         if let Some(time_ms) = time_ms {
             queue.backlog.clock.correct(time_ms, asked, self.context.env.now());
         }
+        queue.pacer.record_new_stream(self.context.env.now());
         if has_no_values {
             queue.backlog.requeue_for_resend();
             queue.pacer.restart_schedule();

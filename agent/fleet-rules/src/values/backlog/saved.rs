@@ -108,9 +108,11 @@ impl ValueBacklog {
         // Two leaders may have adopted and saved the same values.
         all.dedup_by(|one, other| one.saved.is_some() && (one.saved, &one.values) == (other.saved, &other.values));
         all.into_iter().for_each(|queued| self.append(queued));
+        self.needs_sorting = true;
     }
 
-    /// Corrects the times that earlier leaders have guessed, and drops the values whose time cannot be known.
+    /// Corrects the times that earlier leaders have guessed, and drops the values whose time cannot be known. Must
+    /// precede each batch.
     pub fn settle_saved_times(&mut self, now: Instant) {
         let (mut undated, latest_ms) = (Vec::new(), self.clock.time_at(now).saturating_add(GUESS_ERROR_MS_MAX));
         for queued in &mut self.samplings {
@@ -124,6 +126,20 @@ impl ValueBacklog {
             }
         }
         self.count_as_dropped(&undated);
+        if std::mem::take(&mut self.needs_sorting) {
+            self.sort_unsent_by_time();
+        }
+    }
+
+    /// The hub drops values that follow newer ones. An adoption has renumbered every unacknowledged sampling, so the
+    /// hub knows none of the sequence numbers that they exchange here.
+    fn sort_unsent_by_time(&mut self) {
+        let first = self.samplings.partition_point(|queued| queued.sequence <= self.acknowledged_sequence);
+        let mut unsent: Vec<QueuedSampling> = self.samplings.drain(first..).collect();
+        let sequences: Vec<u64> = unsent.iter().map(|queued| queued.sequence).collect();
+        unsent.sort_by_key(|queued| self.time_of(queued).time_ms);
+        self.samplings
+            .extend(unsent.into_iter().zip(sequences).map(|(queued, sequence)| QueuedSampling { sequence, ..queued }));
     }
 
     /// Returns the write that deletes the adopted backlogs, once the hub has their values and knows of their losses.

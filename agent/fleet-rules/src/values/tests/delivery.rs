@@ -86,6 +86,24 @@ fn a_saved_backlog_keeps_the_times_that_can_be_known_until_it_is_delivered() {
 }
 
 #[test]
+fn a_backlog_that_arrives_during_a_term_is_merged_by_the_corrected_times() {
+    for behind_ms in [0, NOW_MS] {
+        let mut state = State::default();
+        let (mut former, mut backlog) = (start_leader(&state, 0, 0, true), start_leader(&state, 100, behind_ms, false));
+        former.push(node_values(ONE), None, at_second(150));
+        write(&mut state, former.ops_to_save("hub", 1));
+
+        backlog.adopt_saved(&state, "hub", at_second(60));
+        backlog.clock.correct(NOW_MS + 200_000, at_second(100), at_second(100));
+        backlog.settle_saved_times(at_second(100));
+
+        let (batch, _) = backlog.peek_batch(Delivery, at_second(100));
+        let order = Vec::from_iter(batch.samplings.iter().map(|aged| (aged.sequence, aged.age_ms / 1000)));
+        assert_eq!(order, [(2, 200), (3, 100), (4, 50)]);
+    }
+}
+
+#[test]
 fn a_backlog_that_is_too_large_to_save_counts_what_it_leaves_out() {
     let (mut state, mut backlog) = (State::default(), start_leader(&State::default(), 0, 0, true));
     let samplings = (0..20).map(|number| sampling_with_numbered_series(&format!("{number:0400}_"), 90)).collect();

@@ -48,7 +48,7 @@ enum Episode {
     Relabeling,
     /// The site with three servers loses its quorum while it is offline.
     LostQuorum,
-    /// Like `LostQuorum`, and another server wins the next election just as the uplink returns.
+    /// Like `LostQuorum`, and another server wins the next election. The former leader returns shortly after the uplink.
     LostLeadership,
     SitePowerCut,
 }
@@ -183,16 +183,15 @@ impl Story<'_> {
         consensus.is_some_and(|raft| raft.leader_term().is_some())
     }
 
-    /// Separates `servers` from all other hosts until one of them leads.
+    /// Restores the uplinks, but cuts off the third server of the site until shortly after one of `servers` leads.
     fn elect_one_of(&mut self, servers: &[Node]) -> Result<(), String> {
         let addresses: Vec<_> = self.fleet.hosts.iter().map(|host| host.node.ip()).collect();
-        let is_candidate = |address| servers.iter().any(|node| node.ip() == address);
-        self.fleet.ground.net.set_partitions(&addresses, |from, to| is_candidate(from) != is_candidate(to));
+        let former = self.fleet.nodes(|node| node.site() == Some(0) && !servers.contains(node))[0].ip();
+        self.fleet.ground.net.set_partitions(&addresses, |from, to| (from == former) != (to == former));
         for _ in 0..300 {
             self.fleet.run_for(Duration::from_millis(100))?;
             if servers.iter().any(|node| self.is_leader(*node)) {
-                self.fleet.apply_partitions();
-                return Ok(());
+                return self.fleet.run_for(Duration::from_secs(6));
             }
         }
         Err("the site elects no leader".to_owned())
