@@ -38,6 +38,14 @@ fn invariants_hold_under_random_faults() {
 }
 
 #[test]
+fn a_crash_loop_passes_no_gate_before_the_node_falls_back() {
+    for flaw in [RevisionFlaw::CrashesTill, RevisionFlaw::CrashesServer] {
+        let (episodes, crash_delay) = (vec![staged_rollout(Some(flaw))], Duration::from_secs(10));
+        run(0, &StrandingPlan { episodes, crash_delay, ..StrandingPlan::default() }).assert_passed();
+    }
+}
+
+#[test]
 fn a_pending_label_change_survives_a_hub_restart() {
     let outage = Outage { kind: OutageKind::Hub, delay: Duration::ZERO, length: Duration::from_secs(100) };
     let closure = ClosedMaintenanceWindow { site: 1, zone: ("America/New_York", -300), starts_later: false };

@@ -52,6 +52,7 @@ const WAIT_MAX: Duration = Duration::from_secs(20 * 60);
 struct StrandingScenario<'a> {
     fleet: &'a mut Fleet,
     bug: Option<InjectedBug>,
+    crash_delay: Duration,
     shops: SiteEnvironment,
     ledger: InvariantTracker,
 }
@@ -67,6 +68,7 @@ pub fn run(seed: u64, plan: &StrandingPlan) -> Report {
         let mut run = StrandingScenario {
             fleet,
             bug: plan.bug,
+            crash_delay: plan.crash_delay,
             shops: SiteEnvironment::new(),
             ledger: InvariantTracker::default(),
         };

@@ -180,6 +180,8 @@ pub struct StrandingPlan {
     pub clocks: [SiteClock; SITE_COUNT],
     /// The rounds of the run, in order. Each has one action of the operator.
     pub episodes: Vec<Episode>,
+    /// How much longer than usual an agent survives a crashing revision.
+    pub crash_delay: Duration,
     /// The injected bug.
     pub bug: Option<InjectedBug>,
 }
@@ -194,6 +196,7 @@ impl StrandingPlan {
             hub_is_cluster: seed % 7 == 6,
             clocks: std::array::from_fn(|_| random.pick(&CLOCKS)),
             episodes: (0..EPISODE_COUNT).map(|number| Episode::random(kind(number), &random)).collect(),
+            crash_delay: Duration::ZERO,
             bug: None,
         }
     }

@@ -292,7 +292,7 @@ impl StrandingScenario<'_> {
             self.shops.next_crashes.remove(name);
             return Ok(());
         }
-        let first_us = self.fleet.ground.clock.deadline_us(TIME_TO_CRASH);
+        let first_us = self.fleet.ground.clock.deadline_us(TIME_TO_CRASH + self.crash_delay);
         if *self.shops.next_crashes.entry(name.clone()).or_insert(first_us) > self.fleet.ground.clock.elapsed_us() {
             return Ok(());
         }

@@ -70,6 +70,10 @@ pub struct DefinitionSafeguard {
     items: String,
     timeout: ConfirmationTimeout,
     restarts: u32,
+    /// Whether the agent has restarted more than once since `fallback` was replaced. Unlike `restarts`, this outlasts a
+    /// retry and a further change.
+    #[serde(default)]
+    may_be_in_crash_loop: bool,
     /// Whether the agent is restarting to run another release, which says nothing about its definitions.
     #[serde(default)]
     pub is_restart_planned: bool,
@@ -93,6 +97,7 @@ impl DefinitionSafeguard {
         if old.items == new.items {
             return guard;
         }
+        let may_be_in_crash_loop = guard.as_ref().is_some_and(|guard| guard.may_be_in_crash_loop);
         let (fallback, fallback_files) = match guard {
             Some(guard) => (guard.fallback, guard.fallback_files),
             None => (NodeDefinitions { is_undo: true, ..old.clone() }, BTreeMap::new()),
@@ -106,6 +111,7 @@ impl DefinitionSafeguard {
             items: new.items.clone(),
             timeout: new.unconfirmed.unwrap_or_default(),
             restarts: 0,
+            may_be_in_crash_loop,
             is_restart_planned: false,
             suspensions: 0,
             suspension: None,
@@ -121,10 +127,18 @@ impl DefinitionSafeguard {
     pub fn count_restart(mut self, stored: &NodeDefinitions, now: Instant) -> Option<DefinitionSafeguard> {
         let is_counted = !std::mem::take(&mut self.is_restart_planned);
         (self.restarts, self.timers) = (self.restarts.saturating_add(is_counted.into()), SafeguardTimers::new(now));
+        self.may_be_in_crash_loop |= self.restarts > 1;
         if self.restarts > RESTARTS_MAX && self.suspension.is_none() {
             self.suspend_new_definitions(FallbackCause::Restarts, now);
         }
         (self.items == stored.items).then_some(self)
+    }
+
+    /// How long the node must run its definitions before it reports them as settled. An agent in a crash loop looks
+    /// healthy between its crashes, and must not pass a rollout's gate before it has crashed often enough to fall back.
+    pub fn settling_delay(&self) -> Duration {
+        let is_in_doubt = self.may_be_in_crash_loop && self.suspension.is_none();
+        if is_in_doubt { self.timeout.confirmation_delay() } else { Duration::ZERO }
     }
 
     /// How often the node must test whether it reaches a leader.

@@ -379,6 +379,21 @@ fn restart(guard: DefinitionSafeguard, stored: &NodeDefinitions) -> DefinitionSa
 }
 
 #[test]
+fn a_node_settles_late_from_its_second_restart_even_if_the_definitions_change_again() {
+    let (_, new, mut guard) = definitions_and_safeguard();
+    let mut is_late = Vec::new();
+    for _ in 0..4 {
+        guard = restart(guard, &new);
+        is_late.push(!guard.settling_delay().is_zero());
+    }
+    assert_eq!(is_late, [false, true, true, false]);
+
+    let relabeled = NodeDefinitions { items: "other".to_owned(), ..new.clone() };
+    let guard = DefinitionSafeguard::for_new_definitions(Some(guard), &new, &relabeled, instant_at_seconds(0));
+    assert_eq!(guard.unwrap().settling_delay(), new.unconfirmed.unwrap().confirmation_delay());
+}
+
+#[test]
 fn a_node_falls_back_to_its_previous_definitions_at_the_fourth_restart() {
     let (_, new, mut guard) = definitions_and_safeguard();
     let mut running = Vec::new();
