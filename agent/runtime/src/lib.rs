@@ -11,6 +11,7 @@
 //! - [`shortages`] lists the current resource shortages. [`fair_queue`] shares a bounded resource, such as the threads
 //!   of [`resolver`].
 //! - [`release_files`] stores the downloads of releases, and [`disk_space`] measures free space.
+//! - [`silence`] has the timeout for work between agents, which does not expire while the work makes progress.
 //! - [`task`] spawns tasks without compiling Tokio's task code for each of them.
 //! - [`exhaustion`] notices a lack of descriptors or threads.
 //! - [`crash_guard`] finds the plugin or template that crashes the process.
@@ -41,6 +42,7 @@ pub mod reexec;
 pub mod release_files;
 pub mod resolver;
 pub mod shortages;
+pub mod silence;
 pub mod sockaddr;
 pub mod task;
 mod tcp_peers;
