@@ -24,6 +24,7 @@ pub mod outages;
 pub mod plugin_reports;
 mod quic;
 pub mod shared_client_state;
+pub mod slow_links;
 pub mod snapshot;
 pub mod sockets;
 pub mod streams;

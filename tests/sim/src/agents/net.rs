@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::clock::Clock;
 use super::nat::Nats;
+use super::slow_links::{LinkConditions, SlowLinks};
 use super::streams::{Connection, SimStream};
 use crate::environment::SimRandom;
 use crate::trace::Trace;
@@ -138,6 +139,7 @@ pub(super) struct Inner {
     /// The blocked directions, as (from, to).
     cut: BTreeSet<(IpAddr, IpAddr)>,
     pub(super) nats: Nats,
+    pub(super) slow_links: SlowLinks,
     /// The hosts that are up, each with the number of its current boot.
     pub(super) up: BTreeMap<IpAddr, u64>,
     /// The addresses of host names.
@@ -178,6 +180,7 @@ impl Net {
             forbids_reconnects: false,
             cut: BTreeSet::new(),
             nats: Nats::default(),
+            slow_links: SlowLinks::default(),
             up: BTreeMap::new(),
             names: BTreeMap::new(),
             events: BTreeMap::new(),
@@ -197,6 +200,11 @@ impl Net {
     /// Sets the network conditions for all subsequent traffic.
     pub fn set_conditions(&self, weather: NetworkConditions) {
         self.inner().weather = weather;
+    }
+
+    /// Sends all traffic between two groups of hosts over one link, instead of any earlier one. [`Net::heal`] keeps it.
+    pub fn set_link(&self, left: &[IpAddr], right: &[IpAddr], conditions: LinkConditions) {
+        self.inner().slow_links.connect(left, right, conditions);
     }
 
     /// Blocks exactly those directions for which `is_cut` returns true.
@@ -300,7 +308,15 @@ impl Net {
         };
         for _ in 0..copies {
             let at = self.clock.elapsed_us() + self.random_latency_us();
-            self.inner().schedule_event(at, Event::Letter { from, to, bytes: bytes.to_vec() });
+            let mut inner = self.inner();
+            let receiver = inner.nats.host_ip_behind_nat(to.ip());
+            let delay = match inner.slow_links.between(from.ip(), receiver) {
+                Some(link) => link.send_datagram(self.clock.elapsed_us(), bytes.len(), &self.random),
+                None => Some(0),
+            };
+            if let Some(delay) = delay {
+                inner.schedule_event(at + delay, Event::Letter { from, to, bytes: bytes.to_vec() });
+            }
         }
     }
 
@@ -319,6 +335,8 @@ impl Net {
     pub(super) fn dial(&self, from: IpAddr, to: SocketAddr) -> oneshot::Receiver<io::Result<SimStream>> {
         let (answer, answered) = oneshot::channel();
         let there_and_back = self.random_latency_us() + self.random_latency_us();
+        let there_and_back =
+            there_and_back + self.link_delay_us(from, to.ip(), 0) + self.link_delay_us(to.ip(), from, 0);
         let mut inner = self.inner();
         let port = FIRST_EPHEMERAL_PORT + u16::try_from(inner.next_sequence_number() % 40_000).expect("below 40,000");
         let (since, from) = (self.clock.elapsed_us(), SocketAddr::new(from, port));
@@ -365,6 +383,12 @@ impl Net {
         let lost = self.inner().weather.lost;
         let again = if self.random.chance_per_mille(lost) { RETRANSMIT_DELAY_US } else { 0 };
         self.clock.elapsed_us() + self.random_latency_us() + again
+    }
+
+    /// Queues a segment on the slow link between two hosts, if there is one, and returns the additional delay.
+    pub(super) fn link_delay_us(&self, from: IpAddr, to: IpAddr, bytes: usize) -> u64 {
+        let (now, mut inner) = (self.clock.elapsed_us(), self.inner());
+        inner.slow_links.between(from, to).map_or(0, |link| link.send_segment(now, bytes, &self.random))
     }
 
     pub(super) fn schedule_segment(inner: &mut Inner, connection: u64, to: usize, at: u64) {

@@ -12,6 +12,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::net::{DeferredActions, Net, break_connection};
+use super::slow_links;
 
 /// The number of in-flight or unread bytes at which the writer blocks.
 const WINDOW_BYTES: usize = 64 << 10;
@@ -102,9 +103,16 @@ impl SimStream {
         SimStream { net, connection, side }
     }
 
+    /// The hosts at this end and at the other end.
+    fn route(&self) -> Option<(IpAddr, IpAddr)> {
+        let inner = self.net.inner();
+        inner.connections.get(&self.connection).map(|open| (open.ends[self.side].host, open.ends[1 - self.side].host))
+    }
+
     /// Sends a segment. An empty segment closes this direction.
     fn send(&self, piece: Bytes) {
-        let due = self.net.segment_arrival_time();
+        let link_delay = self.route().map_or(0, |(from, to)| self.net.link_delay_us(from, to, piece.len()));
+        let due = self.net.segment_arrival_time() + link_delay;
         let mut inner = self.net.inner();
         let to = 1 - self.side;
         let Some(open) = inner.connections.get_mut(&self.connection) else { return };
@@ -154,18 +162,22 @@ impl AsyncRead for SimStream {
 impl AsyncWrite for SimStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let size = {
-            let mut inner = self.net.inner();
+            let (route, mut inner) = (self.route(), self.net.inner());
+            let (window, segment) = match route.and_then(|(from, to)| inner.slow_links.between(from, to)) {
+                Some(link) => (link.window_bytes(), slow_links::SEGMENT_BYTES),
+                None => (WINDOW_BYTES, SEGMENT_BYTES),
+            };
             let open = inner.connections.get_mut(&self.connection).filter(|open| !open.is_broken);
             let Some(open) = open else { return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())) };
             let way = &mut open.ways[1 - self.side];
             if way.is_closed {
                 return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
             }
-            if way.unread >= WINDOW_BYTES {
+            if way.unread >= window {
                 way.writer = Some(cx.waker().clone());
                 return Poll::Pending;
             }
-            bytes.len().min(WINDOW_BYTES - way.unread).min(SEGMENT_BYTES)
+            bytes.len().min(window - way.unread).min(segment)
         };
         if size > 0 {
             self.send(Bytes::copy_from_slice(&bytes[..size]));
