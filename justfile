@@ -309,6 +309,10 @@ upgrade-federation OLD *OPTIONS:
         tests/fleet/upgrade_federation.py "$1" "${LICTOR:-${CARGO_TARGET_DIR:-target}/debug/lictor}" "$order" "${@:2}"; \
     done
 
+# Kill both leaders of a federation with slow links and disks. LICTOR=path skips the build. Needs root; not in CI.
+slow-federation *OPTIONS:
+    tests/fleet/slow_federation.py "${LICTOR:-$(cross/binary "$(uname -m)" full)}" "$@"
+
 # Run a secured hub and 30 sites for MINUTES, with a fault every minute. LICTOR=path skips the build. Needs root.
 soak MINUTES="60" *OPTIONS:
     tests/fleet/soak.py "${LICTOR:-$(cross/binary "$(uname -m)" full)}" {{MINUTES}} {{OPTIONS}}
@@ -342,6 +346,11 @@ bench *ARGS:
 bench-nat SECONDS="300":
     [ -n "${LICTOR:-}" ] || just build
     tests/bench/nat "${LICTOR:-${CARGO_TARGET_DIR:-target}/debug/lictor}" {{SECONDS}}
+
+# Worsen links, disks and CPUs until lictor and Consul stop. LICTOR=path skips the build. Needs root; not in CI.
+bench-range *OPTIONS:
+    tests/bench/operating_range.py "${LICTOR:-$(cross/binary "$(uname -m)" full)}" \
+        "${CONSUL:-$(tests/real/get-consul)}" "$@"
 
 # Manage a site while 200 stalled or slow visitors fill its uplink of 1 Mbit/s. Needs root; not in CI.
 slow-visitors *OPTIONS:

@@ -66,6 +66,12 @@ class Agent:
     def configure(self, name, **settings):
         (self.config / f"{name}.json").write_text(json.dumps(settings))
 
+    def initialize(self, *flags):
+        """Sets the agent up with `lictor init`, and starts it."""
+        places = f"-config-dir={self.config}", f"-data-dir={self.data}", f"-bind={self.host.address}"
+        self.cli("init", f"-node={self.name}", *places, *flags)
+        self.start()
+
     def start(self, *flags):
         script = f'mount --bind "$0" {RENDERED_DIRECTORY} && exec "$@"'
         agent = [self.binary, "agent", f"-config-dir={self.config}", *flags]
@@ -90,9 +96,9 @@ class Agent:
     def log_tail(self):
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-15:])
 
-    def request(self, method, path, body=None, token=None, port=API_PORT):
+    def request(self, method, path, body=None, token=None, port=API_PORT, seconds=REQUEST_SECONDS_MAX):
         """Returns the status and the body."""
-        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=REQUEST_SECONDS_MAX)
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=seconds)
         with contextlib.closing(connection):
             with self.host.entered():
                 connection.connect()
@@ -135,18 +141,23 @@ class Datacenter:
         self.servers, self.first = self.agents[:servers], self.agents[0]
 
     def leader(self):
-        address = self.first.get("status/leader")
-        leaders = [server for server in self.servers if address.startswith(f"{server.host.address}:")]
+        running = [server for server in self.servers if server.process]
+        expect(running, f"{self.name} has no running server")
+        address = running[0].get("status/leader")
+        leaders = [server for server in running if address.startswith(f"{server.host.address}:")]
         expect(leaders, f"{self.name} has no leader")
         return leaders[0]
+
+    def expect_voters(self):
+        servers = self.first.get("operator/autopilot/health")["Servers"]
+        voters = [server["Name"] for server in servers if server["Voter"] and server["Healthy"]]
+        expect(len(voters) == len(self.servers), f"the healthy voters of {self.name} are {voters}")
 
     def expect_healthy(self):
         """All servers vote, and each node has all of its checks in the catalog, and passing."""
         for agent in self.agents:
             agent.require_running()
-        servers = self.first.get("operator/autopilot/health")["Servers"]
-        voters = [server["Name"] for server in servers if server["Voter"] and server["Healthy"]]
-        expect(len(voters) == len(self.servers), f"the healthy voters of {self.name} are {voters}")
+        self.expect_voters()
         checks = {(check["Node"], check["CheckID"]): check for check in self.first.get("health/state/any")}
         for agent in self.agents:
             for name in ("serfHealth", *agent.get("agent/checks")):

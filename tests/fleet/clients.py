@@ -112,15 +112,7 @@ class Client:
         expect(instances, "no passing instance")
 
     def dns(self):
-        with self.agent.host.entered():
-            resolver = socket.socket(type=socket.SOCK_DGRAM)
-        with resolver:
-            resolver.settimeout(REQUEST_SECONDS_MAX)
-            resolver.connect(("127.0.0.1", DNS_PORT))
-            resolver.send(struct.pack("!6H", 1, 0, 1, 0, 0, 0) + b"\2db\7service\6consul\0" + struct.pack("!2H", 1, 1))
-            _, flags, _, answers = struct.unpack_from("!4H", resolver.recv(4096))
-        expect(flags & 15 != NXDOMAIN, "NXDOMAIN")
-        expect(flags & 15 == 0 and answers, f"response code {flags & 15} with {answers} answers")
+        resolve(self.agent, "db.service.consul")
 
     def mesh(self):
         self.through_upstream(LOCAL_UPSTREAM_PORT, self.agent.datacenter.name)
@@ -131,6 +123,22 @@ class Client:
     def through_upstream(self, port, datacenter):
         status, body = self.agent.request("GET", "/", port=port)
         expect((status, body) == (200, datacenter.encode()), f"{status} {body[:200].decode(errors='replace').strip()}")
+
+
+def resolve(agent, name, seconds=REQUEST_SECONDS_MAX):
+    """Returns the DNS response to a question for an A record, which must have an answer."""
+    labels = b"".join(bytes([len(label)]) + label for label in f"{name}.".encode().split(b"."))
+    with agent.host.entered():
+        resolver = socket.socket(type=socket.SOCK_DGRAM)
+    with resolver:
+        resolver.settimeout(seconds)
+        resolver.connect(("127.0.0.1", DNS_PORT))
+        resolver.send(struct.pack("!6H", 1, 0, 1, 0, 0, 0) + labels + struct.pack("!2H", 1, 1))
+        response = resolver.recv(4096)
+    _, flags, _, answers = struct.unpack_from("!4H", response)
+    expect(flags & 15 != NXDOMAIN, "NXDOMAIN")
+    expect(flags & 15 == 0 and answers, f"response code {flags & 15} with {answers} answers")
+    return response
 
 
 def failed_requests(clients):

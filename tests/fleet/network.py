@@ -45,11 +45,12 @@ def run(*words, env=None):
     return result.stdout.strip()
 
 
-def run_isolated(main, logs):
+def run_isolated(main, logs, clean_up=None):
     """Calls `main(directory)` as process 1 of new namespaces, and exits with 1 if it returns any problems.
 
     The kernel ends all other processes, mounts and links with process 1. The original process stays outside to remove
-    the directory, after it has copied the subdirectory `logs` to the path `logs`, if there is one.
+    the directory, after it has copied the subdirectory `logs` to the path `logs`, if there is one. It also calls
+    `clean_up(directory)`, for resources that outlive the namespaces.
     """
     if DIRECTORY_VARIABLE in os.environ:
         # The exit skips the threads of clients and services, which never end.
@@ -59,6 +60,8 @@ def run_isolated(main, logs):
     with tempfile.TemporaryDirectory(prefix="lictor-fleet-") as directory:
         os.mkdir(f"{directory}/logs")
         status = supervise(directory)
+        if clean_up:
+            clean_up(pathlib.Path(directory))
         if logs:
             shutil.copytree(f"{directory}/logs", logs, dirs_exist_ok=True)
     sys.exit(status)

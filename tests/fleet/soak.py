@@ -41,19 +41,14 @@ FLAT_MINUTES_MIN = 40
 class InitializedFleet(Fleet):
     """Every agent is set up by `lictor init`, and the hub's definitions run with node tokens."""
 
-    def initialize(self, agent, *flags):
-        places = f"-config-dir={agent.config}", f"-data-dir={agent.data}", f"-bind={agent.host.address}"
-        agent.cli("init", f"-node={agent.name}", *places, *flags)
-        agent.start()
-
     def found(self, agent):
         addresses = [f"-address={server.host.address}" for server in self.hub.servers]
         flags = addresses if agent.datacenter is self.hub else [f"-join={self.site_invitation}"]
-        self.initialize(agent, f"-datacenter={agent.datacenter.name}", *flags)
+        agent.initialize(f"-datacenter={agent.datacenter.name}", *flags)
         agent.datacenter.tokens["management"] = (agent.config / "management.token").read_text().strip()
 
     def join(self, agent, invitation):
-        self.initialize(agent, f"-join={invitation}")
+        agent.initialize(f"-join={invitation}")
 
 
 def shape(number):
