@@ -19,16 +19,17 @@ use agent_core::acl::ResolvedToken;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
+use agent_runtime::silence::timeout;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::body_cache::cache_key_suffix;
 use super::read::{Consistency, ReadOptions};
 use super::routes::remote_datacenter;
 use super::{ClientApi, ServerApi, question_of};
 
-/// If a request for a key or session takes this long, later requests prefer another server. Lock holders such as Patroni
+/// If a request for a key or session is silent this long, later requests prefer another server. Lock holders such as Patroni
 /// cancel their requests before any timeout of the agent, and would otherwise keep getting the same server.
 const SLOW_SERVER_TIME: Duration = Duration::from_secs(2);
 
@@ -60,10 +61,10 @@ impl ClientApi {
             let (head, body) = (&head, request.body.clone());
             async move {
                 let mut call = std::pin::pin!(servers.pool.forward_http(to, head, body));
-                let response = tokio::select! {
-                    biased;
-                    response = &mut call => response?,
-                    () = tokio::time::sleep(SLOW_SERVER_TIME), if is_urgent => {
+                let response = match timeout(if is_urgent { SLOW_SERVER_TIME } else { Duration::MAX }, &mut call).await
+                {
+                    Ok(response) => response?,
+                    Err(_) => {
                         servers.mark_failed(to);
                         call.await?
                     }
@@ -390,8 +391,8 @@ fn retry_policy_for_request(
     }
     let repeatable = matches!(request.method, Method::GET | Method::HEAD);
     // `per_server_timeout` must exceed `hold_time`, which is how long a server may wait for a leader before it
-    // responds.
-    let per_server_timeout = (repeatable && waits.is_none()).then(|| hold_time + hold_time / 2);
+    // responds. Only the server sees the progress of a request to another datacenter, and limits that request itself.
+    let per_server_timeout = (repeatable && waits.is_none() && !is_remote).then(|| hold_time + hold_time / 2);
     RetryPolicy { until, repeatable, per_server_timeout }
 }
 

@@ -4,11 +4,13 @@
 //! The layers between the two need no parameter for this. A transport need not wake its task to report, because a
 //! timeout polls its work once more before it expires. Reports do not leave their task, except through an [`Activity`].
 //!
-//! A peer that sends a byte now and then never times out. Keep a total limit for peers that are not trusted.
+//! A peer that sends a byte now and then never times out. Keep a total limit for peers that are not trusted, and
+//! around a retry loop, in which every attempt counts as progress.
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -17,11 +19,16 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep};
 
+use crate::env::{Network, Stream};
+
 /// Retransmission timeouts double, so a packet that is lost three times in a row takes about this many round trips.
 const ROUND_TRIPS_PER_PAUSE: u32 = 16;
 
 /// A longer round trip is an outage, and not a property of the path.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
+
+/// The longest exchange with a peer that may be slow on purpose.
+pub const UNTRUSTED_TIME_MAX: Duration = Duration::from_secs(120);
 
 thread_local! {
     static REPORTED: Cell<Option<Instant>> = const { Cell::new(None) };
@@ -79,6 +86,18 @@ pub fn timeout<T>(limit: Duration, work: impl Future<Output = T>) -> impl Future
     }
 }
 
+/// Like [`timeout`], but also ends after `UNTRUSTED_TIME_MAX`. For a peer that has not been authenticated yet.
+///
+/// # Errors
+/// Either limit has passed.
+pub fn bounded_timeout<T>(
+    limit: Duration,
+    work: impl Future<Output = T>,
+) -> impl Future<Output = Result<T, SilenceError>> {
+    let work = timeout(limit, work);
+    async move { tokio::time::timeout(UNTRUSTED_TIME_MAX, work).await.unwrap_or(Err(SilenceError)) }
+}
+
 /// Passes the reports of background work to the tasks that wait for that work.
 #[derive(Debug, Default)]
 pub struct Activity(Mutex<Option<Instant>>);
@@ -105,6 +124,16 @@ impl Activity {
         })
         .await
     }
+}
+
+/// Opens a [`ReportingStream`], whose round trip is the time that the connection took.
+///
+/// # Errors
+/// The same as for [`Network::connect`].
+pub async fn connect(network: &dyn Network, to: SocketAddr) -> io::Result<Box<dyn Stream>> {
+    let started = Instant::now();
+    let stream = network.connect(to).await?;
+    Ok(Box::new(ReportingStream::new(stream, started.elapsed())))
 }
 
 /// A stream that reports each read. Put it below TLS, which yields nothing until a record of 16 KiB is complete.

@@ -267,8 +267,7 @@ impl AgentTls {
     /// which are available after the first read.
     pub fn accept(&self, stream: Box<dyn Stream>) -> (Box<dyn Stream>, VerifiedNames) {
         let Some(config) = self.active_tls().incoming.clone() else { return (stream, VerifiedNames::default()) };
-        let accepted =
-            InboundStream::new(stream, Some(config), self.limits().handshake_timeout, PlaintextPolicy::Served);
+        let accepted = InboundStream::new(stream, Some(config), self.limits().tls_timeout(), PlaintextPolicy::Served);
         let proof = accepted.verified_names();
         (Box::new(accepted), proof)
     }
@@ -320,7 +319,7 @@ async fn connect(
     outgoing: &OutgoingTlsMode,
     settings: &AgentTlsSettings,
 ) -> Result<Box<dyn Stream>, ConnectError> {
-    let dial = async || network.connect(to).await.map_err(ConnectError::Unreachable);
+    let dial = async || agent_runtime::silence::connect(network, to).await.map_err(ConnectError::Unreachable);
     let config = match outgoing {
         OutgoingTlsMode::Plain => return dial().await,
         OutgoingTlsMode::Blocked => return Err(ConnectError::NoCa),

@@ -11,13 +11,14 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_raft::ReadError;
 use agent_runtime::env::Env;
+use agent_runtime::silence::{self, bounded_timeout};
 use agent_tls::issue::{CertificateKeyPair, IssuanceError};
 use agent_tls::{AgentTls, CaRolloutStatus, IssuedCertificate, PinnedCaError, connect_with_pinned_ca};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential};
 use crate::rpc::{CallError, enroll};
@@ -241,10 +242,10 @@ async fn request_certificate_from_any_server(
                 }
                 ServerVerification::PinnedCa(authority) => authority,
             };
-            let stream = env.network.connect(server).await?;
+            let stream = silence::connect(&*env.network, server).await?;
             Ok(connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone()).await?)
         };
-        let stream = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or(Err(ConnectError::Timeout));
+        let stream = bounded_timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or(Err(ConnectError::Timeout));
         let answer = match stream {
             Ok(stream) => enroll(stream, request.clone().into()).await,
             Err(error) => {

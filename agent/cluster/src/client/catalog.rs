@@ -141,7 +141,7 @@ impl RemoteCatalog<'_> {
     pub async fn write(&self, command: &Command, token: &str) -> SyncResult {
         let send = |payload| async move {
             let reply = self.send_catalog_request(token, CatalogRequestHead::Write, payload);
-            tokio::time::timeout(CATALOG_CALL_TIMEOUT, reply).await.ok().flatten().ok_or(WriteError::Unknown)
+            agent_runtime::silence::timeout(CATALOG_CALL_TIMEOUT, reply).await.ok().flatten().ok_or(WriteError::Unknown)
         };
         write_with_index(command, &AtomicU64::new(0), send).await
     }

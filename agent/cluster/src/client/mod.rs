@@ -30,6 +30,7 @@ use agent_core::client::server_list::{Input, Output, ServerList};
 use agent_core::leader::reconcile::GossipPresence;
 use agent_gossip::Status;
 use agent_runtime::env::Env;
+use agent_runtime::silence;
 use agent_runtime::task::spawn;
 use agent_runtime::telemetry::{Counter, Metrics};
 use parking_lot::{Mutex, MutexGuard};
@@ -93,7 +94,7 @@ pub struct RetryPolicy {
     pub until: Instant,
     /// Whether the request may be retried even if a server may have processed it.
     pub repeatable: bool,
-    /// How long to wait for the response of each server. `None` waits for as long as the server is alive.
+    /// How long a call to each server may be silent. `None` waits for as long as the server is alive.
     pub per_server_timeout: Option<Duration>,
 }
 
@@ -294,24 +295,18 @@ impl Servers {
         Err(failure)
     }
 
-    /// Waits for one server's response, until `limit` elapses or the server is no longer alive.
+    /// Waits for one server's response, until the call has been silent for `limit`, or the server is no longer alive.
     async fn call_server<T>(
         &self,
         address: SocketAddr,
         limit: Option<Duration>,
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {
-        let too_slow = async {
-            match limit {
-                Some(limit) => tokio::time::sleep(limit).await,
-                None => std::future::pending().await,
-            }
-        };
+        let call = silence::timeout(limit.unwrap_or(Duration::MAX), call);
         tokio::select! {
             biased;
-            answer = call => answer,
+            answer = call => answer.unwrap_or_else(|_| Err(CallError::Lost("timed out waiting for the server".to_owned()))),
             () = self.wait_until_server_not_alive(address) => Err(CallError::Lost("the server left the cluster or failed".to_owned())),
-            () = too_slow => Err(CallError::Lost("timed out waiting for the server".to_owned())),
         }
     }
 

@@ -12,9 +12,9 @@ use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_gossip::{Input, Key, KeyOperation, KeyOperationReport};
 use agent_http::message::ApiError;
+use agent_runtime::silence::timeout;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
 use super::{GossipHandle, roster};
 use crate::rpc::{CallError, Pool, RequestHead, TrafficLane};

@@ -4,15 +4,19 @@
 //! are dropped.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_http::{ChunkSender, Chunks};
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use agent_runtime::task::spawn;
 use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, oneshot};
+use tokio::time::Instant;
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 use super::link::{CancelOutcome, FrameHandler, Link, LinkState};
@@ -112,16 +116,33 @@ impl ClientConnection {
         self.shared.is_closed.load(Ordering::Acquire)
     }
 
-    /// Sends a request and waits for its response. Dropping the future cancels the request at the peer.
+    /// Sends a ping, unless one is unanswered. A host that has rebooted then resets the connection.
+    pub fn probe(&self) {
+        self.shared.link.with_state(|state| {
+            if !state.out.liveness.awaits_pong() {
+                state.out.queue_ping();
+            }
+        });
+    }
+
+    /// Sends a request and waits for its response. Dropping the future cancels the request at the peer. The call reports
+    /// its progress to [`silence`].
     ///
     /// # Errors
     /// [`CallError::NotSent`] and [`CallError::Lost`].
     pub async fn call(self: &Arc<Self>, head: &RequestHead<'_>, payload: Bytes) -> Result<RpcResponse, CallError> {
         self.places.acquire().await.expect("the semaphore is never closed").forget();
         let mut asked = InFlightRequest { calling: self.clone(), id: 0, is_over: true };
-        let (sender, answer) = oneshot::channel();
+        let ((sender, mut answer), sent_at) = (oneshot::channel(), Instant::now());
         asked.id = self.shared.link.with_state(|state| state.enqueue_request(head, payload, sender))?;
         asked.is_over = false;
+        let answer = poll_fn(|context| {
+            let answer = Pin::new(&mut answer).poll(context);
+            if answer.is_pending() {
+                silence::report(self.shared.link.with_state(|state| state.out.liveness.call_silent_from(sent_at)));
+            }
+            answer
+        });
         let answer = answer.await.unwrap_or_else(|_| Err(CallError::Lost("the RPC connection was closed".to_owned())));
         asked.is_over = !matches!(answer, Ok(RpcResponse { pieces: Some(_), .. }));
         let mut answer = answer?;

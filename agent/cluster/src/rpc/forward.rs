@@ -17,6 +17,9 @@ use hyper::{Method, StatusCode, Uri};
 use super::frame::{DnsAnswer, DnsQuestion, HttpHead, ReplyHead, RequestHead};
 use super::pool::{CallError, Pool, TrafficLane};
 
+/// A renewal needs no body. One with a larger body than this must not delay the urgent messages.
+const RENEWAL_BYTES_MAX: usize = 1 << 10;
+
 impl<'a> HttpHead<'a> {
     /// The head for forwarding a request from `agent`.
     pub fn of(request: &'a Request, agent: &'a str) -> Self {
@@ -93,7 +96,10 @@ impl Pool {
         body: Bytes,
     ) -> Result<Response, CallError> {
         tracing::debug!(server = %to, "forwarding to a server");
-        let mut answer = self.call(to, TrafficLane::Requests, head, body).await?;
+        let is_renewal = matches!(head, RequestHead::Http(http) if http.uri.starts_with("/v1/session/renew/"));
+        let lane =
+            if is_renewal && body.len() <= RENEWAL_BYTES_MAX { TrafficLane::Urgent } else { TrafficLane::Requests };
+        let mut answer = self.call(to, lane, head, body).await?;
         let pieces = answer.pieces.take();
         let (status, headers, body) = match answer.head_and_payload()? {
             (ReplyHead::Http { status, headers }, body) => (status, header_map(&headers, answer.message()), body),

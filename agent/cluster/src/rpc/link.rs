@@ -11,23 +11,28 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::frame::FrameError;
+use super::liveness::{Liveness, RECEIPT_ID};
 use super::wire::{self, BODY_BYTES_MAX, Frame, FrameKind, HEADER_BYTES, LENGTH_PREFIX_BYTES, PREAMBLE};
 
 /// The idle time after which a keep-alive ping is sent.
 pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The timeout for the response to a ping.
+/// The timeout for the response to a ping on a fast link.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for a peer that reads none of the queued data.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time for which a peer's receipts excuse that no write batch completes.
+const BATCH_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// The send queue size in bytes above which this side stops reading the peer's requests.
 const READ_PAUSE_THRESHOLD_BYTES: usize = 1 << 20;
@@ -68,7 +73,7 @@ pub(super) struct SendQueue {
     is_woken: bool,
     reader: Option<Waker>,
     is_paused: bool,
-    heard_at: Instant,
+    pub liveness: Liveness,
 }
 
 /// A queued message that is too large to copy into the send buffer. It is split into several frames if necessary.
@@ -113,7 +118,7 @@ impl SendQueue {
             is_woken: false,
             reader: None,
             is_paused: false,
-            heard_at: Instant::now(),
+            liveness: Liveness::new(Instant::now()),
         }
     }
 
@@ -143,6 +148,17 @@ impl SendQueue {
     pub fn queue_frame(&mut self, kind: FrameKind, id: u64, body: &[u8]) {
         self.small.extend_from_slice(&wire::encode_header(kind, id, body.len()));
         self.small.extend_from_slice(body);
+    }
+
+    pub fn queue_ping(&mut self) {
+        self.liveness.record_ping(Instant::now());
+        self.queue_frame(FrameKind::Ping, 0, &[]);
+    }
+
+    fn record_partial_frame(&mut self) {
+        if self.liveness.record_partial_frame(Instant::now()) {
+            self.queue_frame(FrameKind::Pong, RECEIPT_ID, &[]);
+        }
     }
 
     /// Queues a pong. One pong answers all outstanding pings.
@@ -180,6 +196,10 @@ impl SendQueue {
 
     /// Moves the next data to send into `batch`, reusing its buffers.
     fn fill_next_batch(&mut self, batch: &mut WriteBatch) {
+        let has_messages = !self.small.is_empty() || !self.large.is_empty();
+        if has_messages && !self.closes_when_drained && self.liveness.is_measurement_due(Instant::now()) {
+            self.queue_ping();
+        }
         if std::mem::take(&mut self.is_pong_due) {
             self.queue_frame(FrameKind::Pong, 0, &[]);
         }
@@ -277,7 +297,7 @@ impl<T: Send> Link<T> {
     /// writer run in the same task, which polls the writer right after the reader anyway.
     fn record_receive_time(&self) {
         let mut state = self.lock();
-        state.out.heard_at = Instant::now();
+        state.out.liveness.heard_at = Instant::now();
         state.out.writer = None;
     }
 
@@ -337,13 +357,15 @@ impl<T: Send> Link<T> {
         if out.size_bytes() <= READ_PAUSE_THRESHOLD_BYTES { out.reader.take() } else { None }
     }
 
-    /// Waits while the send queue is full.
-    async fn wait_for_capacity(&self) -> Result<(), FrameError> {
-        if self.lock().out.size_bytes() <= READ_PAUSE_THRESHOLD_BYTES {
-            return Ok(());
-        }
+    /// Waits while the send queue is full. Meanwhile reads a little ahead into `buffer`, to see the peer's receipts.
+    async fn wait_for_capacity(
+        &self,
+        stream: &mut (impl AsyncRead + Unpin),
+        buffer: &mut BytesMut,
+    ) -> Result<(), FrameError> {
         self.lock().out.is_paused = true;
-        let mut taken = self.lock().out.taken;
+        let (mut taken, mut taken_at) = (self.lock().out.taken, Instant::now());
+        let mut read_ahead_to = buffer.len() + BODY_BYTES_MAX;
         let mut room = pin!(poll_fn(|context| {
             let mut state = self.lock();
             if state.out.size_bytes() <= READ_PAUSE_THRESHOLD_BYTES {
@@ -352,9 +374,24 @@ impl<T: Send> Link<T> {
             state.out.reader = Some(context.waker().clone());
             Poll::Pending
         }));
-        while timeout(SEND_STALL_TIMEOUT, &mut room).await.is_err() {
+        loop {
+            let patience = SEND_STALL_TIMEOUT + self.lock().out.liveness.ordinary_pause();
+            let may_read = buffer.len() < read_ahead_to;
+            let is_silent = tokio::select! {
+                biased;
+                () = &mut room => break,
+                read = stream.read_buf(buffer), if may_read => {
+                    if read.map_err(|error| FrameError::Broken(error.to_string()))? == 0 {
+                        read_ahead_to = 0;
+                    }
+                    false
+                }
+                () = sleep(patience) => true,
+            };
             let now = self.lock().out.taken;
-            if std::mem::replace(&mut taken, now) == now {
+            if std::mem::replace(&mut taken, now) != now {
+                taken_at = Instant::now();
+            } else if is_silent || taken_at.elapsed() > BATCH_TIME_MAX {
                 return Err(FrameError::Broken(
                     "timed out sending RPC responses because the peer is not reading them".to_owned(),
                 ));
@@ -362,8 +399,35 @@ impl<T: Send> Link<T> {
         }
         let mut state = self.lock();
         state.out.is_paused = false;
-        state.out.heard_at = Instant::now();
+        state.out.liveness.heard_at = Instant::now();
         Ok(())
+    }
+
+    /// Reads more data into `buffer`. Returns false at the end of the stream.
+    async fn fill_buffer(
+        &self,
+        stream: &mut (impl AsyncRead + Unpin),
+        buffer: &mut BytesMut,
+    ) -> Result<bool, FrameError> {
+        if buffer.is_empty() && buffer.capacity() > RETAINED_BUFFER_BYTES {
+            *buffer = BytesMut::new();
+        }
+        let is_full = buffer.len() == buffer.capacity();
+        let room =
+            if is_full { (2 * buffer.len()).clamp(READ_BUFFER_INITIAL_BYTES, READ_BUFFER_GROWTH_BYTES_MAX) } else { 1 };
+        buffer.reserve(room);
+        let mut read = pin!(stream.read_buf(buffer));
+        let read = poll_fn(|context| {
+            let (read, progress) = silence::observe(|| read.as_mut().poll(context));
+            // Part of a TLS record has arrived.
+            if read.is_pending() && progress.is_some() {
+                self.lock().out.record_partial_frame();
+            }
+            read
+        });
+        let bytes = read.await.map_err(|error| FrameError::Broken(error.to_string()))?;
+        self.record_receive_time();
+        Ok(bytes > 0)
     }
 
     /// Reads frames until the stream ends, and passes them to the frame handler `side`.
@@ -371,41 +435,32 @@ impl<T: Send> Link<T> {
     where
         S: FrameHandler<Shared = T>,
     {
-        let mut buffer = BytesMut::new();
+        let (mut buffer, started) = (BytesMut::new(), Instant::now());
         let mut is_greeted = false;
         loop {
-            if buffer.is_empty() && buffer.capacity() > RETAINED_BUFFER_BYTES {
-                buffer = BytesMut::new();
-            }
-            let is_full = buffer.len() == buffer.capacity();
-            let room = if is_full {
-                (2 * buffer.len()).clamp(READ_BUFFER_INITIAL_BYTES, READ_BUFFER_GROWTH_BYTES_MAX)
-            } else {
-                1
-            };
-            buffer.reserve(room);
-            match stream.read_buf(&mut buffer).await {
-                Ok(0) => return Ok(()),
-                Ok(_) => self.record_receive_time(),
-                Err(error) => return Err(FrameError::Broken(error.to_string())),
+            if side.pauses() && self.lock().out.size_bytes() > READ_PAUSE_THRESHOLD_BYTES {
+                self.wait_for_capacity(&mut stream, &mut buffer).await?;
+            } else if !self.fill_buffer(&mut stream, &mut buffer).await? {
+                return Ok(());
             }
             if !is_greeted {
                 let Some(()) = wire::check_preamble(&buffer)? else { continue };
                 buffer.advance(PREAMBLE.len());
                 is_greeted = true;
+                self.lock().out.liveness.record_preamble(Instant::now(), started.elapsed());
             }
             let mut read = 0;
             while let Some((frame, size)) = wire::parse(&buffer[read..], side.body_max())? {
                 read += size;
                 match frame.kind {
                     FrameKind::Ping => self.with_state(|state| state.out.queue_pong()),
-                    FrameKind::Pong => {}
+                    FrameKind::Pong => self.lock().out.liveness.record_pong(Instant::now(), frame.id),
                     _ => side.receive(frame).await?,
                 }
             }
             buffer.advance(read);
-            if side.pauses() {
-                self.wait_for_capacity().await?;
+            if !buffer.is_empty() {
+                self.lock().out.record_partial_frame();
             }
         }
     }
@@ -413,19 +468,20 @@ impl<T: Send> Link<T> {
     /// Pings an idle peer. Resolves when the peer does not respond.
     async fn ping_until_peer_is_silent(&self) -> FrameError {
         loop {
-            let heard_at = self.lock().out.heard_at;
+            let heard_at = self.lock().out.liveness.heard_at;
             sleep_until(heard_at + KEEP_ALIVE_INTERVAL).await;
             let is_silent = || {
                 let state = self.lock();
-                state.out.heard_at == heard_at && !state.out.is_paused
+                state.out.liveness.heard_at == heard_at && !state.out.is_paused
             };
             if is_silent() {
-                self.with_state(|state| state.out.queue_frame(FrameKind::Ping, 0, &[]));
+                self.with_state(|state| state.out.queue_ping());
             }
             // If nothing has arrived during the interval, give the peer time to answer the ping. If data has arrived,
             // the peer is alive, and the loop starts the next interval at once.
-            if self.lock().out.heard_at == heard_at {
-                sleep(KEEP_ALIVE_TIMEOUT).await;
+            if self.lock().out.liveness.heard_at == heard_at {
+                let pause = self.lock().out.liveness.ordinary_pause();
+                sleep(KEEP_ALIVE_TIMEOUT + 2 * pause).await;
             }
             if is_silent() {
                 return FrameError::Silent;

@@ -18,6 +18,7 @@ mod cluster_tests;
 pub mod forward;
 pub mod frame;
 mod link;
+mod liveness;
 pub mod pool;
 pub mod server;
 mod serving;

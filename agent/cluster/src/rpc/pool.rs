@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,18 +15,27 @@ use std::time::Duration;
 use agent_core::backoff::Backoff;
 use agent_raft::Rpc;
 use agent_runtime::env::{Env, Stream};
+use agent_runtime::silence::{Activity, bounded_timeout, timeout};
+use agent_runtime::task::spawn;
 use agent_runtime::telemetry::{Counter, Metrics};
 use agent_tls::{AgentTls, TlsChanges};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::PeerIdentity;
 use super::calls::{ClientConnection, RpcResponse};
 use super::frame::{Hello, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 
-/// The timeout for connecting and completing the handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The silence after which a caller stops waiting for a connection, and may try another server.
+const CONNECT_WAIT: Duration = Duration::from_secs(3);
+
+/// The silence after which the attempt itself ends. A longer one would delay the recovery from a partition, because TCP
+/// doubles the pause between its attempts.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How often a Raft message that has no response probes its connection.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout of a certificate request. It is long enough for the server to record that the agent's invitation was
 /// used.
@@ -41,7 +51,7 @@ const PEERS_MAX: usize = 64;
 /// The traffic class of a request, which selects one of a peer's connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrafficLane {
-    /// Small, latency-sensitive messages.
+    /// Small, latency-sensitive messages: heartbeats, votes and session renewals.
     Urgent,
     /// Log entries and snapshots.
     Bulk,
@@ -80,7 +90,7 @@ pub enum CallError {
 /// [`CallError`].
 pub async fn enroll(stream: Box<dyn Stream>, request: Bytes) -> Result<Bytes, CallError> {
     let calling = ClientConnection::start(stream);
-    match timeout(ENROLL_TIMEOUT, calling.call(&RequestHead::Enroll, request)).await {
+    match bounded_timeout(ENROLL_TIMEOUT, calling.call(&RequestHead::Enroll, request)).await {
         Ok(answer) => answer?.success_payload(),
         Err(_) => Err(CallError::Lost("timed out".to_owned())),
     }
@@ -99,7 +109,7 @@ pub struct Pool {
 struct Peer {
     /// The peer's connections: one for urgent messages, one for bulk data, and two for requests. Requests get two
     /// connections because a connection's task uses only one core.
-    lines: [ConnectionSlot; 4],
+    lines: [Arc<ConnectionSlot>; 4],
     /// The number of in-flight requests on each of the two request connections.
     in_flight: [AtomicUsize; 2],
     /// Whether a failure was logged. Further failures are not logged until the peer responds.
@@ -117,7 +127,7 @@ struct InFlightGuard<'a>(&'a AtomicUsize);
 impl Peer {
     /// Selects the connection for a message. For `TrafficLane::Requests`, also returns a guard that counts the request
     /// as in flight.
-    fn choose_connection(&self, lane: TrafficLane) -> (&ConnectionSlot, Option<InFlightGuard<'_>>) {
+    fn choose_connection(&self, lane: TrafficLane) -> (&Arc<ConnectionSlot>, Option<InFlightGuard<'_>>) {
         match lane {
             TrafficLane::Urgent => (&self.lines[0], None),
             TrafficLane::Bulk => (&self.lines[1], None),
@@ -141,7 +151,10 @@ impl Drop for InFlightGuard<'_> {
 #[derive(Default)]
 struct ConnectionSlot {
     open: Mutex<Option<OpenConnection>>,
-    opening: tokio::sync::Mutex<ConnectBackoff>,
+    /// Locked for the duration of a connection attempt.
+    opening: Arc<tokio::sync::Mutex<ConnectBackoff>>,
+    /// The progress of that attempt.
+    activity: Activity,
 }
 
 /// An open connection, with a watch that signals when its TLS certificates change.
@@ -199,7 +212,16 @@ impl Pool {
         let peer = self.get_or_insert_peer(to);
         let (line, _waiting) = peer.choose_connection(lane);
         let open = self.get_or_connect(&peer, to, line).await.map_err(CallError::NotSent)?;
-        let mut answer = open.call(head, payload.clone()).await;
+        let mut call = pin!(open.call(head, payload.clone()));
+        let mut answer = loop {
+            if !matches!(head, RequestHead::Raft(_)) {
+                break call.await;
+            }
+            match tokio::time::timeout(PROBE_INTERVAL, &mut call).await {
+                Ok(answer) => break answer,
+                Err(_) => open.probe(),
+            }
+        };
         if matches!(answer, Err(CallError::NotSent(_)))
             && open.is_closed()
             && let Ok(next) = self.get_or_connect(&peer, to, line).await
@@ -261,28 +283,43 @@ impl Pool {
     }
 
     /// Returns the connection, opening it if necessary. Fails at once during the backoff after a failed connection
-    /// attempt.
+    /// attempt. An attempt outlives its callers, so that a retry need not repeat the handshake.
     async fn get_or_connect(
         &self,
-        peer: &Peer,
+        peer: &Arc<Peer>,
         to: SocketAddr,
-        line: &ConnectionSlot,
+        line: &Arc<ConnectionSlot>,
     ) -> Result<Arc<ClientConnection>, String> {
         if let Some(open) = line.usable_connection() {
             return Ok(open);
         }
-        let mut opening = line.opening.lock().await;
-        if let Some(open) = line.usable_connection() {
-            return Ok(open);
-        }
-        line.set(None);
-        if opening.not_before.is_some_and(|at| Instant::now() < at) {
-            return Err(opening.why.clone());
-        }
-        match timeout(CONNECT_TIMEOUT, self.connect_and_handshake(to))
-            .await
-            .unwrap_or_else(|_| Err("timed out".to_owned()))
-        {
+        let connected = async {
+            let mut opening = Arc::clone(&line.opening).lock_owned().await;
+            if let Some(open) = line.usable_connection() {
+                return Ok(open);
+            }
+            line.set(None);
+            if opening.not_before.is_some_and(|at| Instant::now() < at) {
+                return Err(opening.why.clone());
+            }
+            let (pool, peer, line) = (self.clone(), Arc::clone(peer), Arc::clone(line));
+            let (tx, rx) = tokio::sync::oneshot::channel();
+            spawn(async move { drop(tx.send(pool.connect(&peer, to, &line, &mut opening).await)) });
+            rx.await.unwrap_or_else(|_| Err("the agent is shutting down".to_owned()))
+        };
+        timeout(CONNECT_WAIT, line.activity.relay(connected)).await.unwrap_or_else(|silent| Err(silent.to_string()))
+    }
+
+    /// Makes one connection attempt, and stores its result.
+    async fn connect(
+        &self,
+        peer: &Peer,
+        to: SocketAddr,
+        line: &ConnectionSlot,
+        opening: &mut ConnectBackoff,
+    ) -> Result<Arc<ClientConnection>, String> {
+        let attempt = line.activity.record(bounded_timeout(CONNECT_TIMEOUT, self.connect_and_handshake(to)));
+        match attempt.await.unwrap_or_else(|silent| Err(silent.to_string())) {
             Ok(open) => {
                 *opening = ConnectBackoff::default();
                 let calling = Arc::clone(&open.calling);
@@ -334,7 +371,8 @@ mod tests {
     #[test]
     fn the_pool_uses_a_second_connection_for_requests_only_under_load() {
         let peer = Peer::default();
-        let is_second = |choice: &(&ConnectionSlot, Option<InFlightGuard<'_>>)| std::ptr::eq(choice.0, &peer.lines[3]);
+        let is_second =
+            |choice: &(&Arc<ConnectionSlot>, Option<InFlightGuard<'_>>)| std::ptr::eq(choice.0, &peer.lines[3]);
         let few: Vec<_> =
             (0..=LOAD_IMBALANCE_THRESHOLD).map(|_| peer.choose_connection(TrafficLane::Requests)).collect();
         assert!(!few.iter().any(is_second));

@@ -20,12 +20,15 @@ use agent_http::message::{ApiError, Response};
 use agent_raft::{Rpc, RpcRejection};
 use agent_runtime::accept::{self, ConnectionSlot, ConnectionsPerAddress};
 use agent_runtime::env::{BoxFuture, Listener, Stream};
+use agent_runtime::silence::ReportingStream;
 use agent_runtime::telemetry::Counter;
 use agent_tls::VerifiedNames;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
 
 use super::PeerIdentity;
 use super::frame::{
@@ -48,6 +51,9 @@ pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long writes may continue after shutdown begins. Writes get more time than other requests, because the caller
 /// cannot know the outcome of an interrupted write.
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The first byte of a TLS connection.
+const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 /// The error for a request sent before the handshake.
 pub(super) const HANDSHAKE_REQUIRED_ERROR: &str =
@@ -348,9 +354,17 @@ async fn serve_connection(
     mut closing: watch::Receiver<bool>,
 ) {
     let tls = &handler.identity.tls;
+    let (limits, accepted_at) = (tls.limits(), Instant::now());
+    let mut stream = BufReader::with_capacity(1, ReportingStream::new(stream, Duration::ZERO));
+    let begins_tls = tokio::select! {
+        biased;
+        first = timeout(limits.handshake_timeout, stream.fill_buf()) => matches!(first, Ok(Ok([TLS_HANDSHAKE_RECORD]))),
+        _ = closing.wait_for(|closing| *closing) => false,
+    };
+    let limit = if begins_tls { limits.tls_timeout() } else { limits.handshake_timeout };
     let mut certificates = tls.subscribe_to_changes();
-    let (stream, proof) = tls.accept(stream);
-    let handshake = tokio::time::sleep(tls.limits().handshake_timeout);
+    let (stream, proof) = tls.accept(Box::new(stream));
+    let handshake = tokio::time::sleep(limit.saturating_sub(accepted_at.elapsed()));
     let Some((stream, slot)) = Box::pin(super::tunnel::serve_if_tunnel(
         &handler,
         (stream, slot),

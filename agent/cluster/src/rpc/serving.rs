@@ -35,6 +35,9 @@ const CHUNK_BYTES_MAX: usize = 16 << 10;
 /// The timeout for receiving a request, and for the caller to identify itself on a new connection.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The time by which each received byte extends the timeout of a connection's large requests: 500 bytes per second.
+const READ_TIME_PER_BYTE: Duration = Duration::from_millis(2);
+
 /// The minimum interval between two checks for requests that take too long to arrive.
 const SLOW_REQUEST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -123,10 +126,12 @@ pub(super) struct ServerConnection {
     handler: Arc<RequestHandler>,
     caller: Arc<Caller>,
     link: Arc<Link<RunningRequests>>,
-    /// Partially received requests, with their start times and memory reservations.
+    /// Partially received requests, with their deadlines and memory reservations.
     partial: BTreeMap<u64, (PartialMessage, Instant, OwnedSemaphorePermit)>,
     /// The time of the last check for slow requests.
     looked_at: Instant,
+    /// The time that the bytes received since that check are worth.
+    earned: Duration,
 }
 
 impl Drop for ServerConnection {
@@ -150,7 +155,7 @@ impl FrameHandler for ServerConnection {
     async fn receive(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         let Frame { kind, id, body } = frame;
         if !self.partial.is_empty() {
-            self.reject_slow_requests();
+            self.reject_slow_requests(body.len());
         }
         match kind {
             FrameKind::Whole => {
@@ -168,7 +173,7 @@ impl FrameHandler for ServerConnection {
                     .reserve_memory(PartialMessage::parse_declared_length(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?)
                     .await?;
                 let partial = PartialMessage::begin(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?;
-                self.partial.insert(id, (partial, Instant::now(), permit));
+                self.partial.insert(id, (partial, Instant::now() + READ_TIMEOUT, permit));
             }
             FrameKind::More => {
                 // Ignore an unknown ID, because frames may still arrive after a request was canceled or timed out.
@@ -201,7 +206,14 @@ impl FrameHandler for ServerConnection {
 
 impl ServerConnection {
     pub fn new(handler: Arc<RequestHandler>, caller: Arc<Caller>, link: Arc<Link<RunningRequests>>) -> Self {
-        ServerConnection { handler, caller, link, partial: BTreeMap::new(), looked_at: Instant::now() }
+        ServerConnection {
+            handler,
+            caller,
+            link,
+            partial: BTreeMap::new(),
+            looked_at: Instant::now(),
+            earned: Duration::ZERO,
+        }
     }
 
     /// Reserves memory for a request of `size` bytes, waiting if necessary.
@@ -219,14 +231,18 @@ impl ServerConnection {
         }
     }
 
-    /// Rejects requests that take too long to arrive.
-    fn reject_slow_requests(&mut self) {
+    /// Rejects requests that take too long to arrive. The requests of a connection share its bandwidth, so all get time
+    /// for the `received` bytes. They cannot save that time up for a later pause.
+    fn reject_slow_requests(&mut self, received: usize) {
         let now = Instant::now();
+        self.earned += READ_TIME_PER_BYTE * u32::try_from(received).expect("the frame size is limited");
         if now < self.looked_at + SLOW_REQUEST_CHECK_INTERVAL {
             return;
         }
         self.looked_at = now;
-        let is_slow = |_: &u64, (_, since, _): &mut (PartialMessage, Instant, _)| now > *since + READ_TIMEOUT;
+        let earned = std::mem::take(&mut self.earned);
+        self.partial.values_mut().for_each(|(_, deadline, _)| *deadline = (*deadline + earned).min(now + READ_TIMEOUT));
+        let is_slow = |_: &u64, (_, deadline, _): &mut (PartialMessage, Instant, _)| now > *deadline;
         let slow: Vec<u64> = self.partial.extract_if(.., is_slow).map(|(id, _)| id).collect();
         slow.into_iter().for_each(|id| self.refuse(id, "timed out receiving the RPC request".to_owned()));
     }

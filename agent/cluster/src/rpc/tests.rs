@@ -24,6 +24,7 @@ use super::*;
 
 mod certificates;
 mod peers;
+mod slow_links;
 
 /// A handler that gives recognizable responses to all requests.
 #[derive(Default)]
@@ -321,12 +322,15 @@ impl RawConnection {
         let _ = self.stream.write_all(&frame).await;
     }
 
-    /// The next frame; `None` when the connection has ended.
+    /// The next frame that is not a ping; `None` when the connection has ended.
     async fn next(&mut self) -> Option<(FrameKind, u64, Vec<u8>)> {
         loop {
             if let Some((frame, size)) = parse(&self.buffer, usize::MAX).unwrap() {
                 let frame = (frame.kind, frame.id, frame.body.to_vec());
                 self.buffer.drain(..size);
+                if frame.0 == FrameKind::Ping {
+                    continue;
+                }
                 return Some(frame);
             }
             if self.stream.read_buf(&mut self.buffer).await.unwrap_or(0) == 0 {

@@ -46,7 +46,7 @@ pub enum FrameKind {
     Unprocessed = 10,
     /// A keep-alive request, which the peer answers with [`FrameKind::Pong`].
     Ping = 11,
-    /// The response to a ping.
+    /// The response to a ping, or a receipt for part of a frame.
     Pong = 12,
 }
 

@@ -53,6 +53,10 @@ fn rpc_limits(reader: &mut SettingsReader<'_>) -> RpcLimits {
     let connections = reader.document.int("limits.rpc_max_conns_per_client").filter(|count| *count > 0);
     RpcLimits {
         handshake_timeout: if timeout.is_zero() { std::time::Duration::MAX } else { timeout },
+        tls_allowance: match reader.document.text("limits.rpc_handshake_timeout") {
+            Some(_) => std::time::Duration::ZERO,
+            None => RpcLimits::default().tls_allowance,
+        },
         connections_per_client_max: connections.and_then(|count| count.try_into().ok()).unwrap_or(usize::MAX),
     }
 }

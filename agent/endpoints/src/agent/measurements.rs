@@ -11,9 +11,9 @@ use agent_compat::go::escape_query;
 use agent_core::leader::reconcile::GossipPresence;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::silence::timeout;
 use bytes::Bytes;
 use hyper::StatusCode;
-use tokio::time::timeout;
 
 use super::check::acl_resource_of_check;
 use crate::read::check_namespace;

@@ -9,8 +9,8 @@ use agent_core::acl::record::Record;
 use agent_core::secret::Secret;
 use agent_core::state::tables::Collection;
 use agent_http::message::Request;
+use agent_runtime::silence::timeout;
 use hyper::HeaderMap;
-use tokio::time::timeout;
 
 use super::event::AuditedToken;
 use crate::Api;

@@ -69,7 +69,7 @@ async fn keep_report_at_leader(api: &Arc<Api>, token: &str, report: &Report, fai
     let path = format!("/v1/internal/plugin-report/{}", agent_compat::go::escape_path(&api.identity.node_name));
     let body = serde_json::to_vec(report).map_err(|error| Error::Config(error.to_string()))?;
     let writer = own.with_token(token).client();
-    let sent = tokio::time::timeout(SEND_TIMEOUT, writer.send(Call::new("PUT", &path).body(body))).await;
+    let sent = agent_runtime::silence::timeout(SEND_TIMEOUT, writer.send(Call::new("PUT", &path).body(body))).await;
     let index = sent.map_err(|_| Error::Transport("the leader did not respond".to_owned()))??.ok()?.index();
     let reader = own.agent_client();
     *failures = 0;

@@ -81,12 +81,26 @@ impl AgentTlsSettings {
 pub struct RpcLimits {
     /// The timeout for the TLS handshake and the first request (`limits.rpc_handshake_timeout`).
     pub handshake_timeout: Duration,
+    /// The extra time for a caller that has begun TLS. On a slow link, one lost packet costs more than the default
+    /// timeout. Zero if the timeout is configured.
+    pub tls_allowance: Duration,
     /// The maximum number of open connections per IP address (`limits.rpc_max_conns_per_client`).
     pub connections_per_client_max: usize,
 }
 
+impl RpcLimits {
+    /// The handshake timeout of a caller that has begun TLS.
+    pub fn tls_timeout(self) -> Duration {
+        self.handshake_timeout.saturating_add(self.tls_allowance)
+    }
+}
+
 impl Default for RpcLimits {
     fn default() -> Self {
-        RpcLimits { handshake_timeout: Duration::from_secs(5), connections_per_client_max: usize::MAX }
+        RpcLimits {
+            handshake_timeout: Duration::from_secs(5),
+            tls_allowance: Duration::from_secs(25),
+            connections_per_client_max: usize::MAX,
+        }
     }
 }

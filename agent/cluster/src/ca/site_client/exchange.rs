@@ -13,13 +13,13 @@ use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::clients::application::{ApplicationOutcome, Base64, HubSignature, JoinApplication};
 use agent_runtime::env::{Env, Stream};
+use agent_runtime::silence::{self, bounded_timeout};
 use agent_tls::connect_unverified;
 use agent_tls::issue::CertificateKeyPair;
 use agent_tls::sites::{issuing_root, verify_ignoring_dates, verify_signed_message};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
 use super::device::{SiteMembership, public_key};
 use crate::ca::EnrollResponse;
@@ -129,10 +129,10 @@ pub(in crate::ca) struct ServerConnection {
 impl ServerConnection {
     pub async fn open(env: &Env, address: SocketAddr) -> Result<ServerConnection, SiteAdmissionError> {
         let connecting = async {
-            let stream = env.network.connect(address).await.map_err(|error| error.to_string())?;
+            let stream = silence::connect(&*env.network, address).await.map_err(|error| error.to_string())?;
             connect_unverified(stream).await.map_err(|error| error.to_string())
         };
-        let connected = timeout(CONNECT_TIMEOUT, connecting).await;
+        let connected = bounded_timeout(CONNECT_TIMEOUT, connecting).await;
         let connected = connected.unwrap_or_else(|_| Err("the connection attempt timed out".to_owned()));
         let (stream, chain) = connected.map_err(SiteAdmissionError::Unreachable)?;
         Ok(ServerConnection { address, stream, chain })

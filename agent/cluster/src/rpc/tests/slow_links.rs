@@ -1,0 +1,134 @@
+//! RPC over a link with little bandwidth behind a large buffer, on virtual time.
+
+use std::io;
+use std::net::SocketAddr;
+
+use agent_runtime::env::{AcceptedStream, DatagramSocket, Listener, Network, Stream};
+use agent_runtime::silence;
+use tokio::io::{AsyncRead, AsyncWrite, duplex, split};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const ECHO: RequestHead<'static> = RequestHead::Raft(Rpc::Append);
+
+#[tokio::test(start_paused = true)]
+async fn a_large_request_and_response_take_minutes_without_timing_out() {
+    let (pool, payload, started) = (pool_over_link(8_000), Bytes::from(vec![7; 2 << 20]), Instant::now());
+
+    let echo = silence::timeout(2 * SECOND, pool.call_unary(address(), TrafficLane::Requests, &ECHO, payload.clone()));
+
+    assert_eq!(echo.await.unwrap().map(|echo| echo == payload), Ok(true));
+    assert!(started.elapsed() > 500 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_trickles_in_is_rejected() {
+    let answer = pool_over_link(200).call_unary(address(), TrafficLane::Requests, &ECHO, vec![7; 1 << 20].into()).await;
+
+    assert_eq!(answer.map(drop), Err(CallError::Refused("timed out receiving the RPC request".to_owned())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_to_a_stuck_handler_times_out_although_the_connection_answers_pings() {
+    let (pool, head) = (pool_over_link(8_000), head_of_get_request("/blocks"));
+
+    let call = silence::timeout(30 * SECOND, pool.forward_http(address(), &head, Bytes::new()));
+
+    assert!(timeout(60 * SECOND, call).await.unwrap().is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handshake_outlives_the_callers_that_give_up() {
+    let (pool, mut succeeded) = (pool_over_link(8_000), Vec::new());
+    for _ in 0..3 {
+        let call = pool.call_unary(address(), TrafficLane::Urgent, &ECHO, Bytes::new());
+        succeeded.push(timeout(SECOND * 2 / 3, call).await.is_ok_and(|answer| answer.is_ok()));
+    }
+    assert_eq!(succeeded, [false, true, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_does_not_wait_behind_an_upload() {
+    let (pool, head) = (pool_over_link(8_000), head_of_get_request("/v1/session/renew/a"));
+    let upload = pool.call_unary(address(), TrafficLane::Requests, &ECHO, vec![7; 512 << 10].into());
+    let renewal = async {
+        sleep(5 * SECOND).await;
+        timeout(2 * SECOND, pool.forward_http(address(), &head, Bytes::new())).await
+    };
+
+    assert!(tokio::join!(upload, renewal).1.unwrap().is_ok());
+}
+
+fn address() -> SocketAddr {
+    ([192, 0, 2, 1], 8300).into()
+}
+
+fn pool_over_link(bytes_per_second: u32) -> Pool {
+    let (tx, rx) = mpsc::channel(4);
+    let (listener, handlers) = (Box::new(Accepted(rx.into())), Arc::new(EchoHandlers::default()));
+    tokio::spawn(serve(
+        listener,
+        peer_identity("dc1", None),
+        handlers,
+        Arc::default(),
+        Box::pin(std::future::pending()),
+    ));
+    let mut env = Env::real();
+    env.network = Arc::new(NarrowNetwork { tx, bytes_per_second });
+    Pool::new(env, peer_identity("dc1", None))
+}
+
+struct Accepted(tokio::sync::Mutex<mpsc::Receiver<Box<dyn Stream>>>);
+
+impl Listener for Accepted {
+    fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
+        Box::pin(async { Ok((self.0.lock().await.recv().await.ok_or(io::ErrorKind::BrokenPipe)?, None)) })
+    }
+
+    fn local_address(&self) -> ListenAddress {
+        ListenAddress::Tcp(address())
+    }
+}
+
+/// Connects in a second, and gives each connection this bandwidth.
+struct NarrowNetwork {
+    tx: mpsc::Sender<Box<dyn Stream>>,
+    bytes_per_second: u32,
+}
+
+impl Network for NarrowNetwork {
+    fn connect(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+        Box::pin(async {
+            sleep(SECOND).await;
+            let ((client, near), (server, far)) = (duplex(256 << 10), duplex(256 << 10));
+            let (near, far) = (split(near), split(far));
+            tokio::spawn(copy_slowly(near.0, far.1, self.bytes_per_second));
+            tokio::spawn(copy_slowly(far.0, near.1, self.bytes_per_second));
+            self.tx.send(Box::new(server)).await.unwrap();
+            Ok(Box::new(client) as Box<dyn Stream>)
+        })
+    }
+
+    fn listen<'a>(&'a self, _: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
+        unreachable!()
+    }
+
+    fn datagrams(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
+        unreachable!()
+    }
+
+    fn look_up<'a>(&'a self, _: &'a str, _: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
+        unreachable!()
+    }
+}
+
+async fn copy_slowly(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, rate: u32) -> io::Result<()> {
+    let mut packet = [0; 1_000];
+    while let size @ 1.. = from.read(&mut packet).await? {
+        sleep(SECOND * size as u32 / rate).await;
+        to.write_all(&packet[..size]).await?;
+    }
+    to.shutdown().await
+}
