@@ -165,10 +165,11 @@ impl Gossip {
         }
         claim.asked += 1;
         let target = Arc::clone(&claim.holder);
+        let delay = self.table.find(&target).map(|slot| self.delay_of(slot)).unwrap_or_default();
         if let Some(to) = self.table.find(&target).and_then(|slot| self.address_of(slot)) {
             self.send(to, &[Message::Ping { seq, target, source: self.my_name() }]);
         }
-        self.timers.set(Timer::Claim(seq), now + self.config.timing.probe_timeout);
+        self.timers.set(Timer::Claim(seq), now + self.config.timing.probe_timeout + delay);
     }
 
     /// Handles a UDP ack. Returns whether it answers a ping that was sent to resolve a name or ID conflict.

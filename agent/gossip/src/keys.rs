@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
+use super::delay::ROUND_TRIPS_PER_EXCHANGE;
 use super::input::{CommandTicket, Event, KeyOperation, KeyOperationReport};
 use super::keyring::{Key, KeyRing};
 use super::lamport::{LamportClock, LamportTime};
@@ -229,6 +230,7 @@ impl Gossip {
     fn key_query_timeout(&self) -> Duration {
         let digits = ((self.table.live_count() + 1) as f64).log10().ceil() as u32;
         self.config.timing.gossip_interval * QUERY_TIMEOUT_ROUNDS * digits
+            + self.longest_delay() * ROUND_TRIPS_PER_EXCHANGE
     }
 }
 

@@ -17,7 +17,7 @@
 //!
 //! 1. Call [`Gossip::step`] with [`Input::Tick`] no later than [`Gossip::next_timer_deadline`]. Without a deadline,
 //!    wait only for packets and commands. `now` must never decrease.
-//! 2. Perform every [`Output`] in order. Complete each [`Output::OpenStream`] within its timeout with exactly one
+//! 2. Perform every [`Output`] in order. Complete each [`Output::OpenStream`], whose timeout counts silence, with one
 //!    [`Input::StreamReply`] or [`Input::StreamFailed`]: connect, write the bytes, read [`FRAME_HEADER_BYTES`], call
 //!    [`frame_length`] with [`RESPONSE_FRAME_BYTES_MAX`], and read that many bytes.
 //! 3. Bound the number of inbound streams. Read one frame from each, limited by a timeout and
@@ -48,6 +48,7 @@ pub mod member;
 pub mod user_event;
 
 mod awareness;
+mod delay;
 mod exchange;
 mod identity_claim;
 mod join_leave_intent;

@@ -15,6 +15,7 @@ use rand::rngs::StdRng;
 use super::awareness::LocalHealthScore;
 use super::config::{Config, DATAGRAM_BYTES_MAX, Timing};
 use super::counters::Counters;
+use super::delay::UnansweredPings;
 use super::envelope::{Envelope, PacketRejection};
 use super::exchange::{PendingJoin, StreamPurpose};
 use super::identity_claim::{IdentityClaims, PINGS_PER_CLAIM_MAX};
@@ -59,6 +60,7 @@ pub struct Gossip {
     pub(super) timers: Timers,
     pub(super) awareness: LocalHealthScore,
     pub(super) probe: Option<Probe>,
+    pub(super) pings: UnansweredPings,
     pub(super) relays: BTreeMap<u32, RelayedProbe>,
     pub(super) next_seq: u32,
     pub(super) streams: BTreeMap<StreamId, StreamPurpose>,
@@ -128,6 +130,7 @@ impl Gossip {
             queue: Queue::default(),
             timers: Timers::default(),
             probe: None,
+            pings: UnansweredPings::default(),
             relays: BTreeMap::new(),
             // Start at a random value, so that acks meant for a previous process are not mistaken for acks to this
             // process.
@@ -316,7 +319,7 @@ impl Gossip {
             return;
         }
         self.awareness.worsen(1);
-        self.probe = None;
+        (self.probe, self.pings) = Default::default();
         self.timers.cancel(Timer::ProbeTimeout);
         self.restart_pings_for_claims();
         let slots: Vec<MemberSlot> =
@@ -497,6 +500,7 @@ impl Gossip {
             StreamPurpose::Refutation(wait) => wait.min(self.config.timing.stream_timeout),
             _ => self.config.timing.stream_timeout,
         };
+        let timeout = timeout + 2 * self.longest_delay();
         self.streams.insert(stream, stream_use);
         let bytes = self.envelope.frame(&request.encode(), &mut self.rng);
         self.outputs.push(Output::OpenStream { stream, to, bytes, timeout });

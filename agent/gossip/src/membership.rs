@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use super::delay::ROUND_TRIPS_PER_EXCHANGE;
 use super::input::{Diagnostic, Event};
 use super::machine::Gossip;
 use super::member::{MemberProfile, Tags};
@@ -201,6 +202,11 @@ impl Gossip {
     /// Marks a member as failed when its suspicion times out.
     pub(super) fn suspicion_expired(&mut self, now: Instant, slot: MemberSlot) {
         let Some(entry) = self.table.get(slot).filter(|entry| entry.state == MemberState::Suspect) else { return };
+        // The delay is added only now, because it may have been measured during the suspicion.
+        let deadline = entry.suspicion.as_ref().map(|known| known.deadline() + entry.delay * ROUND_TRIPS_PER_EXCHANGE);
+        if let Some(later) = deadline.filter(|at| *at > now) {
+            return self.timers.set(Timer::Suspect(slot), later);
+        }
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
         let accuser = self.my_name();
         self.handle_dead(now, &name, incarnation, &accuser);

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::delay::ROUND_TRIPS_PER_PROBE;
 use super::exchange::StreamPurpose;
 use super::input::Diagnostic;
 use super::machine::Gossip;
@@ -36,6 +37,8 @@ pub(super) struct Probe {
     slot: MemberSlot,
     incarnation: u64,
     sent_at: Instant,
+    /// When the next probe is due if this one is acknowledged.
+    next_at: Instant,
     /// Whether indirect probes were requested.
     is_indirect: bool,
     helpers: u32,
@@ -71,11 +74,15 @@ impl Gossip {
         messages.push(Message::Ping { seq, target, source: self.my_name() });
         self.counters.probes += 1;
         let (is_indirect, helpers, nacks, by_stream) = (false, 0, 0, false);
-        self.probe = Some(Probe { seq, slot, incarnation, sent_at: now, is_indirect, helpers, nacks, by_stream });
+        let next_at = now + self.awareness.scale_by_health_score(self.config.timing.probe_interval);
+        self.probe =
+            Some(Probe { seq, slot, incarnation, sent_at: now, next_at, is_indirect, helpers, nacks, by_stream });
         self.send(to, &messages);
-        let timing = self.config.timing;
-        self.timers.set(Timer::ProbeTimeout, now + self.awareness.scale_by_health_score(timing.probe_timeout));
-        self.timers.set(Timer::Probe, now + self.awareness.scale_by_health_score(timing.probe_interval));
+        self.pings.push(seq, slot, now);
+        let (timing, delay) = (self.config.timing, self.delay_of(slot));
+        self.timers
+            .set(Timer::ProbeTimeout, now + self.awareness.scale_by_health_score(timing.probe_timeout) + delay * 3 / 2);
+        self.timers.set(Timer::Probe, next_at + delay * ROUND_TRIPS_PER_PROBE);
     }
 
     /// Called when the direct UDP probe times out. Asks other members to probe the target, and also pings the target
@@ -133,7 +140,12 @@ impl Gossip {
         if self.handle_udp_ack_for_claim(seq) {
             return;
         }
+        // A relayed ack has no coordinate.
+        if coordinate.is_some() {
+            self.measure_delay(now, seq);
+        }
         let Some(probe) = self.probe.take_if(|probe| probe.seq == seq) else { return };
+        self.timers.set(Timer::Probe, probe.next_at.max(now));
         self.timers.cancel(Timer::ProbeTimeout);
         self.awareness.improve();
         let Some(entry) = self.table.get_mut(probe.slot) else { return };
@@ -185,7 +197,7 @@ impl Gossip {
         relay.is_late = true;
         let (asked_by, asked_seq) = (relay.asked_by, relay.seq);
         self.send(asked_by, &[Message::Nack { seq: asked_seq }]);
-        self.timers.set(Timer::Relay(seq), now + self.config.timing.probe_interval);
+        self.timers.set(Timer::Relay(seq), now + self.config.timing.probe_interval + 2 * self.longest_delay());
     }
 
     fn evaluate_probe(&mut self, now: Instant) {

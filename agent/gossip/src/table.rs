@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rand::{Rng, RngExt};
 
@@ -51,13 +52,15 @@ pub(super) struct Entry {
     /// Whether the member was found to be unreachable during a name or ID conflict. Such a conflict triggers a probe of
     /// the member.
     pub(super) is_missing: bool,
+    /// How much the last round trip to the member exceeded that of a LAN.
+    pub(super) delay: Duration,
 }
 
 impl Entry {
     pub(super) fn new(profile: Arc<MemberProfile>, incarnation: u64, state: MemberState, since: Instant) -> Entry {
-        let time = LamportTime::default();
+        let (time, delay) = (LamportTime::default(), Duration::ZERO);
         let (leaving, suspicion, coordinate, by_stream, is_missing) = (false, None, None, 0, false);
-        Entry { profile, incarnation, state, leaving, time, since, suspicion, coordinate, by_stream, is_missing }
+        Entry { profile, incarnation, state, leaving, time, since, suspicion, coordinate, by_stream, is_missing, delay }
     }
 
     /// Whether the member is alive or only suspected.

@@ -13,10 +13,12 @@ use std::time::Duration;
 use agent_compat::go;
 use agent_gossip::{FRAME_HEADER_BYTES, RESPONSE_FRAME_BYTES_MAX, frame_length};
 use agent_runtime::env::{Env, Listener, Stream};
+use agent_runtime::silence::{self, UNTRUSTED_TIME_MAX};
 use agent_runtime::task::SpawnBoxed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// The maximum number of open inbound streams.
 const INBOUND_STREAMS_MAX: usize = 64;
@@ -26,6 +28,9 @@ const INBOUND_STREAMS_PER_IP_MAX: usize = 16;
 
 /// The timeout of an inbound stream.
 const INBOUND_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time that a frame gets in addition for each of its bytes: a sender must keep up 500 bytes per second.
+const TIME_PER_BYTE: Duration = Duration::from_millis(2);
 
 /// The size in bytes above which a frame counts against the limit on concurrent large frames.
 const LARGE_FRAME_THRESHOLD_BYTES: usize = 64 * 1024;
@@ -138,12 +143,12 @@ async fn serve(
     arrivals: mpsc::Sender<InboundFrame>,
     limits: &StreamLimits,
 ) {
-    let end = tokio::time::Instant::now() + INBOUND_STREAM_TIMEOUT;
     let bytes_max = limits.request_bytes_max.load(Ordering::Relaxed);
-    match tokio::time::timeout_at(end, next_frame(&mut stream, bytes_max, &limits.large)).await {
+    match silence::bounded_timeout(INBOUND_STREAM_TIMEOUT, next_frame(&mut stream, bytes_max, &limits.large)).await {
         Ok(Ok(Some(bytes))) => {
             // Ignore errors while responding: if the stream breaks, the peer must reconnect.
-            let _ = tokio::time::timeout_at(end, respond_to_frame(stream, from, bytes, arrivals)).await;
+            let _ =
+                silence::bounded_timeout(INBOUND_STREAM_TIMEOUT, respond_to_frame(stream, from, bytes, arrivals)).await;
         }
         // The peer closed the stream without sending a frame, so it only checked that the port is open.
         Ok(Ok(None)) => {}
@@ -164,6 +169,7 @@ async fn respond_to_frame(
     }
     // If there is no response, close the stream.
     let Ok(bytes) = answered.await else { return Ok(()) };
+    silence::report(Instant::now() + transfer_time(bytes.len()));
     stream.write_all(&bytes).await?;
     stream.shutdown().await
 }
@@ -181,7 +187,7 @@ pub(super) async fn exchange_frames(
 ) -> Result<Vec<u8>, String> {
     let dial_failed = |error: &io::Error| format!("dial tcp {to}: connect: {}", go::format_io_error(error));
     let exchanged = async {
-        let mut stream = env.network.connect(to).await.map_err(|error| dial_failed(&error))?;
+        let mut stream = silence::connect(&*env.network, to).await.map_err(|error| dial_failed(&error))?;
         let answered = async {
             stream.write_all(&frame).await?;
             let frame = next_frame(&mut stream, RESPONSE_FRAME_BYTES_MAX, &limits.large).await?;
@@ -192,10 +198,14 @@ pub(super) async fn exchange_frames(
             _ => go::format_io_error(&error),
         })
     };
-    match tokio::time::timeout(timeout, exchanged).await {
+    match silence::bounded_timeout(timeout, exchanged).await {
         Ok(result) => result,
         Err(_) => Err(format!("dial tcp {to}: i/o timeout")),
     }
+}
+
+fn transfer_time(bytes: usize) -> Duration {
+    u32::try_from(bytes).map_or(UNTRUSTED_TIME_MAX, |bytes| TIME_PER_BYTE * bytes)
 }
 
 /// The body of the next frame; `None` when the stream ends without one.
@@ -211,6 +221,9 @@ async fn next_frame(stream: &mut Box<dyn Stream>, bytes_max: usize, large: &Sema
     let _turn = if length > LARGE_FRAME_THRESHOLD_BYTES { large.acquire().await.ok() } else { None };
     // The buffer grows with the bytes received, not with the announced length.
     let mut body = Vec::with_capacity(length.min(LARGE_FRAME_THRESHOLD_BYTES));
-    stream.take(length as u64).read_to_end(&mut body).await?;
+    let (mut rest, started) = (stream.take(length as u64), Instant::now());
+    while body.len() < length && rest.read_buf(&mut body).await? > 0 {
+        silence::report(started + transfer_time(body.len()));
+    }
     if body.len() == length { Ok(Some(body)) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }

@@ -20,6 +20,18 @@ fn a_dead_member_is_marked_as_failed_within_the_expected_detection_time() {
 }
 
 #[test]
+fn a_member_behind_a_slow_link_is_marked_as_failed_only_when_it_dies() {
+    let mut pool = Pool::with_joined_members(3);
+    for seconds in [2, 5] {
+        pool.delays.insert(2, Duration::from_secs(seconds));
+        pool.run(120);
+    }
+    assert_eq!((0..3).map(|at| pool.count_events(at, is_member_failed_event)).sum::<usize>(), 0);
+    pool.dead.insert(2);
+    assert!(pool.run_until(90, |pool| pool.all_peers_report_status(2, Status::Failed)).is_some());
+}
+
+#[test]
 fn a_recovered_member_is_reconnected_without_a_join() {
     let mut pool = Pool::with_joined_members(4);
     pool.dead.insert(3);

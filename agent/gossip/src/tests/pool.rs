@@ -33,6 +33,8 @@ pub(super) struct Pool {
     pub(super) blocked: BTreeSet<usize>,
     /// Members that accept streams but never respond.
     pub(super) silent: BTreeSet<usize>,
+    /// The additional delay of everything that is sent to a member.
+    pub(super) delays: BTreeMap<usize, Duration>,
     /// Additional addresses at which members are reachable.
     pub(super) also_at: BTreeMap<SocketAddr, usize>,
     /// Every datagram sent so far: recipient, source address and bytes.
@@ -201,7 +203,10 @@ impl Pool {
 
     fn send(&mut self, to: usize, delivery: InFlightDelivery) {
         self.sent += 1;
-        self.under_way.insert((self.now + LATENCY, self.sent), (to, delivery));
+        self.under_way.insert(
+            (self.now + LATENCY + self.delays.get(&to).copied().unwrap_or_default(), self.sent),
+            (to, delivery),
+        );
     }
 
     /// Returns the newest member with this address, since a restarted agent takes the address over.
