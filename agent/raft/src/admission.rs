@@ -248,7 +248,7 @@ impl Inner {
         let consensus = Consensus { inner: Arc::clone(&self) };
         if consensus.leadership().is_self && (self.disk_fault().is_some() || admission.should_transfer_leadership()) {
             // If stepping down fails, the server remains the leader and rejects the writes that it cannot store.
-            let _ = timeout(4 * self.timing.election_max, consensus.step_down()).await;
+            let _ = timeout(self.links.contact_timeout(), consensus.step_down()).await;
             *admission.last_transfer.lock() = Some(Instant::now());
         }
         is_short

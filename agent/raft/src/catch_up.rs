@@ -14,7 +14,7 @@ use agent_core::store::StateReadiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteResponse;
 use parking_lot::MutexGuard;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::abstention::VotingRestrictions;
 use crate::consensus::{Inner, ReadMode};
@@ -184,8 +184,13 @@ impl Inner {
         let mut newest = None;
         for id in stored.voter_ids().filter(|id| *id != self.raft_id) {
             let server = self.server(stored.membership(), id)?;
-            let response: VoteResponse<TypeConfig> =
-                self.send_rpc((id, &server), Rpc::PreVote, &probe, self.timing.election_min).await.ok()?;
+            let response: VoteResponse<TypeConfig> = timeout(
+                self.timing.election_max + self.links.slack(),
+                self.send_rpc((id, &server), Rpc::PreVote, &probe),
+            )
+            .await
+            .ok()?
+            .ok()?;
             newest = newest.max(response.last_log_id);
         }
         Some(newest)

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
@@ -23,17 +23,19 @@ use tokio::time::Instant;
 use crate::abstention::VotingRestrictions;
 use crate::admission::WriteAdmission;
 use crate::disk::{Disk, LogIntegrity};
+use crate::election::Elections;
+use crate::links::Links;
 use crate::locks::LockDelayClock;
 use crate::log::LogStore;
 use crate::machine::StateMachine;
-use crate::network::{CallError, Transport, send_rpc, with_current_address};
+use crate::network::{Transport, TransportError, send_rpc, with_current_address};
 use crate::proposals::ProposalTracker;
 use crate::request_batcher::RequestBatcher;
 use crate::serve::PartialSnapshot;
 use crate::start::{ProposalStampFn, RaftTiming};
 use crate::term::TermLease;
 use crate::types::{Membership, TypeConfig, Vote, cluster_id_of, is_sole_voter, is_voter};
-use crate::wire::{Envelope, Rpc};
+use crate::wire::{Envelope, Rpc, encode_with_envelope};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -130,6 +132,10 @@ pub(crate) struct Inner {
     pub(crate) raft_id: u64,
     pub(crate) server: Server,
     pub(crate) timing: RaftTiming,
+    pub(crate) links: Arc<Links>,
+    pub(crate) elections: Elections,
+    /// The read index that this server has not applied in time; zero if there is none.
+    pub(crate) overdue_index: AtomicU64,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) stamp: ProposalStampFn,
@@ -198,9 +204,15 @@ impl Consensus {
         result
     }
 
-    /// How long a request waits for a leader (`rpc_hold_timeout`).
+    /// How long a request waits for a leader (`rpc_hold_timeout`), plus the time that a slow link needs.
     pub fn hold_time(&self) -> Duration {
-        self.inner.hold_time
+        self.inner.hold_time()
+    }
+
+    /// Whether this server has a leader, but needs so long to catch up that the leader should serve its requests.
+    pub fn is_lagging(&self) -> bool {
+        let index = self.inner.overdue_index.load(Ordering::Relaxed);
+        index > 0 && self.stats().applied_index < index && self.has_leader()
     }
 
     /// The current leader and term.
@@ -418,17 +430,19 @@ impl Inner {
         }
     }
 
-    /// Sends an RPC to another server, with `limit` as the timeout.
+    /// Sends an RPC to another server.
     pub(crate) async fn send_rpc<A: serde::de::DeserializeOwned>(
         &self,
         (to, server): (u64, &Server),
         rpc: Rpc,
         message: &impl Serialize,
-        limit: Duration,
-    ) -> Result<A, CallError> {
+    ) -> Result<A, TransportError> {
         let envelope = Envelope { cluster: self.cluster_id(), from: self.raft_id, to };
-        let answer = send_rpc(&*self.transport, envelope, server, rpc, message);
-        tokio::time::timeout(limit, answer).await.unwrap_or(Err(CallError::Timeout))
+        send_rpc(&*self.transport, server, rpc, encode_with_envelope(envelope, message)).await
+    }
+
+    pub(crate) fn hold_time(&self) -> Duration {
+        self.hold_time + 2 * self.links.slack()
     }
 
     /// The time since the last contact with the leader or, on the leader, since a quorum's last acknowledgment. `None`
@@ -448,16 +462,17 @@ impl Inner {
         if self.disk_fault().is_some() { acked.into_iter().chain(heard()).min() } else { acked.or_else(heard) }
     }
 
-    /// The time without contact ([`Inner::time_without_leader_contact`]) after which the leader counts as lost. The
-    /// timeout is longer than two elections, which allows for a split vote.
-    pub(crate) fn leader_contact_timeout(&self) -> Duration {
-        4 * self.timing.election_max
+    /// Whether this server has heard from the leader within [`Links::contact_timeout`]. On the leader itself, whether it
+    /// has heard from a quorum in that time. See [`Inner::time_without_leader_contact`].
+    pub(crate) fn has_recent_leader_contact(&self) -> bool {
+        self.time_without_leader_contact().is_some_and(|silence| silence < self.links.contact_timeout())
     }
 
-    /// Whether this server has heard from the leader within `leader_contact_timeout`. On the leader itself, whether it
-    /// has heard from a quorum in that time. See [`Inner::time_without_leader_contact`].
-    fn has_recent_leader_contact(&self) -> bool {
-        self.time_without_leader_contact().is_some_and(|silence| silence < self.leader_contact_timeout())
+    /// Whether that contact is so recent that no follower should want an election yet. A leader without it appends
+    /// nothing to its log, so that the caller can try the next leader.
+    pub(crate) fn has_current_contact(&self) -> bool {
+        self.time_without_leader_contact()
+            .is_some_and(|silence| silence < self.timing.election_max + self.links.slack())
     }
 
     /// Records contact with the leader.

@@ -28,6 +28,8 @@
 //! - No write touches the only copy of acknowledged data, and everything read from disk is verified.
 //! - A [recovered](recover) server belongs to a new cluster and rejects the old members.
 //! - A full, read-only, failing or hung disk suspends writes and never stops Raft. Only damage stops Raft.
+//! - No transfer has a time limit. The [`Transport`] ends a call after silence, and the remaining timeouts grow with
+//!   the measured delay. The lease of reads never grows.
 //! - An idle server writes nothing. In a cluster of one server, Raft's timer for heartbeats and elections is off too.
 //!
 //! # Storage
@@ -49,11 +51,14 @@ mod catch_up;
 mod compaction;
 pub mod consensus;
 pub mod disk;
+mod election;
+mod links;
 mod locks;
 mod log;
 mod machine;
 pub mod members;
 pub mod network;
+mod patience;
 mod proposals;
 mod reads;
 mod record;

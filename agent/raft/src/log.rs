@@ -19,6 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::compaction::CompactionMeter;
 use crate::disk::{Disk, LogRecoveryState, Op, WriteCompletion, write_durably};
+use crate::patience::VoteWrites;
 use crate::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
 use crate::trace;
 use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
@@ -65,6 +66,7 @@ struct Log {
     last: Option<LogId>,
     purged: Option<LogId>,
     vote: Option<Vote>,
+    vote_writes: VoteWrites,
     committed: Option<LogId>,
     /// Whether [`flush_commit_index_when_idle`] is running.
     is_sync_scheduled: bool,
@@ -86,6 +88,7 @@ impl LogStore {
             ring_start: next_index(last),
             last,
             is_sync_scheduled: false,
+            vote_writes: VoteWrites::default(),
             purged,
             vote: loaded.vote.as_deref().map(decode_vote).transpose()?,
             committed: loaded.committed.as_deref().map(|id| decode_log_id("committed log id", id)).transpose()?,
@@ -101,6 +104,10 @@ impl LogStore {
     /// Whether this server has ever voted.
     pub(crate) fn has_vote(&self) -> bool {
         self.log().vote.is_some()
+    }
+
+    pub(crate) fn vote_writes(&self) -> VoteWrites {
+        self.log().vote_writes
     }
 
     pub(crate) fn newest_log_id(&self) -> Option<LogId> {
@@ -327,8 +334,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let started = tokio::time::Instant::now();
+        self.log().vote_writes.is_pending = true;
         write_durably(&*self.disk, Op::Vote(encode_vote(vote))).await?;
-        self.log().vote = Some(*vote);
+        let (took, mut log) = (started.elapsed(), self.log());
+        let undecided = if vote.committed { 0 } else { log.vote_writes.undecided.saturating_add(1) };
+        log.vote_writes = VoteWrites { is_pending: false, latest: Some((started + took, took)), undecided };
+        log.vote = Some(*vote);
         Ok(())
     }
 

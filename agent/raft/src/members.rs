@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use agent_core::leader::autopilot::LinkHealth;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
 use openraft::raft::Precondition;
@@ -20,13 +21,10 @@ use tokio::time::Instant;
 use crate::consensus::{
     Consensus, Inner, LeaderLocation, LeaderWaitBackoff, LeaderWaitTimeoutError, Raft, Server, describe_fatal_error,
 };
-use crate::network::CallError;
+use crate::network::TransportError;
 use crate::term::LeaderTerm;
 use crate::types::{LogId, ServerNode, StoredMembership, cluster_id_of, is_voter, leader_of_term, raft_id};
 use crate::wire::Rpc;
-
-/// The timeout after which the outcome of a membership change is reported as unknown.
-const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A membership change. Servers are identified by node ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +69,8 @@ pub struct Follower {
     pub last_log_term: u64,
     /// The time since the follower's last response; `None` if there was none since this server became leader.
     pub last_contact: Option<Duration>,
+    /// The measurements of the link to the follower.
+    pub link: LinkHealth,
 }
 
 /// The leader's response to a request for a membership change.
@@ -111,15 +111,15 @@ impl Consensus {
     /// # Errors
     /// Returns a [`ChangeError`] if the change fails or its outcome is unknown.
     pub async fn change_membership(&self, change: &Change) -> Result<(), ChangeError> {
-        let mut hold = LeaderWaitBackoff::new(self.inner.hold_time);
+        let mut hold = LeaderWaitBackoff::new(self.inner.hold_time());
         loop {
             let changed = match self.inner.leader() {
                 LeaderLocation::Local => self.inner.change_membership_as_leader(change, None).await,
                 LeaderLocation::Remote(id, server) => {
-                    match self.inner.send_rpc((id, &server), Rpc::Change, change, MEMBERSHIP_CHANGE_TIMEOUT).await {
+                    match self.inner.forward_to_leader((id, &server), Rpc::Change, change).await {
                         Ok(changed) => changed,
-                        Err(CallError::NotSent(_) | CallError::Refused(_)) => ChangeResponse::NotLeader,
-                        Err(CallError::Lost(_) | CallError::Timeout) => ChangeResponse::Failed(ChangeError::Unknown),
+                        Err(TransportError::Unreachable(_) | TransportError::Refused(_)) => ChangeResponse::NotLeader,
+                        Err(TransportError::Broken(_)) => ChangeResponse::Failed(ChangeError::Unknown),
                     }
                 }
                 LeaderLocation::Unknown => ChangeResponse::NotLeader,
@@ -181,7 +181,13 @@ impl Consensus {
             .filter_map(|(id, matching)| {
                 let server = self.inner.server(membership, *id)?;
                 let (last_log_index, last_log_term) = matching.map_or((0, 0), |id| (id.index, id.leader_id.term));
-                Some(Follower { server, last_log_index, last_log_term, last_contact: heard(id) })
+                Some(Follower {
+                    server,
+                    last_log_index,
+                    last_log_term,
+                    last_contact: heard(id),
+                    link: self.inner.links.health(*id),
+                })
             })
             .collect()
     }
@@ -237,11 +243,14 @@ impl Inner {
                 Change::Transfer(to) => self.transfer_leadership_to(to.as_deref()).await,
             }
         };
-        match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await {
-            Ok(Ok(())) => ChangeResponse::Done,
-            Ok(Err(ChangeStepError::NotLeader)) => ChangeResponse::NotLeader,
-            Ok(Err(ChangeStepError::Failed(error))) => ChangeResponse::Failed(error),
-            Err(_) => ChangeResponse::Failed(ChangeError::Unknown),
+        tokio::select! {
+            biased;
+            changed = changing => match changed {
+                Ok(()) => ChangeResponse::Done,
+                Err(ChangeStepError::NotLeader) => ChangeResponse::NotLeader,
+                Err(ChangeStepError::Failed(error)) => ChangeResponse::Failed(error),
+            },
+            () = self.wait_until_commits_stop() => ChangeResponse::Failed(ChangeError::Unknown),
         }
     }
 
@@ -305,7 +314,7 @@ impl Inner {
     /// server would raise the quorum without adding a vote. Autopilot's `max_trailing_logs` check is not enough,
     /// because even a server with no entries passes it while the log is short.
     async fn wait_for_replication(&self, id: u64, name: &str) -> ChangeStepResult {
-        let (target, mut hold) = (self.log.newest_log_id(), LeaderWaitBackoff::new(4 * self.timing.election_max));
+        let (target, mut hold) = (self.log.newest_log_id(), LeaderWaitBackoff::new(self.links.contact_timeout()));
         loop {
             let metrics = self.raft.metrics();
             let matched = metrics.borrow_watched().replication.as_ref().map(|all| all.get(&id).copied().flatten());
@@ -375,7 +384,7 @@ impl Inner {
 
     /// Waits until a server acknowledges a message that was sent after this call.
     async fn wait_for_heartbeat_response(&self, id: u64, name: &str) -> ChangeStepResult {
-        let (started, mut hold) = (Instant::now(), LeaderWaitBackoff::new(2 * self.timing.election_max));
+        let (started, mut hold) = (Instant::now(), LeaderWaitBackoff::new(self.links.contact_timeout() / 2));
         loop {
             let metrics = self.raft.metrics();
             let heard = metrics.borrow_watched().heartbeat.as_ref().map(|all| all.get(&id).copied().flatten());
@@ -397,12 +406,13 @@ impl Inner {
         // Block new proposals, which then go to the next leader. Let the proposals in flight finish before the
         // transfer. If a write takes longer than `PROPOSAL_DRAIN_TIMEOUT`, its outcome may be unknown.
         let _closed = self.proposals.block_new_proposals();
-        let _ = tokio::time::timeout(PROPOSAL_DRAIN_TIMEOUT, self.proposals.wait_until_drained()).await;
+        let _ = tokio::time::timeout(PROPOSAL_DRAIN_TIMEOUT + self.links.slack(), self.proposals.wait_until_drained())
+            .await;
         if self.raft.trigger().transfer_leader(to).await.is_err() {
             return Err(ChangeStepError::Failed(ChangeError::Unknown));
         }
         let mut metrics = self.raft.server_metrics();
-        let ends = Instant::now() + 4 * self.timing.election_max;
+        let mut ends = Instant::now() + self.links.contact_timeout();
         loop {
             match metrics.borrow_and_update().current_leader {
                 Some(leader) if leader != self.raft_id => return Ok(leader),
@@ -411,7 +421,10 @@ impl Inner {
             match tokio::time::timeout_at(ends, metrics.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(ChangeStepError::Failed(ChangeError::Unknown)),
-                Err(_) => return Err(refused_change_error("the leadership transfer timed out".to_owned())),
+                Err(_) => match self.patience().election_deadline(ends) {
+                    Some(later) if later > ends && self.disk_fault().is_none() => ends = later,
+                    _ => return Err(refused_change_error("the leadership transfer timed out".to_owned())),
+                },
             }
         }
     }
@@ -442,7 +455,7 @@ impl Inner {
         retain: bool,
         term: Option<&LeaderTerm>,
     ) -> ChangeStepResult {
-        if term.is_some_and(|term| !term.is_current()) {
+        if term.is_some_and(|term| !term.is_current()) || !self.has_current_contact() {
             return Err(ChangeStepError::NotLeader);
         }
         self.disable_single_voter_fast_path();

@@ -1,35 +1,30 @@
 //! openraft's network over a byte [`Transport`].
 //!
-//! This module maps timeouts to Raft errors, locates servers whose address changed, and splits snapshots into chunks.
+//! This module maps errors to Raft's, locates servers whose address changed, and splits snapshots into chunks.
 //! The caller supplies the transport; a standalone server uses [`NoPeersTransport`].
 
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
     VoteResponse,
 };
-use openraft::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout};
 
 use crate::Server;
 use crate::disk::{BoxFuture, SnapshotData};
+use crate::links::Links;
 use crate::snapshot::{SnapshotStore, read_chunk};
 use crate::types::{ServerNode, Snapshot, TypeConfig, Vote};
 use crate::wire::{self, AppendResponse, Chunk, ChunkResponse, Envelope, Rpc, RpcRejection, VoteMessage};
-
-/// The timeout for one snapshot chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The timeout for the last chunk of a snapshot. It is longer than `CHUNK_TIMEOUT`, because the receiver installs the
-/// snapshot before it responds.
-const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason that a message got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,8 +53,8 @@ pub type ResponseFuture<'a> = BoxFuture<'a, Result<Vec<u8>, TransportError>>;
 pub trait Transport: Send + Sync + 'static {
     /// Sends `body` to `target` and returns the response from its [`crate::Consensus::handle`].
     ///
-    /// Raft applies its own timeout, and drops the future when that timeout expires. Bodies have at most
-    /// [`crate::wire::MESSAGE_BYTES_MAX`] bytes.
+    /// The call must fail when the connection falls silent, and must not fail while data is moving: Raft sets no time
+    /// limit for a transfer. Bodies have at most [`crate::wire::MESSAGE_BYTES_MAX`] bytes.
     ///
     /// # Errors
     /// Returns a [`TransportError`] if the message gets no response. `Unreachable` and `Refused` guarantee that the
@@ -88,44 +83,35 @@ impl Transport for NoPeersTransport {
     }
 }
 
-/// The reason that an RPC failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum CallError {
-    /// The server did not receive the message.
-    NotSent(TransportError),
-    /// The server did not act on the message.
-    Refused(TransportError),
-    /// The server may have acted on the message.
-    Lost(TransportError),
-    /// The call timed out. As with `Lost`, the server may have acted on the message.
-    Timeout,
+impl From<TransportError> for RPCError<TypeConfig> {
+    fn from(error: TransportError) -> Self {
+        match error {
+            // A server that rejects one message tends to keep rejecting for a while, so report the server as
+            // unreachable to make Raft back off.
+            TransportError::Unreachable(_) | TransportError::Refused(_) => Unreachable::new(&error).into(),
+            TransportError::Broken(_) => NetworkError::new(&error).into(),
+        }
+    }
 }
 
-/// Sends a message and decodes the response.
+/// Sends an encoded message and decodes the response.
 pub(crate) async fn send_rpc<A: DeserializeOwned>(
     transport: &dyn Transport,
-    envelope: Envelope,
     target: &Server,
     rpc: Rpc,
-    message: &impl Serialize,
-) -> Result<A, CallError> {
-    let body = wire::encode_with_envelope(envelope, message);
+    body: Vec<u8>,
+) -> Result<A, TransportError> {
     // Look up the address for every message, because Raft reuses a member's client even after the server moves.
     let address = transport.address_of(&target.id).filter(|address| *address != target.address);
     let moved = address.map(|address| Server { address, ..target.clone() });
-    match transport.call(moved.as_ref().unwrap_or(target), rpc, body).await {
-        Ok(answer) => {
-            wire::decode_message(&answer).map_err(|why| CallError::Lost(TransportError::Broken(why.to_string())))
-        }
-        Err(error @ TransportError::Unreachable(_)) => Err(CallError::NotSent(error)),
-        Err(error @ TransportError::Refused(_)) => Err(CallError::Refused(error)),
-        Err(error @ TransportError::Broken(_)) => Err(CallError::Lost(error)),
-    }
+    let answer = transport.call(moved.as_ref().unwrap_or(target), rpc, body).await?;
+    wire::decode_message(&answer).map_err(|why| TransportError::Broken(why.to_string()))
 }
 
 /// Creates a [`Peer`] for every other server.
 pub struct Network {
     pub(crate) id: u64,
+    pub(crate) links: Arc<Links>,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) transport: Arc<dyn Transport>,
 }
@@ -137,6 +123,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
         let envelope = Envelope { cluster: node.cluster, from: self.id, to: target };
         Peer {
             envelope,
+            links: self.links.clone(),
             server: node.to_server(true),
             transport: self.transport.clone(),
             snapshots: self.snapshots.clone(),
@@ -147,31 +134,41 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// Raft's client for another server.
 pub struct Peer {
     envelope: Envelope,
+    links: Arc<Links>,
     server: Server,
     snapshots: SnapshotStore,
     transport: Arc<dyn Transport>,
 }
 
 impl Peer {
-    async fn call<A: DeserializeOwned>(
-        &self,
-        rpc: Rpc,
-        action: RPCTypes,
-        limit: Duration,
-        message: &impl Serialize,
-    ) -> Result<A, RPCError<TypeConfig>> {
-        let answer = send_rpc(&*self.transport, self.envelope, &self.server, rpc, message);
-        match tokio::time::timeout(limit, answer).await.unwrap_or(Err(CallError::Timeout)) {
-            Ok(answer) => Ok(answer),
-            // A server that rejects one message tends to keep rejecting for a while, so report the server as
-            // unreachable to make Raft back off.
-            Err(CallError::NotSent(error) | CallError::Refused(error)) => Err(Unreachable::new(&error).into()),
-            Err(CallError::Lost(error)) => Err(NetworkError::new(&error).into()),
-            Err(CallError::Timeout) => {
-                let Envelope { from: id, to: target, .. } = self.envelope;
-                Err(Timeout { action, id, target, timeout: limit }.into())
-            }
+    async fn call<A: DeserializeOwned>(&self, rpc: Rpc, message: &impl Serialize) -> Result<A, TransportError> {
+        send_rpc(&*self.transport, &self.server, rpc, wire::encode_with_envelope(self.envelope, message)).await
+    }
+
+    fn reject_if_muted(&self) -> Result<(), TransportError> {
+        match self.links.is_muted.load(Ordering::Relaxed) {
+            true => Err(TransportError::Unreachable("the leader has lost its quorum".to_owned())),
+            false => Ok(()),
         }
+    }
+
+    async fn send_entries(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<AppendResponse, TransportError> {
+        let body = wire::encode_with_envelope(self.envelope, request);
+        let (to, bytes) = ((request.vote.leader_id.term, self.envelope.to), body.len() as u64);
+        self.links.track_transfer(to, bytes, send_rpc(&*self.transport, &self.server, Rpc::Append, body)).await
+    }
+
+    /// Sends a heartbeat. It has a time limit, because the next one waits for it, and a follower of version 0.9 whose
+    /// disk hangs may never respond.
+    async fn send_heartbeat(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResponse, TransportError> {
+        let sent = Instant::now();
+        let response = timeout(self.links.contact_timeout(), self.call(Rpc::Heartbeat, request)).await;
+        let response = response.map_err(|_| TransportError::Broken("timed out".to_owned()))??;
+        self.links.record_heartbeat_response((request.vote.leader_id.term, self.envelope.to), sent.elapsed());
+        Ok(response)
     }
 
     /// Sends a snapshot in chunks, starting at the offset that the receiver requests.
@@ -179,17 +176,16 @@ impl Peer {
         &self,
         vote: Vote,
         snapshot: Snapshot,
-    ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, TransportError> {
         let Snapshot { meta, snapshot } = snapshot;
         let mut chunk = Chunk { vote, meta, size_bytes: snapshot.size_bytes(), offset: 0, bytes: Vec::new() };
         loop {
             chunk.bytes = read_chunk(&snapshot, chunk.offset).await.map_err(|error| {
                 self.snapshots.report_unreadable(&error);
-                NetworkError::new(&error)
+                TransportError::Broken(format!("could not read the snapshot: {error}"))
             })?;
-            let is_last = chunk.offset + chunk.bytes.len() as u64 == chunk.size_bytes;
-            let limit = if is_last { SNAPSHOT_INSTALL_TIMEOUT } else { CHUNK_TIMEOUT };
-            match self.call(Rpc::Snapshot, RPCTypes::InstallSnapshot, limit, &chunk).await? {
+            self.reject_if_muted()?;
+            match self.call(Rpc::Snapshot, &chunk).await? {
                 ChunkResponse::Whole(response) => return Ok(response),
                 ChunkResponse::From(offset) if offset != chunk.offset && offset < chunk.size_bytes => {
                     chunk.offset = offset
@@ -199,7 +195,7 @@ impl Peer {
                         "could not send the snapshot: the follower requested invalid offset {offset} (size: {} bytes)",
                         chunk.size_bytes
                     );
-                    return Err(NetworkError::new(&TransportError::Broken(why)).into());
+                    return Err(TransportError::Broken(why));
                 }
             }
         }
@@ -212,28 +208,29 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        let kind = if rpc.entries.is_empty() { Rpc::Heartbeat } else { Rpc::Append };
-        let response: AppendResponse = self.call(kind, RPCTypes::AppendEntries, option.soft_ttl(), &rpc).await?;
+        self.reject_if_muted()?;
+        let response =
+            if rpc.entries.is_empty() { self.send_heartbeat(&rpc).await } else { self.send_entries(&rpc).await }?;
         let invalid = || TransportError::Broken("the follower reported a conflict before the first entry".to_owned());
-        response.into_result(&rpc).ok_or_else(|| NetworkError::new(&invalid()).into())
+        response.into_result(&rpc).ok_or_else(|| invalid().into())
     }
 
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Rpc::Vote, RPCTypes::Vote, option.soft_ttl(), &VoteMessage::from(rpc)).await
+        Ok(self.call(Rpc::Vote, &VoteMessage::from(rpc)).await?)
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Rpc::PreVote, RPCTypes::Vote, option.soft_ttl(), &VoteMessage::from(rpc)).await
+        Ok(self.call(Rpc::PreVote, &VoteMessage::from(rpc)).await?)
     }
 
     async fn full_snapshot(
@@ -243,18 +240,20 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let (to, bytes) = ((vote.leader_id.term, self.envelope.to), snapshot.snapshot.size_bytes());
+        let transfer = self.links.track_transfer(to, bytes, self.send_snapshot(vote, snapshot));
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            answer = self.send_snapshot(vote, snapshot) => answer.map_err(Into::into),
+            answer = transfer => answer.map_err(|error| RPCError::<TypeConfig>::from(error).into()),
         }
     }
 
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Rpc::TransferLeader, RPCTypes::TransferLeader, option.soft_ttl(), &request).await
+        Ok(self.call(Rpc::TransferLeader, &request).await?)
     }
 }

@@ -41,6 +41,11 @@ impl ProposalTracker {
         ProposalBlocker(self)
     }
 
+    /// Whether a leadership transfer blocks new proposals.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.count.load(Ordering::Acquire) >= BLOCKER_INCREMENT
+    }
+
     /// Waits until no proposal is in flight. Call this only while new proposals are blocked.
     pub(crate) async fn wait_until_drained(&self) {
         loop {

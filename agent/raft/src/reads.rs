@@ -31,7 +31,7 @@ impl Inner {
                 }
             }
         });
-        let expires = Instant::now() + self.hold_time;
+        let expires = Instant::now() + self.hold_time();
         match tokio::time::timeout_at(expires, round).await {
             Ok(Some(answer)) => answer,
             Ok(None) => Err(ReadError::Stopped("an internal error interrupted the read".to_owned())),
@@ -54,7 +54,8 @@ impl Inner {
             LeaderLocation::Local => self.read_index(mode).await,
             LeaderLocation::Remote(id, server) => {
                 let is_quorum = mode == ReadMode::Quorum;
-                match self.send_rpc((id, &server), Rpc::ReadIndex, &is_quorum, patience).await {
+                let request = self.send_rpc((id, &server), Rpc::ReadIndex, &is_quorum);
+                match tokio::time::timeout(patience + 2 * self.links.slack(), request).await.ok()? {
                     Ok(ReadIndexResponse::Entry(entry)) => {
                         self.record_leader_contact();
                         Ok(Some(entry))
@@ -69,15 +70,19 @@ impl Inner {
             Err(stopped) => return Some(Err(stopped)),
         };
         let mut applied = self.raft.watch_apply_progress();
-        match tokio::time::timeout(patience, applied.wait_until_ge(&Some(entry))).await {
+        match tokio::time::timeout(patience + self.links.slack(), applied.wait_until_ge(&Some(entry))).await {
             Ok(Ok(_)) => {
+                self.overdue_index.store(0, Ordering::Relaxed);
                 self.store.advance_readiness(StateReadiness::Ready);
                 Some(Ok(()))
             }
             // Raft stopped while this call was waiting. Return Raft's error. If Raft has not published its error yet,
             // return `None` so that the caller retries.
             Ok(Err(_)) => self.check_running().err().map(Err),
-            Err(_) => None,
+            Err(_) => {
+                self.overdue_index.store(entry.index, Ordering::Relaxed);
+                None
+            }
         }
     }
 
@@ -89,7 +94,7 @@ impl Inner {
             ReadMode::Lease => LinearizerOption::new(Some(lease * 3 / 4), true),
             ReadMode::Quorum => LinearizerOption::new(Some(std::time::Duration::ZERO), true),
         };
-        match self.raft.get_read_linearizer(option).await {
+        match self.raft.get_read_linearizer(option.with_wait_timeout(lease + self.links.slack())).await {
             Ok(linearizer) => Ok(Some(*linearizer.read_log_id().log_id())),
             Err(RaftError::Fatal(fatal)) => Err(ReadError::Stopped(describe_fatal_error(&fatal))),
             Err(RaftError::APIError(_)) => Ok(None),

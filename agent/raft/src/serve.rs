@@ -10,7 +10,7 @@ use std::time::Duration;
 use agent_core::state::Proposal;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use tokio::time::Instant;
 
 use crate::catch_up::is_probe_for_last_entry;
@@ -25,7 +25,7 @@ use crate::wire::{
 };
 use crate::writes::ProposalOutcome;
 
-/// How long a partial snapshot is kept after its latest chunk.
+/// How long a partial snapshot is kept after the latest message of its sender.
 const PARTIAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum size of a snapshot that is received in memory, in bytes. Receiving in memory avoids writing the snapshot
@@ -63,7 +63,16 @@ impl Consensus {
             self.inner.check_envelope(envelope)?;
             self.inner.reject_if_stopped()?;
             self.inner.reject_during_disk_fault(rpc, body)?;
-            self.inner.dispatch_rpc(rpc, envelope, body).await
+            // The sender waits for as long as the connection lives, so a hung disk must end its wait. These messages
+            // can be repeated, even if they take effect later.
+            let needs_disk = matches!(rpc, Rpc::Append | Rpc::Heartbeat | Rpc::Vote | Rpc::Snapshot);
+            tokio::select! {
+                biased;
+                response = self.inner.dispatch_rpc(rpc, envelope, body) => response,
+                fault = self.inner.admission.meter.health.until_writes_suspended(), if needs_disk => {
+                    Err(RpcRejection::Stopped(fault))
+                }
+            }
         })
     }
 }
@@ -133,6 +142,10 @@ impl Inner {
                 // Record contact with the leader before the append, so that the contact time is current when watchers
                 // learn of the leader. Record contact again after the append, because the disk may be slow.
                 self.record_contact_if_current_leader(&vote);
+                if rpc == Rpc::Heartbeat {
+                    self.record_heartbeat(&vote);
+                }
+                drop(self.elections.gate.lock().await);
                 let answer = raft.append_entries(request).await.map_err(raft_error_to_rejection)?;
                 self.voting_restrictions().has_accepted_append |= answer.is_ok();
                 self.record_contact_if_current_leader(&vote);
@@ -140,7 +153,7 @@ impl Inner {
             }
             Rpc::Vote => {
                 let request = self.decode_and_check_vote_request(body)?;
-                let response = raft.vote(request).await.map_err(raft_error_to_rejection)?;
+                let response = self.vote(request).await.map_err(raft_error_to_rejection)?;
                 // A server that started with an empty disk may have lost its data, so it normally waits for a leader
                 // before it votes. The exception is a cluster's first election. If this vote was granted, the cluster
                 // is new and nothing was lost, so stop waiting.
@@ -159,10 +172,7 @@ impl Inner {
                 let vote = raft.server_metrics().borrow_watched().vote;
                 Ok(encode_response(&VoteResponse::<TypeConfig>::new(vote, last, false)))
             }
-            Rpc::PreVote => {
-                let request = self.decode_and_check_vote_request(body)?;
-                raft.pre_vote(request).await.map(|answer| encode_response(&answer)).map_err(raft_error_to_rejection)
-            }
+            Rpc::PreVote => Ok(encode_response(&self.pre_vote(&self.decode_and_check_vote_request(body)?))),
             Rpc::TransferLeader if !self.may_campaign() => Err(RpcRejection::Abstains),
             Rpc::TransferLeader => match raft.handle_transfer_leader(decode_message(body)?).await {
                 Ok(answer) => Ok(encode_response(&answer)),
@@ -172,6 +182,7 @@ impl Inner {
                 let chunk: Chunk = decode_message(body)?;
                 self.record_catch_up_target(chunk.meta.last_log_id).await.map_err(disk_failure_rejection)?;
                 self.record_contact_if_current_leader(&chunk.vote);
+                drop(self.elections.gate.lock().await);
                 self.receive_snapshot_chunk(envelope.from, chunk).await.map(|answer| encode_response(&answer))
             }
             Rpc::Forward => Ok(encode_response(&self.propose_forwarded(decode_message(body)?).await)),
@@ -194,11 +205,11 @@ impl Inner {
 
     /// Decodes a vote request. Rejects it if this server may have lost entries and therefore must not vote for the
     /// candidate.
-    fn decode_and_check_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
+    fn decode_and_check_vote_request(&self, body: &[u8]) -> Result<VoteMessage, RpcRejection> {
         let request: VoteMessage = decode_message(body)?;
         let own = self.log.newest_log_id();
         if self.voting_restrictions().may_vote(own, request.last_log_id) {
-            Ok(request.into_request(self.raft.server_metrics().borrow_watched().vote))
+            Ok(request)
         } else {
             Err(RpcRejection::Abstains)
         }
@@ -209,6 +220,18 @@ impl Inner {
     fn record_contact_if_current_leader(&self, vote: &Vote) {
         if *vote >= self.raft.server_metrics().borrow_watched().vote {
             self.record_leader_contact();
+        }
+    }
+
+    /// Measures the link, and keeps the sender's partial snapshot, whose next chunk may take minutes.
+    fn record_heartbeat(&self, vote: &Vote) {
+        self.links.record_heartbeat_arrival(vote.leader_id.term);
+        // The lock is held while a chunk is written to the disk.
+        if let Some(mut receiving) = self.receiving.try_lock()
+            && let Some(partial) = receiving.as_mut().filter(|partial| partial.vote == *vote)
+            && partial.meta.last_log_id > self.log.newest_log_id()
+        {
+            partial.touched = Instant::now();
         }
     }
 

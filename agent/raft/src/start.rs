@@ -4,7 +4,7 @@
 //! before serving. Read `build_openraft_config` before changing a default: two of openraft's defaults are unsafe here.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ use crate::consensus::{
 };
 use crate::disk::watchdog::Watchdog;
 use crate::disk::{BoxFuture, Disk, LogIntegrity, Op, WriteCompletion};
+use crate::election::Elections;
+use crate::links::Links;
 use crate::log::LogStore;
 use crate::machine::StateMachine;
 use crate::members::{ChangeError, initialize};
@@ -32,9 +34,8 @@ use crate::proposals::ProposalTracker;
 use crate::snapshot::{SNAPSHOT_WRITE_RETRY_DELAY, SnapshotStore};
 use crate::types::{Membership, TypeConfig, is_sole_voter, raft_id};
 
-/// The timeout for transferring a whole snapshot. A retry after this timeout does not resend the chunks that have
-/// already arrived.
-const SNAPSHOT_TIMEOUT_MS: u64 = 600_000;
+/// The factor from the configured election timeouts to openraft's, which are only a last resort; see `election`.
+const OPENRAFT_TIMEOUT_FACTOR: u32 = 50;
 
 /// The timeout for a single voter to elect itself and apply its log. Only a hung disk exceeds it.
 const SINGLE_VOTER_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,11 +50,10 @@ const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// Generates a proposal's random ID and its wall time in milliseconds since the Unix epoch.
 pub type ProposalStampFn = Arc<dyn Fn() -> (u128, u64) + Send + Sync>;
 
-/// Heartbeat and election timing. A single server never waits for either.
+/// Heartbeat and election timing on a fast network. A single server never waits for either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// The heartbeat interval. An append request times out after 3/4 of this interval, so the interval must exceed 4/3
-    /// of the round-trip time. That time includes the follower's disk flush.
+    /// The heartbeat interval.
     pub heartbeat: Duration,
     /// The minimum election timeout.
     pub election_min: Duration,
@@ -160,7 +160,8 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let machine = StateMachine::new(store.clone(), snapshots.clone());
     let (reached, lock_delays) = (machine.last_applied_handle(), Arc::clone(&machine.lock_delays));
     let settings = Arc::new(build_openraft_config(timing)?);
-    let network = Network { id, snapshots, transport: transport.clone() };
+    let links = Arc::new(Links::new(timing));
+    let network = Network { id, links: links.clone(), snapshots, transport: transport.clone() };
     let raft = Raft::build(id, settings, network, log.clone(), machine).await.map_err(|error| match error {
         RaftError::Fatal(fatal) => fatal.into(),
         RaftError::APIError(error) => StartError::Settings(error.to_string()),
@@ -214,6 +215,9 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         raft_id: id,
         server,
         timing,
+        links,
+        elections: Elections::new(tokio::time::Instant::now() + timing.election_min),
+        overdue_index: AtomicU64::new(0),
         disk,
         transport,
         stamp,
@@ -240,6 +244,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     tokio::spawn(crate::catch_up::run(Arc::downgrade(&inner)));
     tokio::spawn(record_leader_contact_on_role_change(Arc::downgrade(&inner), inner.raft.server_metrics()));
     tokio::spawn(run_background_tasks(Arc::downgrade(&inner), inner.raft.server_metrics(), meter, watchdog));
+    tokio::spawn(crate::election::run(Arc::downgrade(&inner)));
     tokio::spawn(crate::term::run(Arc::downgrade(&inner)));
     if is_waiting_to_lead {
         tokio::spawn(elect_self_after_disk_recovers(Arc::clone(&inner)));
@@ -315,12 +320,10 @@ fn build_openraft_config(timing: RaftTiming) -> Result<openraft::Config, StartEr
     let settings = openraft::Config {
         cluster_name: "lictor".to_owned(),
         heartbeat_interval: millis(timing.heartbeat),
-        election_timeout_min: millis(timing.election_min),
-        election_timeout_max: millis(timing.election_max),
-        install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
+        election_timeout_min: millis(timing.election_min * OPENRAFT_TIMEOUT_FACTOR),
+        election_timeout_max: millis(timing.election_max * OPENRAFT_TIMEOUT_FACTOR),
         // A server that rejoins after a partition must not depose a healthy leader.
         enable_pre_vote: Some(true),
-        quorum_loss_probe_interval: Some(2 * millis(timing.election_max) + 100),
         // Disable leader restore, so that a crashed leader needs a new election. A leader replicates entries before it
         // flushes them locally. If it resumed its term after a crash, it could write different entries at indexes that
         // followers already have, and the state machines would diverge.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use agent_core::state::{ApplyResult, Command};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError};
 use crate::disk::BoxFuture;
@@ -50,9 +50,8 @@ impl LeaderTerm {
     /// Whether a quorum has responded so recently that [`LeaderTerm::barrier`] would probably succeed.
     pub fn is_serving(&self) -> bool {
         let inner = &self.consensus.inner;
-        let has_quorum =
-            || inner.time_without_leader_contact().is_some_and(|silence| silence < inner.timing.election_max);
-        self.is_current() && (inner.alone.load(Ordering::Acquire) || inner.disk_fault().is_none() && has_quorum())
+        self.is_current()
+            && (inner.alone.load(Ordering::Acquire) || inner.disk_fault().is_none() && inner.has_current_contact())
     }
 
     /// Resolves when the term has ended.
@@ -132,7 +131,17 @@ impl Consensus {
             inner.leader_lost.notify_waiters();
         }
         let Some(raft_term) = inner.term_as_leader() else { return Some(inner.timing.election_max) };
-        if timeout(inner.timing.election_max, inner.apply_whole_log()).await == Ok(true) {
+        let deposed = async {
+            while inner.term_as_leader() == Some(raft_term) && self.has_leader() {
+                sleep(inner.timing.heartbeat).await;
+            }
+        };
+        let is_ready = tokio::select! {
+            biased;
+            is_applied = inner.apply_whole_log() => is_applied,
+            () = deposed => false,
+        };
+        if is_ready {
             inner
                 .leader_term
                 .send_replace(Some(Arc::new(TermLease { raft_term, expires: Mutex::new(inner.lease_expiry()) })));
@@ -143,7 +152,7 @@ impl Consensus {
 
 impl Inner {
     /// Raft's term, if this server is the leader.
-    fn term_as_leader(&self) -> Option<u64> {
+    pub(crate) fn term_as_leader(&self) -> Option<u64> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         (self.current_leader(&metrics) == Some(self.raft_id)).then_some(metrics.vote.leader_id.term)
@@ -152,7 +161,7 @@ impl Inner {
     fn lease_expiry(&self) -> Option<Instant> {
         let (now, silence) = (Instant::now(), self.time_without_leader_contact().unwrap_or(Duration::MAX));
         let needs_others = !is_sole_voter(self.membership().membership(), self.raft_id);
-        needs_others.then(|| now + self.leader_contact_timeout().saturating_sub(silence))
+        needs_others.then(|| now + self.links.contact_timeout().saturating_sub(silence))
     }
 
     /// Confirms the leadership, and waits until the log is applied. A write of an ended [`LeaderTerm`], such as the end

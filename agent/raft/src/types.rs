@@ -121,6 +121,14 @@ pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
 }
 
+/// Whether the voters for which `agrees` is true form a quorum, in both halves of a joint configuration.
+pub(crate) fn is_quorum(membership: &Membership, agrees: impl Fn(u64) -> bool) -> bool {
+    membership
+        .get_joint_config()
+        .iter()
+        .all(|voters| 2 * voters.iter().filter(|id| agrees(**id)).count() > voters.len())
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

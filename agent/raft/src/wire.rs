@@ -147,10 +147,12 @@ impl From<VoteRequest<TypeConfig>> for VoteMessage {
 impl VoteMessage {
     /// Returns the request for a voter whose vote is `own`. A transfer overrides only the lease of the leader that
     /// started it. A term has one leader, so the term identifies that leader.
-    pub(crate) fn into_request(self, own: Vote) -> VoteRequest<TypeConfig> {
+    ///
+    /// Unless that leader `has_lease`, every request overrides openraft's longer lease; see [`crate::election`].
+    pub(crate) fn into_request(self, own: Vote, has_lease: bool) -> VoteRequest<TypeConfig> {
         let is_from_own_leader =
             self.is_transfer && self.vote.leader_id.term.checked_sub(1) == Some(own.leader_id.term);
-        let leadership_transfer_from = is_from_own_leader.then_some(own);
+        let leadership_transfer_from = (is_from_own_leader || !has_lease).then_some(own);
         VoteRequest { vote: self.vote, last_log_id: self.last_log_id, leadership_transfer_from }
     }
 }
@@ -300,7 +302,7 @@ mod tests {
     fn a_delayed_leadership_transfer_does_not_override_the_lease_of_another_leader() {
         let overrides = |is_transfer, own_term| {
             let message = VoteMessage { vote: Vote::new(5, 8), last_log_id: None, is_transfer };
-            message.into_request(Vote::new_committed(own_term, 9)).leadership_transfer_from.is_some()
+            message.into_request(Vote::new_committed(own_term, 9), true).leadership_transfer_from.is_some()
         };
         assert!(overrides(true, 4));
         assert!(!overrides(false, 4) && !overrides(true, 3) && !overrides(true, 5));

@@ -12,21 +12,23 @@ use agent_core::store::StateReadiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal};
 use openraft::impls::ProgressResponder;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::consensus::{
-    Consensus, Inner, LeaderLocation, LeaderWaitBackoff, LeaderWaitTimeoutError, WriteError, describe_fatal_error,
+    Consensus, Inner, LeaderLocation, LeaderWaitBackoff, LeaderWaitTimeoutError, Server, WriteError,
+    describe_fatal_error,
 };
 use crate::disk::BoxFuture;
-use crate::network::CallError;
+use crate::network::TransportError;
 use crate::term::LeaderTerm;
 use crate::trace::{self, TraceId};
-use crate::types::{ApplyResponse, SharedProposal, leader_of_term};
+use crate::types::{ApplyResponse, SharedProposal, is_quorum, leader_of_term};
 use crate::wire::{ForwardResponse, Rpc};
 
-/// The timeout after which a proposal's outcome is reported as unknown. It applies when the leader has a quorum but the
-/// disks accept no more entries. Without a leader or quorum, the proposal fails earlier: see
-/// [`Inner::wait_for_leader_contact_loss`].
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a pending proposal checks that it can still be committed. Without a leader or quorum, the proposal fails
+/// earlier: see [`Inner::wait_for_leader_contact_loss`].
+const COMMIT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The result of one attempt to propose a write.
 pub(crate) enum ProposalOutcome {
@@ -58,7 +60,7 @@ impl Inner {
         let (id, now_ms) = (self.stamp)();
         let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
         trace::log_write_start(&proposed.0);
-        let mut hold = LeaderWaitBackoff::new(self.hold_time);
+        let mut hold = LeaderWaitBackoff::new(self.hold_time());
         while term.is_none_or(LeaderTerm::is_current) {
             if let ProposalOutcome::Applied(index, reply) = self.propose(&proposed, term).await? {
                 return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
@@ -87,40 +89,60 @@ impl Inner {
             };
         }
         match self.leader() {
-            LeaderLocation::Local => {
-                let answer = tokio::time::timeout(WRITE_TIMEOUT, self.propose_to_quorum(proposed, term)).await;
-                answer.unwrap_or(Err(WriteError::Unknown))
-            }
+            LeaderLocation::Local => self.propose_to_quorum(proposed, term).await,
             LeaderLocation::Remote(..) if term.is_some() => Ok(ProposalOutcome::NotProposed),
             // Reject the write instead of forwarding it. With a disk fault, this server may have checked the write's
             // ACL permissions against outdated state.
             LeaderLocation::Remote(..) if let Some(fault) = self.disk_fault() => Err(WriteError::Rejected(fault)),
             LeaderLocation::Remote(id, server) => {
                 tracing::debug!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
-                let answer = tokio::select! {
-                    biased;
-                    answer = self.send_rpc((id, &server), Rpc::Forward, &*proposed.0, WRITE_TIMEOUT) => answer,
-                    () = self.wait_until_leader_replaced(id) => Err(CallError::Timeout),
-                    () = self.wait_for_leader_contact_loss() => Err(CallError::Timeout),
-                };
-                match answer {
+                match self.forward_to_leader((id, &server), Rpc::Forward, &*proposed.0).await {
                     Ok(ForwardResponse::Applied { index, reply }) => {
                         self.record_leader_contact();
                         Ok(ProposalOutcome::Applied(index, reply))
                     }
-                    Ok(ForwardResponse::NotLeader) | Err(CallError::NotSent(_) | CallError::Refused(_)) => {
+                    Ok(ForwardResponse::NotLeader)
+                    | Err(TransportError::Unreachable(_) | TransportError::Refused(_)) => {
                         Ok(ProposalOutcome::NotProposed)
                     }
                     Ok(ForwardResponse::Rejected(why)) => Err(WriteError::Rejected(why)),
-                    Ok(ForwardResponse::Unknown) | Err(CallError::Lost(_) | CallError::Timeout) => {
-                        Err(WriteError::Unknown)
-                    }
+                    Ok(ForwardResponse::Unknown) | Err(TransportError::Broken(_)) => Err(WriteError::Unknown),
                 }
             }
             LeaderLocation::Unknown => match &self.raft.metrics().borrow_watched().running_state {
                 Err(fatal) => Err(WriteError::Stopped(describe_fatal_error(fatal))),
                 Ok(()) => Ok(ProposalOutcome::NotProposed),
             },
+        }
+    }
+
+    /// Sends a request to the leader, and waits for as long as that server leads and is in contact.
+    pub(crate) async fn forward_to_leader<A: DeserializeOwned>(
+        &self,
+        leader: (u64, &Server),
+        rpc: Rpc,
+        message: &impl Serialize,
+    ) -> Result<A, TransportError> {
+        tokio::select! {
+            biased;
+            answer = self.send_rpc(leader, rpc, message) => return answer,
+            () = self.wait_until_leader_replaced(leader.0) => {}
+            () = self.wait_for_leader_contact_loss() => {}
+        }
+        Err(TransportError::Broken("the leader was lost".to_owned()))
+    }
+
+    /// Waits until this server can no longer commit its log. Stays pending while replication is only slow.
+    pub(crate) async fn wait_until_commits_stop(&self) {
+        loop {
+            tokio::time::sleep(COMMIT_CHECK_INTERVAL).await;
+            let is_replicating = self.term_as_leader().is_some()
+                && self.has_recent_leader_contact()
+                && self.disk_fault().is_none()
+                && is_quorum(self.membership().membership(), |id| !self.links.is_failing(id));
+            if !is_replicating {
+                return;
+            }
         }
     }
 
@@ -136,20 +158,20 @@ impl Inner {
                 std::future::pending::<()>().await;
             }
         }
-        tokio::time::sleep(self.timing.election_max).await;
+        tokio::time::sleep(self.timing.election_max + self.links.slack()).await;
     }
 
     /// Waits until this server has lost contact with the leader. On the leader, waits until it has lost contact with a
     /// quorum.
     ///
-    /// Contact counts as lost after `hold_time` (`rpc_hold_timeout`) or [`Inner::leader_contact_timeout`], whichever is
+    /// Contact counts as lost after `hold_time` (`rpc_hold_timeout`) or `Links::contact_timeout`, whichever is
     /// longer.
     async fn wait_for_leader_contact_loss(&self) {
-        let patience = self.hold_time.max(self.leader_contact_timeout());
-        let mut left = patience;
+        let patience = || self.hold_time().max(self.links.contact_timeout());
+        let mut left = patience();
         while !left.is_zero() {
             tokio::time::sleep(left).await;
-            left = patience.saturating_sub(self.time_without_leader_contact().unwrap_or_default());
+            left = patience().saturating_sub(self.time_without_leader_contact().unwrap_or_default());
         }
     }
 
@@ -159,7 +181,7 @@ impl Inner {
         proposed: &SharedProposal,
         term: Option<&LeaderTerm>,
     ) -> Result<ProposalOutcome, WriteError> {
-        if !matches!(self.leader(), LeaderLocation::Local) {
+        if !matches!(self.leader(), LeaderLocation::Local) || !self.has_current_contact() {
             return Ok(ProposalOutcome::NotProposed);
         }
         let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(ProposalOutcome::NotProposed) };
@@ -167,6 +189,7 @@ impl Inner {
             biased;
             answer = self.propose_locally(proposed, term) => answer,
             () = self.wait_for_leader_contact_loss() => Err(WriteError::Unknown),
+            () = self.wait_until_commits_stop() => Err(WriteError::Unknown),
         }
     }
 

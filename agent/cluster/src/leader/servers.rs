@@ -93,6 +93,7 @@ async fn announce_and_bootstrap(deps: &Deps) {
             deps.levels.set_agent_levels(agents);
         }
         let candidates = roster::servers_in_datacenter(&known, &deps.identity.datacenter);
+        track_unhealthy_servers(deps, leadership.is_self, &candidates);
         maybe_bootstrap(deps, &candidates, &mut warned, &mut complete_since).await;
         tokio::select! {
             biased;
@@ -126,6 +127,17 @@ async fn run_autopilot(deps: &Deps, leader: Leader) {
             () = sleep(AUTOPILOT_INTERVAL), if must_retry || has_other_servers(deps, &candidates) => {}
         }
     }
+}
+
+/// Runs outside autopilot's loop, which waits for commits and so cannot report that they are stuck.
+fn track_unhealthy_servers(deps: &Deps, is_leader: bool, candidates: &[autopilot::CandidateServer]) {
+    let (Deps { consensus, server_health, .. }, now) = (deps, deps.env.now());
+    let report = is_leader.then(|| {
+        let known =
+            autopilot::servers_managed_by_leader(consensus.cluster_id(), deps.levels.current_level(), candidates);
+        server_health.build_health_report(now, &deps.store.snapshot(), consensus, &deps.identity.id, &known)
+    });
+    server_health.track_faults(now, report.as_ref());
 }
 
 /// Whether gossip or Raft knows another server. A single server needs no periodic check.

@@ -48,9 +48,35 @@ pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
             "Allow inbound TCP on this server's RPC port (8300 by default), and check the leader's log.",
         )
     } else {
-        return;
+        return check_followers(facts, findings);
     };
     findings.add(Critical, message, remedy);
+    check_followers(facts, findings);
+}
+
+/// Why the leader considers a server unhealthy, and the leader's status.
+fn find_fault<'a>(facts: &'a Facts, server: &ServerProbeResult) -> Option<(&'a String, &'a ServerStatus)> {
+    let mut statuses = facts.servers.iter().filter_map(status_if_healthy);
+    statuses.find_map(|leader| Some((leader.unhealthy.get(&server.address)?, leader)))
+}
+
+/// Reports the servers that respond, but do not keep up with the leader. [`check_rpc`] reports the others.
+fn check_followers(facts: &Facts, findings: &mut Findings<'_>) {
+    for server in facts.servers.iter().filter(|server| server.status.is_ok()) {
+        let Some((cause, ServerStatus { voters, unhealthy, .. })) = find_fault(facts, server) else { continue };
+        let has_quorum = 2 * voters.iter().filter(|voter| !unhealthy.contains_key(voter)).count() > voters.len();
+        let (severity, effect) = match (voters.contains(&server.address), has_quorum) {
+            (true, false) => (Critical, "holds up all writes"),
+            (true, true) => (Warning, "is unhealthy"),
+            (false, _) => (Warning, "cannot become a voter"),
+        };
+        findings.add(
+            severity,
+            format!("Server {} {effect}: {cause}.", server.address),
+            "Check that server's disk, and the bandwidth, packet loss and MTU of its link to the leader. The leader's \
+             log has the last error.",
+        );
+    }
 }
 
 pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
@@ -61,8 +87,12 @@ pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>
     if *is_site && voters.len() == 1 {
         return;
     }
-    let healthy_voters =
-        facts.servers.iter().filter(|server| voters.contains(&server.address)).filter_map(status_if_healthy).count();
+    let healthy_voters = facts
+        .servers
+        .iter()
+        .filter(|server| voters.contains(&server.address) && find_fault(facts, server).is_none())
+        .filter_map(status_if_healthy)
+        .count();
     let quorum = voters.len() / 2 + 1;
     if healthy_voters > quorum {
         return;

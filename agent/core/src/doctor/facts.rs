@@ -114,6 +114,8 @@ pub struct ServerStatus {
     pub is_import_pending: bool,
     /// The RPC addresses of the voters.
     pub voters: Vec<SocketAddr>,
+    /// On the leader, why each unhealthy server is unhealthy, by RPC address.
+    pub unhealthy: BTreeMap<SocketAddr, String>,
     /// How far the server's clock is ahead of the agent's, in milliseconds. The value is a range, because the
     /// measurement is uncertain by the round-trip time. `None` for a server older than 0.7.
     pub clock_offset_ms: Option<RangeInclusive<i64>>,

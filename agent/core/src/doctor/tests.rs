@@ -13,6 +13,7 @@ const HOUR_MS: u64 = 3_600_000;
 fn healthy_server_probes(count: u8) -> Vec<ServerProbeResult> {
     let voters: Vec<_> = (1..=count).map(|host| SocketAddr::from(([10, 0, 0, host], 8300))).collect();
     let status = ServerStatus {
+        unhealthy: [].into(),
         has_leader: true,
         is_site: false,
         is_import_pending: false,

@@ -15,8 +15,10 @@ use crate::leader::reconcile::GossipPresence;
 use crate::level::Level;
 use crate::state::tables::AutopilotConfig;
 
+mod cause;
 mod report;
 
+pub use cause::{LastingFaults, LinkHealth, PendingReplication, UnhealthyCause};
 pub use report::{Report, ServerReport, build_health_report};
 
 /// How long a server must be unknown to gossip and silent in Raft before it counts as dead. This is long enough for a
@@ -88,6 +90,8 @@ pub struct Peer {
     pub silence: Option<Duration>,
     /// The number of log entries by which the server lags.
     pub behind: u64,
+    /// The measurements of the link to the server.
+    pub link: LinkHealth,
 }
 
 /// A change to the Raft membership.
@@ -147,7 +151,7 @@ impl Autopilot {
     fn update_health(&mut self, now: Instant, settings: &Settings, view: ClusterView<'_>) {
         self.health.retain(|id, _| view.peers.iter().any(|peer| peer.id == *id));
         for peer in view.peers {
-            let healthy = is_healthy(peer, settings, view);
+            let healthy = cause::unhealthy_cause(peer, settings, view).is_none();
             let health = self.health.entry(peer.id.clone()).or_insert(Health { healthy, since: now });
             if health.healthy != healthy {
                 *health = Health { healthy, since: now };
@@ -195,7 +199,7 @@ impl Autopilot {
     /// Whether a server counts as dead: it is silent in Raft, and gossip reports it as failed. A server that is unknown
     /// to gossip, possibly because it was reaped, is dead once it has been silent for a long time.
     fn is_dead(&self, now: Instant, settings: &Settings, peer: &Peer, view: ClusterView<'_>) -> bool {
-        let is_silent = peer.silence.is_none_or(|silence| silence > settings.last_contact_max);
+        let is_silent = cause::is_silent(peer, settings);
         let is_missed = || {
             let health = self.health.get(&peer.id).filter(|health| !health.healthy);
             health.is_some_and(|health| now.saturating_since(health.since) >= MISSING_SERVER_TIMEOUT)
@@ -205,13 +209,6 @@ impl Autopilot {
             None => is_silent && is_missed(),
         }
     }
-}
-
-fn is_healthy(peer: &Peer, settings: &Settings, view: ClusterView<'_>) -> bool {
-    peer.id == view.own_id
-        || (gossip_presence(&peer.id, view) == GossipPresence::Alive
-            && peer.silence.is_some_and(|silence| silence <= settings.last_contact_max)
-            && peer.behind <= settings.trailing_logs_max)
 }
 
 fn find_gossip_server<'a>(id: &str, view: ClusterView<'a>) -> Option<&'a GossipServer> {

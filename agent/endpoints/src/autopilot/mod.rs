@@ -110,6 +110,9 @@ struct ServerView {
     healthy: bool,
     voter: bool,
     stable_since: String,
+    /// Why the server is unhealthy. Consul has no such field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<String>,
 }
 
 /// Returns server health, with status 429 unless all servers are healthy. Served by the leader, because only the leader
@@ -216,6 +219,10 @@ impl ServerView {
             healthy: server.healthy,
             voter: server.peer.voter,
             stable_since,
+            cause: server.cause.map(|cause| match &server.peer.link.error {
+                Some(error) => format!("{cause}: {error}"),
+                None => cause.to_string(),
+            }),
             id: server.peer.id,
         }
     }

@@ -221,11 +221,15 @@ async fn dispatch_server_route(
     if migration::needs_import(api, request, route) {
         Box::pin(migration::require_finished_import(api)).await?;
     }
+    if let Some(answered) = forward_if_lagging(api, request, route).await {
+        return answered;
+    }
     if token_resolution::must_catch_up_first(api, request, route)
         && let Err(error) = api.server().barrier().await
     {
-        let cannot_catch_up =
-            api.consensus.has_left_cluster() || api.consensus.leader_if_local_disk_is_faulty().is_some();
+        let cannot_catch_up = api.consensus.has_left_cluster()
+            || api.consensus.is_lagging()
+            || api.consensus.leader_if_local_disk_is_faulty().is_some();
         // The leader must not mistake a request from another datacenter for a local one.
         let forwarded = if cannot_catch_up && !request.is_remote_origin {
             Box::pin(api.forward_to_leader(request)).await
@@ -244,6 +248,12 @@ async fn dispatch_server_route(
             Box::pin(migration::require_finished_import(api)).await?;
             continue;
         }
+        if result.is_err()
+            && token_resolution::is_read(route)
+            && let Some(answered) = forward_if_lagging(api, request, route).await
+        {
+            return answered;
+        }
         let was_denied = result.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN);
         if request.authorizer.resolved_token().is_none()
             || !token_resolution::is_read(route)
@@ -252,6 +262,17 @@ async fn dispatch_server_route(
             return result;
         }
     }
+}
+
+/// Lets the leader serve a request that needs the current state, while a slow link keeps this server behind.
+async fn forward_if_lagging(api: &ServerApi, request: &Request, route: &Route) -> Option<Result<Response, ApiError>> {
+    let needs_leader = api.consensus.is_lagging()
+        && !request.is_remote_origin
+        && !is_delegated_token(request.authorizer.token())
+        && !request.has_parameter("stale")
+        && !route.pattern.starts_with("/v1/status/")
+        && remote_datacenter(api, request).is_none();
+    if needs_leader { Box::pin(api.forward_to_leader(request)).await } else { None }
 }
 
 async fn serve_with_resolved_token(

@@ -12,8 +12,8 @@ use redb::StorageBackend;
 use rustix::fs::{Advice, OFlags, fadvise, fstatvfs};
 use rustix::io::Errno;
 
-use super::legacy;
 use super::open::{OpenError, WithFileContext};
+use super::{DiskHealth, legacy};
 
 /// The block size in bytes. A power cut during a write may destroy the whole block.
 pub(super) const BLOCK_BYTES: usize = 4096;
@@ -45,6 +45,11 @@ pub(crate) trait Directory: Send + Sync {
     /// The free space that is available to the files, in bytes.
     fn free_bytes(&self) -> u64 {
         u64::MAX
+    }
+
+    /// The health record in which the directory counts its flushes.
+    fn health(&self) -> Arc<DiskHealth> {
+        Arc::default()
     }
 
     /// Makes later reads come from the device. After a failed sync, the page cache has data that the device lacks.
@@ -120,12 +125,13 @@ pub(super) fn lock(path: &Path) -> Result<Dir, OpenError> {
     let handle = locked(path)?;
     let old = path.join(legacy::LEGACY_DATABASE_FILE_NAME);
     let _legacy_lock = old.try_exists().at(old.clone())?.then(|| locked(&old)).transpose()?;
-    Ok(Arc::new(SystemDirectory { path: path.into(), handle, _legacy_lock }))
+    Ok(Arc::new(SystemDirectory { path: path.into(), handle, health: Arc::default(), _legacy_lock }))
 }
 
 struct SystemDirectory {
     path: PathBuf,
     handle: fs::File,
+    health: Arc<DiskHealth>,
     /// The lock on the legacy database file. It is needed because lictor versions before disk format 4 lock their
     /// database file, not the directory.
     _legacy_lock: Option<fs::File>,
@@ -151,7 +157,7 @@ impl Directory for SystemDirectory {
             OpenMode::Direct => open(OFlags::DIRECT).or_else(|_| open(OFlags::empty())),
             OpenMode::Read | OpenMode::Write | OpenMode::Create => open(OFlags::empty()),
         };
-        Ok(Box::new(OsFile(file?)))
+        Ok(Box::new(OsFile(file?, self.health())))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -167,7 +173,11 @@ impl Directory for SystemDirectory {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.handle.sync_all()
+        self.handle.sync_all().inspect(|()| self.health.record_progress())
+    }
+
+    fn health(&self) -> Arc<DiskHealth> {
+        Arc::clone(&self.health)
     }
 
     fn free_bytes(&self) -> u64 {
@@ -185,7 +195,7 @@ impl Directory for SystemDirectory {
 }
 
 #[derive(Debug)]
-struct OsFile(fs::File);
+struct OsFile(fs::File, Arc<DiskHealth>);
 
 impl StorageBackend for OsFile {
     fn len(&self) -> io::Result<u64> {
@@ -205,7 +215,7 @@ impl StorageBackend for OsFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+        self.0.sync_data().inspect(|()| self.1.record_progress())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {

@@ -17,12 +17,18 @@ enum Fault {
 pub struct DiskHealth {
     fault: watch::Sender<Option<Fault>>,
     free_bytes: AtomicU64,
+    /// The number of finished flushes and writes. One write can take many flushes.
+    progress: AtomicU64,
 }
 
 impl Default for DiskHealth {
     /// A working disk of unlimited size.
     fn default() -> Self {
-        DiskHealth { fault: watch::Sender::new(None), free_bytes: AtomicU64::new(u64::MAX) }
+        DiskHealth {
+            fault: watch::Sender::new(None),
+            free_bytes: AtomicU64::new(u64::MAX),
+            progress: AtomicU64::new(0),
+        }
     }
 }
 
@@ -48,11 +54,20 @@ impl DiskHealth {
         matches!(*self.fault.borrow(), Some(Fault::WriteError(_)))
     }
 
-    /// Suspends writes while a flush is overdue. A write error takes precedence.
-    pub(super) fn set_overdue(&self, is_overdue: bool) {
-        self.fault.send_if_modified(|fault| match fault {
-            Some(Fault::WriteError(_)) => false,
-            _ => std::mem::replace(fault, is_overdue.then_some(Fault::Overdue)) != *fault,
+    pub(super) fn progress(&self) -> u64 {
+        self.progress.load(Ordering::SeqCst)
+    }
+
+    /// Records that the disk has responded, and resumes the writes that were suspended for its silence.
+    pub(super) fn record_progress(&self) {
+        self.progress.fetch_add(1, Ordering::SeqCst);
+        self.fault.send_if_modified(|fault| fault.take_if(|fault| *fault == Fault::Overdue).is_some());
+    }
+
+    /// Suspends writes, unless [`DiskHealth::progress`] has moved beyond `stuck_at`. A write error takes precedence.
+    pub(super) fn set_overdue(&self, stuck_at: u64) {
+        self.fault.send_if_modified(|fault| {
+            fault.is_none() && self.progress() == stuck_at && fault.replace(Fault::Overdue).is_none()
         });
     }
 

@@ -14,7 +14,7 @@ use super::{BoxFuture, Bytes, Disk, DiskHealth, DiskState, Op, SnapshotSpool, St
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a disk may complete no write. It is shorter than the default `rpc_hold_timeout`, so that a waiting read can
+/// How long a disk may complete no flush. It is shorter than the default `rpc_hold_timeout`, so that a waiting read can
 /// still be forwarded to the leader.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -37,23 +37,23 @@ impl Watchdog {
         (Arc::new(WatchedDisk { disk, watchdog: Arc::clone(&watchdog) }), watchdog)
     }
 
-    /// Sets and clears the fault until the future is dropped.
+    /// Sets the fault whenever it is due, until the future is dropped. The disk's next response clears it.
     pub(crate) async fn run(&self, is_only_voter: impl Fn() -> bool) {
         let mut stalled = Duration::ZERO;
         loop {
-            let completed = self.completed.load(Ordering::Acquire);
+            let (progress, completed) = (self.health.progress(), self.completed.load(Ordering::Acquire));
             if completed == self.submitted.load(Ordering::Acquire) && stalled.is_zero() {
                 self.has_work.notified().await;
                 continue;
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let is_stuck = self.completed.load(Ordering::Acquire) == completed
-                && completed < self.submitted.load(Ordering::Acquire);
+            let is_stuck = self.health.progress() == progress && completed < self.submitted.load(Ordering::Acquire);
             // Add up the intervals instead of reading the clock, so that a pause of the process does not count.
             stalled =
                 if is_stuck && !self.health.has_write_error() { stalled + CHECK_INTERVAL } else { Duration::ZERO };
-            self.health
-                .set_overdue(stalled >= FLUSH_TIMEOUT && (stalled >= SINGLE_VOTER_FLUSH_TIMEOUT || !is_only_voter()));
+            if stalled >= FLUSH_TIMEOUT && (stalled >= SINGLE_VOTER_FLUSH_TIMEOUT || !is_only_voter()) {
+                self.health.set_overdue(progress);
+            }
         }
     }
 }
@@ -78,6 +78,7 @@ impl Disk for WatchedDisk {
         watchdog.has_work.notify_one();
         let counted = WriteCompletion::new(move |result| {
             watchdog.completed.fetch_add(1, Ordering::AcqRel);
+            watchdog.health.record_progress();
             done.complete(result);
         });
         self.disk.submit(op, counted)
@@ -112,5 +113,28 @@ impl Disk for WatchedDisk {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         self.disk.close()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::memory::MemoryDisk;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_is_overdue_only_while_no_flush_completes() {
+        let (disk, watchdog) = Watchdog::attach(Arc::new(MemoryDisk::new()));
+        watchdog.submitted.fetch_add(1, Ordering::AcqRel);
+        tokio::spawn(async move { watchdog.run(|| false).await });
+        for _ in 0..20 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            assert_eq!(disk.health().fault(), None);
+            disk.health().record_progress();
+        }
+        disk.health().until_overdue().await;
+
+        disk.submit(Op::Sync, WriteCompletion::ignore_result()).await;
+
+        assert_eq!(disk.health().fault(), None);
     }
 }

@@ -56,7 +56,7 @@ impl Writer {
     /// Opens the files. If the files can be read but not written, the writer starts with writes suspended.
     pub fn open(dir: Dir, cache_bytes: usize, on_damage: OnDamage) -> Result<Writer, OpenError> {
         snapshot_file::remove_snapshot_draft(&dir);
-        let health = Arc::new(DiskHealth::default());
+        let health = dir.health();
         let (durable_end, files) = match open::open(&dir, cache_bytes, on_damage) {
             Ok(storage) => (storage.next_log_index(), StorageState::Writable(storage)),
             Err(error)

@@ -18,6 +18,8 @@ use crate::start::{Config, RaftTiming};
 use crate::types::TypeConfig;
 use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, encode_with_envelope};
 
+mod slow_links;
+
 /// The test network: the reachable servers, injected faults, and message counts by kind.
 #[derive(Default)]
 struct TestNetwork {
@@ -30,6 +32,8 @@ struct TestNetwork {
     knows_new_addresses: AtomicBool,
     /// Whether to drop appends while still delivering heartbeats.
     loses_entries: AtomicBool,
+    /// The additional delay of every message.
+    delay_ms: AtomicU64,
     sent: Mutex<BTreeMap<Rpc, u64>>,
 }
 
@@ -54,7 +58,7 @@ impl Transport for TestTransport {
             let Some(inner) = server.filter(|_| is_there && !is_cut && !is_lost) else {
                 return Err(TransportError::Unreachable(target.id.clone()));
             };
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::time::sleep(Duration::from_millis(1 + self.wires.delay_ms.load(Ordering::Relaxed))).await;
             Ok(Consensus { inner }.handle(rpc, &body).await?)
         })
     }

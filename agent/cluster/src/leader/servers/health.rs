@@ -3,10 +3,13 @@
 //! A health report combines the autopilot loop's health history with the current Raft and gossip state.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::leader::autopilot::{self, ClusterView, GossipServer, Health, Peer, Report, Settings};
+use agent_core::leader::autopilot::{
+    self, ClusterView, GossipServer, Health, LastingFaults, Peer, Report, Settings, UnhealthyCause,
+};
 use agent_core::state::State;
 use agent_core::state::tables::AutopilotConfig;
 use agent_raft::{Consensus, Server};
@@ -22,12 +25,13 @@ pub struct ServerHealth {
     heartbeat: Duration,
     /// Each server's health at the last check, by node ID. Empty unless this server is the leader.
     health: Mutex<BTreeMap<String, Health>>,
+    faults: Mutex<LastingFaults>,
 }
 
 impl ServerHealth {
     /// Starts with no health history.
     pub fn new(initial: AutopilotConfig, heartbeat: Duration) -> Self {
-        ServerHealth { initial, heartbeat, health: Mutex::default() }
+        ServerHealth { initial, heartbeat, health: Mutex::default(), faults: Mutex::default() }
     }
 
     /// The settings from this agent's configuration.
@@ -56,6 +60,20 @@ impl ServerHealth {
         }
     }
 
+    /// Why each server that stays unhealthy is unhealthy. Empty unless this server is the leader.
+    pub fn lasting_faults(&self) -> BTreeMap<SocketAddr, UnhealthyCause> {
+        self.faults.lock().causes()
+    }
+
+    /// Records and logs the servers that stay unhealthy. `report` is `None` unless this server is the leader.
+    pub(super) fn track_faults(&self, now: Instant, report: Option<&Report>) {
+        let mut faults = self.faults.lock();
+        let Some(report) = report else { return *faults = LastingFaults::default() };
+        for (Peer { name, voter, link, .. }, cause) in faults.update(now, report) {
+            tracing::warn!(node = name, voter, error = link.error, "a Raft server is unhealthy: {cause}");
+        }
+    }
+
     /// Builds the health report of the servers. The report is meaningful only on the leader.
     pub fn build_health_report(
         &self,
@@ -81,6 +99,7 @@ pub(super) fn raft_peers(consensus: &Consensus) -> Vec<Peer> {
         Peer {
             silence: follower.map_or(Some(Duration::ZERO), |follower| follower.last_contact),
             behind: follower.map_or(0, |follower| last.saturating_sub(follower.last_log_index)),
+            link: follower.map(|follower| follower.link.clone()).unwrap_or_default(),
             id: server.id,
             name: server.node,
             address: server.address,

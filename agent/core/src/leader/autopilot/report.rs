@@ -7,7 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{ClusterView, Health, Peer, Settings, failure_tolerance, is_healthy};
+use super::cause::{UnhealthyCause, unhealthy_cause};
+use super::{ClusterView, Health, Peer, Settings, failure_tolerance};
 use crate::Instant;
 
 /// The health of one server.
@@ -17,6 +18,8 @@ pub struct ServerReport {
     pub peer: Peer,
     /// Whether the server is alive in gossip, in contact over Raft, and nearly caught up with the log.
     pub healthy: bool,
+    /// Why the server is not healthy.
+    pub cause: Option<UnhealthyCause>,
     /// The time at which `healthy` last changed.
     pub since: Instant,
 }
@@ -40,9 +43,10 @@ pub fn build_health_report(
     known: &BTreeMap<String, Health>,
 ) -> Report {
     let server = |peer: &Peer| {
-        let healthy = is_healthy(peer, settings, view);
+        let cause = unhealthy_cause(peer, settings, view);
+        let healthy = cause.is_none();
         let before = known.get(&peer.id).filter(|health| health.healthy == healthy);
-        ServerReport { peer: peer.clone(), healthy, since: before.map_or(now, |health| health.since) }
+        ServerReport { peer: peer.clone(), healthy, cause, since: before.map_or(now, |health| health.since) }
     };
     let servers: Vec<ServerReport> = view.peers.iter().map(server).collect();
     let voters = servers.iter().filter(|server| server.peer.voter);

@@ -16,7 +16,7 @@ fn gossip_server(number: u8, presence: GossipPresence) -> GossipServer {
 
 fn peer(number: u8, voter: bool) -> Peer {
     let (id, name, address) = (server_id(number), format!("s{number}"), server_address(number));
-    Peer { id, name, address, voter, silence: Some(Duration::ZERO), behind: 0 }
+    Peer { id, name, address, voter, silence: Some(Duration::ZERO), behind: 0, link: LinkHealth::default() }
 }
 
 fn instant_at(seconds: u64) -> Instant {
@@ -47,6 +47,25 @@ fn a_new_server_is_added_as_a_non_voter_and_promoted_once_stable() {
         evaluate_as_leader(&mut autopilot, instant_at(11), &pool, &peers),
         Some(MembershipChange::Promote(server_id(2)))
     );
+}
+
+#[test]
+fn a_non_voter_with_repeated_short_faults_is_reported_once_until_it_is_promoted() {
+    let known = [gossip_server(1, GossipPresence::Alive), gossip_server(2, GossipPresence::Alive)];
+    let mut faults = LastingFaults::default();
+    let mut step = |seconds, voter, silence| {
+        let link = LinkHealth { slack: Duration::from_secs(2), ..LinkHealth::default() };
+        let peers = [peer(1, true), Peer { silence: Some(Duration::from_secs(silence)), link, ..peer(2, voter) }];
+        let (now, view) = (instant_at(seconds), ClusterView { own_id: "id-1", known: &known, peers: &peers });
+        let report = build_health_report(now, &Settings::default(), view, &BTreeMap::new());
+        (report.healthy, faults.update(now, &report).len(), faults.causes().len())
+    };
+    assert_eq!(step(0, false, 3), (false, 0, 0));
+    assert_eq!(step(6, false, 2), (true, 0, 0));
+    assert_eq!(step(7, false, 3), (false, 1, 1));
+    assert_eq!(step(8, false, 2), (true, 0, 1));
+    assert_eq!(step(9, false, 3), (false, 0, 1));
+    assert_eq!(step(30, true, 2), (true, 0, 0));
 }
 
 #[test]

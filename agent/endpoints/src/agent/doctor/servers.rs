@@ -2,7 +2,7 @@
 //!
 //! The targets come from gossip and Raft, never from the request.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -13,17 +13,17 @@ use agent_core::doctor::{HubAddresses, ServerDuties, ServerProbeResult, ServerSt
 use agent_core::leader::reconcile::GossipPresence;
 use agent_gossip::Status;
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::silence::timeout;
 use agent_tls::HostPort;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
 use crate::{Api, ServerApi};
 
-/// The deadline of each probe. All probes run concurrently.
+/// The silence that ends a probe. All probes run concurrently.
 const SERVER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum number of servers that one request probes.
@@ -39,6 +39,8 @@ struct ServerStatusView {
     #[serde(default)]
     is_import_pending: bool,
     voters: Vec<SocketAddr>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    unhealthy: BTreeMap<SocketAddr, String>,
     time_ms: u64,
     #[serde(default)]
     duties: Option<ServerDuties>,
@@ -51,6 +53,7 @@ impl ServerStatusView {
             is_site: !server.fleet.hubs().is_empty(),
             is_import_pending: server.store.is_import_pending(),
             voters: server.consensus.servers().iter().filter(|peer| peer.voter).map(|peer| peer.address).collect(),
+            unhealthy: server.server_health.lasting_faults().iter().map(|(at, why)| (*at, why.to_string())).collect(),
             time_ms: server.env.clock.wall_ms(),
             duties: Some(ServerDuties {
                 backups: server.backup.load().is_some(),
@@ -62,8 +65,16 @@ impl ServerStatusView {
     }
 
     fn into_status(self, clock_offset_ms: RangeInclusive<i64>) -> ServerStatus {
-        let ServerStatusView { has_leader, is_site, is_import_pending, voters, duties, time_ms: _ } = self;
-        ServerStatus { has_leader, is_site, is_import_pending, voters, duties, clock_offset_ms: Some(clock_offset_ms) }
+        let ServerStatusView { has_leader, is_site, is_import_pending, voters, unhealthy, duties, time_ms: _ } = self;
+        ServerStatus {
+            has_leader,
+            is_site,
+            is_import_pending,
+            voters,
+            unhealthy,
+            duties,
+            clock_offset_ms: Some(clock_offset_ms),
+        }
     }
 }
 
@@ -114,6 +125,7 @@ async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, 
         is_site: false,
         is_import_pending: false,
         voters,
+        unhealthy: BTreeMap::new(),
         clock_offset_ms: None,
         duties: None,
     })
