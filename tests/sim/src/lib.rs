@@ -4,6 +4,7 @@
 //! failures at a small site), [`power_cut`] (the mesh of a site without power), [`federation`] (several datacenters),
 //! [`fleet`] (a hub and its sites), [`anti_entropy`] (the catalog after outages) and [`gossip`] (large gossip pools).
 //! [`certificates`] rotates CAs and revokes nodes, and [`update`] drives the rules for releases.
+//! [`operating_range`] runs a datacenter on slow links and disks.
 //! They share the simulated [`disk`], the HTTP [`client`], the [`invariants`] and the [`trace`]. See `README.md` for how
 //! to run them.
 
@@ -23,6 +24,7 @@ pub mod gossip;
 pub mod invariants;
 pub mod log;
 pub mod network;
+pub mod operating_range;
 pub mod power_cut;
 pub mod repair;
 pub mod runtime;

@@ -10,6 +10,7 @@ mod dialing;
 mod federation;
 mod fleet;
 mod gossip;
+mod operating_range;
 mod power_cut;
 mod raft;
 mod repair;

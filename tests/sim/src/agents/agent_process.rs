@@ -152,6 +152,12 @@ impl AgentProcess {
         self.with_agent(|agent| agent.server().map(|server| server.consensus.clone()))?
     }
 
+    /// Calls `look` with the consensus handle, under the process's own clock.
+    pub fn inspect_consensus<T>(&self, look: impl FnOnce(Consensus) -> T) -> Option<T> {
+        let _entered = self.runtime.enter();
+        self.consensus().map(look)
+    }
+
     /// Answers a UDP DNS query as if a client agent had forwarded it. Returns `None` unless this agent is a running
     /// server whose state is ready.
     pub fn ask_dns(&self, packet: &[u8]) -> Option<Vec<u8>> {
