@@ -120,7 +120,7 @@ pub struct DnsServer {
     addresses: Vec<SocketAddr>,
     encrypted: Vec<(&'static str, SocketAddr)>,
     config: Arc<ArcSwap<DnsConfig>>,
-    recursors: Arc<Recursors>,
+    answers: StreamHandler,
     loops: JoinSet<()>,
 }
 
@@ -135,9 +135,15 @@ impl DnsServer {
         &self.encrypted
     }
 
+    /// Answers a packet without a socket, as if it had arrived over TCP. Yields `None` if the packet gets no reply.
+    pub fn answer(&self, request: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>> + use<> {
+        let (answers, mut reply) = (self.answers.clone(), Vec::new());
+        async move { answers.answer(&request, &mut reply).await.then_some(reply) }
+    }
+
     /// Replaces the DNS configuration. The new configuration applies to subsequent queries.
     pub fn reconfigure(&self, config: DnsConfig) {
-        self.recursors.reconfigure(&config);
+        self.answers.recursors.reconfigure(&config);
         self.config.store(Arc::new(config));
     }
 
@@ -197,7 +203,7 @@ pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
         loops.spawn_boxed(tcp::serve(listener, answers.clone()));
     }
     let encrypted = encrypted::start(&encrypted, &answers, &mut loops).await?;
-    Ok(DnsServer { addresses: own, encrypted, config, recursors, loops })
+    Ok(DnsServer { addresses: own, encrypted, config, answers, loops })
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ mod raft;
 mod repair;
 mod rollout;
 mod site_clients;
+mod slow_wan;
 mod stranding;
 mod update;
 mod week;

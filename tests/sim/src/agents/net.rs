@@ -138,6 +138,7 @@ pub(super) struct Inner {
     pub(super) forbids_reconnects: bool,
     /// The blocked directions, as (from, to).
     cut: BTreeSet<(IpAddr, IpAddr)>,
+    pub(super) has_jumbo_frames: bool,
     pub(super) nats: Nats,
     pub(super) slow_links: SlowLinks,
     /// The hosts that are up, each with the number of its current boot.
@@ -178,6 +179,7 @@ impl Net {
             weather: NetworkConditions::RELIABLE,
             patience_us: STALL_TIMEOUT_US,
             forbids_reconnects: false,
+            has_jumbo_frames: true,
             cut: BTreeSet::new(),
             nats: Nats::default(),
             slow_links: SlowLinks::default(),

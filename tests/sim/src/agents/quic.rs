@@ -37,11 +37,18 @@ struct Socket {
 }
 
 pub(super) fn new_quic_socket(net: Net, address: SocketAddr, rx: mpsc::Receiver<Datagram>) -> QuicSocket {
+    let path_mtu = net.inner().has_jumbo_frames.then_some(MTU);
     let socket = Socket { net, address, rx: Mutex::new(rx), first_contact_us: Mutex::default() };
-    QuicSocket { socket: Arc::new(socket), path_mtu: Some(MTU) }
+    QuicSocket { socket: Arc::new(socket), path_mtu }
 }
 
 impl Net {
+    /// Gives new QUIC sockets packets of the usual size. A jumbo frame would occupy a link of 64 kbit/s for a second,
+    /// and a transfer would lose far fewer packets. Two runs of a seed can then differ: see `MTU`.
+    pub fn disable_jumbo_frames(&self) {
+        self.inner().has_jumbo_frames = false;
+    }
+
     /// Plants a bug: a process never opens a second QUIC connection to the same address, and cannot fall back to TCP.
     pub fn forbid_reconnects(&self) {
         self.inner().forbids_reconnects = true;

@@ -5,6 +5,7 @@
 mod checks;
 mod faults;
 mod plan;
+pub mod slow_wan;
 
 use std::time::Duration;
 
@@ -37,10 +38,15 @@ struct World {
 
 /// Runs a plan. Call outside a runtime.
 pub fn run(seed: u64, plan: Plan) -> Report {
+    simulate(seed, plan, |world| {
+        world.set_up()?;
+        world.plan.faults.clone().into_iter().try_for_each(|(fault, time)| world.survive(fault, time))
+    })
+}
+
+fn simulate(seed: u64, plan: Plan, story: impl FnOnce(&mut World) -> Result<(), String>) -> Report {
     let mut world = World::new(seed, plan);
-    let result = world
-        .set_up()
-        .and_then(|()| world.plan.faults.clone().into_iter().try_for_each(|(fault, time)| world.survive(fault, time)));
+    let result = story(&mut world);
     Report {
         digest: world.ground.trace.digest(),
         broken: result.err().into_iter().collect(),
@@ -76,6 +82,12 @@ impl World {
     }
 
     fn set_up(&mut self) -> Result<(), String> {
+        self.start_datacenters()?;
+        self.request(self.servers(PRIMARY)[0], "", "PUT kv/large", vec![7; checks::LARGE_VALUE_BYTES])?;
+        self.check_recovery()
+    }
+
+    fn start_datacenters(&mut self) -> Result<(), String> {
         for datacenter in self.plan.datacenters() {
             let first = self.start_datacenter(datacenter)?;
             (1..self.plan.sizes[usize::from(datacenter)]).try_for_each(|_| self.add_server(datacenter))?;
@@ -89,8 +101,7 @@ impl World {
             });
             self.call(first, "POST query", &query)?;
         }
-        self.request(self.servers(PRIMARY)[0], "", "PUT kv/large", vec![7; checks::LARGE_VALUE_BYTES])?;
-        self.check_recovery()
+        Ok(())
     }
 
     fn start_datacenter(&mut self, datacenter: Datacenter) -> Result<Server, String> {
@@ -118,8 +129,8 @@ impl World {
         self.start(Server { datacenter, number: newest.number + 1 }, json!({ "retry_join": [invitation] }))
     }
 
-    fn start(&mut self, server: Server, mut config: Value) -> Result<(), String> {
-        let common = json!({
+    fn start(&mut self, server: Server, overrides: Value) -> Result<(), String> {
+        let mut config = json!({
             "node_name": server.name(),
             "datacenter": format!("dc{}", server.datacenter),
             "primary_datacenter": "dc0",
@@ -130,8 +141,8 @@ impl World {
             "performance": { "raft_multiplier": 10 },
             "autopilot": { "server_stabilization_time": "1s", "cleanup_dead_servers": false },
         });
-        common.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
-        if server.datacenter != PRIMARY {
+        overrides.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
+        if server.datacenter != PRIMARY && config["server"] == true && config["primary_datacenter"] == "dc0" {
             config["replicate"] = json!([{ "datacenter": "dc0", "source": "app/" }]);
         }
         if self.plan.connectivity.is_behind_nat(server.datacenter) {

@@ -11,6 +11,7 @@ mod faults;
 pub(crate) mod host;
 mod plan;
 mod setup;
+pub(crate) mod uplink_range;
 mod workload;
 
 use std::time::Duration;

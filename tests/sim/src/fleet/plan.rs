@@ -132,6 +132,8 @@ pub struct Plan {
     /// Whether sites reach the hub by DNS names. In that case, replacement hub servers get new IP addresses. Otherwise
     /// they reuse the old addresses.
     pub hub_has_names: bool,
+    /// Whether the agents run sidecar proxies and gateways.
+    pub has_mesh: bool,
     /// The sites. The first site is the depot, which the other sites may query. The last site has no device at the
     /// start.
     pub sites: [Site; 4],

@@ -149,6 +149,9 @@ impl Fleet {
             "performance": { "raft_multiplier": 10 },
             "gossip_lan": { "probe_interval": "3s", "gossip_interval": "500ms" },
         });
+        if self.plan.has_mesh {
+            config["connect"] = json!({ "sidecars": true, "gateways": true });
+        }
         let (has_acls, token) = match node.site() {
             Some(site) => (self.plan.sites[site].has_acls, SITE_TOKEN),
             None => (self.plan.hub_has_acls, ROOT_TOKEN),

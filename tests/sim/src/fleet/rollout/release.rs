@@ -1,8 +1,8 @@
 //! Simulates self-updates at a site with three servers and one client agent. The site confirms a good release despite a
 //! power cut, and rolls back a release that cuts the uplink.
 //!
-//! The nodes run the complete agent, but a release's files are not simulated. The simulator acts as each node's
-//! supervisor, and keeps the supervisor's record in memory.
+//! The nodes run the complete agent, and download a release's files but do not install them. The simulator acts as
+//! each node's supervisor, and keeps the supervisor's record in memory.
 
 use std::future::ready;
 use std::io;
@@ -11,26 +11,30 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
-use agent_core::fleet::release::{KEY_PREFIX, Manifest, ReleaseFile, ReleaseKey, ReleasePart, SignedRelease};
+use agent_core::fleet::release::{
+    Encoding, KEY_PREFIX, Manifest, Package, ReleaseFile, ReleaseKey, ReleasePart, SignedRelease,
+};
 use agent_core::fleet::rollout::Phase;
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_core::plugin::signature::SigningKey;
 use agent_daemon::release::{ReleaseInstaller, UpdaterDependencies};
 use agent_endpoints::Api;
+use agent_endpoints::fleet::release::download;
 use agent_fleet_rules::release::{
     AcceptedReleases, LaunchParameters, NodeProperties, ReleaseRecord, StagingError, Supervisor, SupportedDataFormats,
 };
 use agent_runtime::env::BoxFuture;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::super::model::{Node, site_name};
 use super::super::{Fleet, Plan, simulate};
 use super::ledger::{NEW_REVISION, OLD_REVISION};
 use crate::federation::driver::SimulationDriver;
+use crate::federation::uplink_range::ProgressChecks;
 use crate::world::Report;
 
 const SITE: usize = 0;
@@ -48,6 +52,8 @@ const WAIT_MAX: Duration = Duration::from_secs(20 * 60);
 struct SimulatedInstallation {
     record: Mutex<ReleaseRecord>,
     must_restart: AtomicBool,
+    /// The package that staging downloads.
+    package: Option<BlobRef>,
 }
 
 impl SimulatedInstallation {
@@ -59,11 +65,14 @@ impl SimulatedInstallation {
 impl ReleaseInstaller for SimulatedInstallation {
     fn stage<'a>(
         &'a self,
-        _: &'a Arc<Api>,
+        api: &'a Arc<Api>,
         _: &'a AcceptedReleases,
         _: Duration,
     ) -> BoxFuture<'a, Result<(), StagingError>> {
-        Box::pin(ready(Ok(())))
+        Box::pin(async move {
+            let Some(package) = self.package else { return Ok(()) };
+            download(api, package).await.map(drop).map_err(|error| StagingError::Interrupted(error.to_string()))
+        })
     }
 
     fn fetch<'a>(&'a self, _: &'a Arc<Api>, _: &'a AcceptedReleases) -> BoxFuture<'a, Result<bool, StagingError>> {
@@ -116,6 +125,51 @@ pub fn run(seed: u64) -> Report {
         run.roll_out_good_release()?;
         run.roll_out_bad_release()
     })
+}
+
+/// Rolls out a revision with a plugin, and then a release, to the only server of a site. Uses the default timeouts.
+pub(in crate::fleet) fn deliver_plugin_and_release(fleet: &mut Fleet, node: Node) -> Result<(), String> {
+    let noise = |bytes: usize| Vec::from_iter((0..bytes).map(|_| fleet.random.below(256) as u8));
+    let (plugin, package) = ([b"\0asm\x0d\0\x01\0".to_vec(), noise(300_000)].concat(), noise(500_000));
+    let (hub, blob, file) = (fleet.hub_servers()[0], BlobRef::of(&package), BlobRef::of(&plugin));
+    let installation = Arc::new(SimulatedInstallation { package: Some(blob), ..SimulatedInstallation::default() });
+    let mut run =
+        ReleaseScenario { fleet, devices: vec![Device { node, installation, launch: LaunchParameters::default() }] };
+    run.restart(0);
+
+    for (number, chunk) in plugin.chunks(CHUNK_BYTES).enumerate() {
+        run.fleet.succeeds(
+            hub,
+            &format!("PUT fleet/blob/{}?size={}&offset={}", file.digest.hex(), file.size, number * CHUNK_BYTES),
+            chunk.to_vec(),
+        )?;
+    }
+    run.submit(
+        OLD_REVISION,
+        &[(ItemKind::Plugin, "probe", br#"{"Body": {}}"#), (ItemKind::PluginFile, "probe", &plugin)],
+        json!({}),
+    )?;
+    run.run_until("the site confirms the plugin", |run| {
+        let store = run.fleet.host(node).life.as_ref().and_then(|life| life.store());
+        store.is_some_and(|store| {
+            store.read(|state| {
+                state.applied_revision() == OLD_REVISION && state.bundle_confirmation().unconfirmed.is_none()
+            })
+        })
+    })?;
+
+    run.fleet.succeeds(
+        hub,
+        &format!("PUT fleet/release-file/{}?size={}&offset=0", blob.digest.hex(), blob.size),
+        package,
+    )?;
+    run.submit_release(
+        NEW_REVISION,
+        GOOD_RELEASE,
+        vec![Package { blob, encoding: Encoding::Lzma2, base: None }],
+        json!({}),
+    )?;
+    run.wait_for_result(NEW_REVISION, Phase::Complete)
 }
 
 fn signing_key() -> SigningKey {
@@ -172,22 +226,51 @@ impl ReleaseScenario<'_> {
     /// Starts a rollout of a revision that contains only a release. The first stage of the rollout consists of the site
     /// `SITE`.
     fn start_rollout(&mut self, id: RevisionId, name: &str) -> Result<(), String> {
-        let config = Some(ReleaseFile { content: BlobRef::of(name.as_bytes()), packages: Vec::new() });
+        let stages = [format!("name={}", site_name(SITE))];
+        self.submit_release(id, name, Vec::new(), json!({ "Stages": stages, "Wait": "10s", "Timeout": "180s" }))
+    }
+
+    fn submit_release(
+        &mut self,
+        id: RevisionId,
+        name: &str,
+        packages: Vec<Package>,
+        rollout: Value,
+    ) -> Result<(), String> {
+        let config = Some(ReleaseFile { content: BlobRef::of(name.as_bytes()), packages });
         let manifest = Manifest { name: name.to_owned(), sequence: id, config, ..Manifest::default() };
         let release = SignedRelease::sign(&manifest, &[signing_key()]).expect("a valid manifest").into_bytes();
-        let item = |kind, name: &str, content: &[u8]| Item { kind, name: name.into(), content: BlobRef::of(content) };
-        let items =
-            vec![item(ItemKind::Prefix, KEY_PREFIX, b""), item(ItemKind::Key, ReleasePart::Config.key(), &release)];
+        self.submit(
+            id,
+            &[(ItemKind::Prefix, KEY_PREFIX, b""), (ItemKind::Key, ReleasePart::Config.key(), &release)],
+            rollout,
+        )
+    }
+
+    /// Stores a revision, and starts its rollout. Contents of more than one chunk must have been uploaded.
+    fn submit(
+        &mut self,
+        id: RevisionId,
+        contents: &[(ItemKind, &str, &[u8])],
+        mut rollout: Value,
+    ) -> Result<(), String> {
+        let items = contents
+            .iter()
+            .map(|&(kind, name, content)| Item { kind, name: name.into(), content: BlobRef::of(content) })
+            .collect();
         let assignment = Assignment { name: "all".into(), items, ..Assignment::default() };
         let revision = Revision::new(id, vec![assignment]).manifest();
-        let stages = [format!("name={}", site_name(SITE))];
-        let rollout = json!({ "Revision": id, "Base": id - 1, "Stages": stages, "Wait": "10s", "Timeout": "180s" });
+        let blobs = contents.iter().map(|(_, _, content)| *content).chain([&revision[..]]);
+        (rollout["Revision"], rollout["Base"]) = (json!(id), json!(id - 1));
         for (request, body) in [
-            ("PUT fleet/blobs", json!(["", STANDARD.encode(&release), STANDARD.encode(&revision)])),
+            (
+                "PUT fleet/blobs",
+                blobs.filter(|blob| blob.len() <= CHUNK_BYTES).map(|blob| STANDARD.encode(blob)).collect(),
+            ),
             ("PUT fleet/revision", json!({ "Manifest": BlobRef::of(&revision), "Base": id - 1 })),
             ("PUT fleet/rollout", rollout),
         ] {
-            self.fleet.send_management_request(request, body.to_string())?;
+            self.fleet.succeeds(self.fleet.hub_servers()[0], request, body.to_string())?;
         }
         Ok(())
     }
