@@ -74,6 +74,7 @@
 
 pub mod acl;
 pub mod ca;
+mod cache_refresh;
 pub mod catalog;
 pub mod client;
 pub mod gossip;

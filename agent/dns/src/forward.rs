@@ -23,10 +23,10 @@ use agent_core::dns::DnsConfig;
 use agent_core::query::Query;
 use agent_core::state::State;
 use agent_runtime::env::BoxFuture;
+use agent_runtime::silence;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
 
 use super::packet::HEADER_BYTES;
 use super::policy;
@@ -36,7 +36,7 @@ use super::respond::Transport;
 /// The maximum number of questions in flight to the servers.
 pub(super) const IN_FLIGHT_QUESTIONS_MAX: usize = 512;
 
-/// The total timeout for querying the servers. Resolvers commonly time out after 5 s.
+/// The longest silence of the servers. Resolvers commonly time out after 5 s.
 const SERVER_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The maximum total size, in bytes, of the recursor responses that a client agent sends to a server. The client agent
@@ -149,7 +149,7 @@ impl Forwarder {
     }
 
     async fn ask(&self, question: DnsQuestion) -> Option<DnsAnswer> {
-        timeout(SERVER_QUERY_TIMEOUT, self.servers.ask(question)).await.ok().flatten()
+        silence::timeout(SERVER_QUERY_TIMEOUT, self.servers.ask(question)).await.ok().flatten()
     }
 }
 

@@ -81,6 +81,18 @@ pub(super) fn queried_service(packet: &[u8], config: &DnsConfig, local: &str) ->
     datacenter.is_none_or(|named| named.eq_ignore_ascii_case(local)).then_some(subject)
 }
 
+/// Whether a server of the datacenter `local` may need the WAN for its answer; `None` if the question is malformed.
+fn may_cross_wan(question: &DnsQuestion, local: &str) -> Option<bool> {
+    let (request, policy) = (decode(&question.packet).ok()?, policy::decode(&question.head.policy).ok()?);
+    Some(match parse(&request.name, request.kind, &policy.config) {
+        Question::Node { datacenter, .. }
+        | Question::Service { datacenter, .. }
+        | Question::Connect { datacenter, .. }
+        | Question::Ingress { datacenter, .. } => datacenter.is_some_and(|named| !named.eq_ignore_ascii_case(local)),
+        other => matches!(other, Question::Query { .. } | Question::OfPeer { .. }),
+    })
+}
+
 /// Returns the key of a client agent's view of `subject`.
 pub(super) fn view_key(subject: Subject, token: String) -> ViewKey {
     ViewKey { datacenter: String::new(), source: ViewSource::Instances(subject), token, local_permissions: None }
@@ -95,9 +107,12 @@ impl ServerResolver for ClientAgentResolver {
         let this = self.clone();
         Box::pin(async move {
             this.servers
-                .forward_dns_or_use_cache(&question, &cache_key(&question), |age| {
-                    this.answer_from_outdated_view(&question, age)
-                })
+                .forward_dns_or_use_cache(
+                    &question,
+                    &cache_key(&question),
+                    may_cross_wan(&question, &this.datacenter).unwrap_or(false),
+                    |age| this.answer_from_outdated_view(&question, age),
+                )
                 .await
         })
     }

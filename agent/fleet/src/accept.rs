@@ -79,7 +79,7 @@ pub(super) async fn handshake(
         let message = read_message_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
         Ok::<_, String>((split_message::<Hello>(&message).map_err(|error| error.to_string())?, stream))
     };
-    let received = timeout(HELLO_TIMEOUT, receiving).await;
+    let received = timeout(uplink.extend_timeout_for_rtt(HELLO_TIMEOUT), receiving).await;
     let received = received.unwrap_or_else(|_| Err("timed out waiting for the site's handshake".to_owned()));
     let ((hello, trailer), mut stream) = received.map_err(|reason| SiteHandshakeError { site: None, reason })?;
     if let Ok(Some(repair)) = trailer::decode::<RepairHello>(&trailer)
@@ -89,8 +89,11 @@ pub(super) async fn handshake(
     }
     let failed =
         |reason: String| SiteHandshakeError { site: is_valid_name(&hello.site).then(|| hello.site.clone()), reason };
-    let admitted =
-        timeout(SITE_ADMISSION_TIMEOUT, admit_site(fleet, links, uplink, &hello, Digest::of(&tls.authority))).await;
+    let admitted = timeout(
+        uplink.extend_timeout_for_rtt(SITE_ADMISSION_TIMEOUT),
+        admit_site(fleet, links, uplink, &hello, Digest::of(&tls.authority)),
+    )
+    .await;
     let admitted = admitted.map_err(|_| failed("timed out registering the site".to_owned()))?;
     let verdict = match &admitted {
         Ok(AcceptedSite { presence: None, .. }) | Err(AdmitError::NeedsFingerprint(_)) => HandshakeResponse::Pending,
@@ -106,7 +109,7 @@ pub(super) async fn handshake(
         }
     };
     // A timeout can be ignored: a site that receives no handshake response closes the connection itself.
-    let _ = timeout(REJECTION_DELIVERY_TIMEOUT, sending).await;
+    let _ = timeout(uplink.extend_timeout_for_rtt(REJECTION_DELIVERY_TIMEOUT), sending).await;
     let admitted = admitted.map(|site| site.serve(Arc::clone(fleet), Arc::clone(links), uplink.clone()));
     admitted.map_err(|error| failed(format!("site {:.63}: {error}", hello.site.escape_debug().to_string())))
 }

@@ -22,10 +22,11 @@ use agent_core::fleet::trailer;
 use agent_core::fleet::wire::SiteRequest;
 use agent_fleet_rules::clients::admission::{Decision, Rejection, decide};
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use agent_tls::WanTls;
 use agent_uplink::Uplink;
 use serde::de::DeserializeOwned;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::Fleet;
 use crate::quota::with_transfer_timeout;
@@ -91,13 +92,14 @@ impl Fleet {
             let (stream, _) = route.open_stream(hub).await?;
             exchange::<ApplicationOutcome>(stream, &trailer::encode(&request)).await
         };
-        let outcome = match timeout(JOIN_RELAY_TIMEOUT, relaying).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            Ok(Some(outcome)) => outcome,
-            Ok(None) => {
-                ApplicationOutcome::Rejected(format!("hub {hub} cannot admit client agents: upgrade it to lictor 0.8"))
-            }
-            Err(error) => ApplicationOutcome::Unknown(format!("hub {hub} did not respond: {error}")),
-        };
+        let outcome =
+            match silence::timeout(JOIN_RELAY_TIMEOUT, relaying).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(Some(outcome)) => outcome,
+                Ok(None) => ApplicationOutcome::Rejected(format!(
+                    "hub {hub} cannot admit client agents: upgrade it to lictor 0.8"
+                )),
+                Err(error) => ApplicationOutcome::Unknown(format!("hub {hub} did not respond: {error}")),
+            };
         if matches!(
             outcome,
             ApplicationOutcome::Admitted(_) | ApplicationOutcome::Pending(_) | ApplicationOutcome::Removed(_)

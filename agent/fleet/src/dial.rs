@@ -20,6 +20,7 @@ use agent_core::state::Command;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_fleet_rules::dial::{AvoidedServers, HubDialOutcome, HubDialSchedule, find_address_with_other_port};
+use agent_runtime::silence;
 use agent_runtime::task::SpawnBoxed;
 use agent_tls::WanTls;
 use agent_uplink::{DialOptions, Dialer, StallError, Transport, TransportChoice, Uplink};
@@ -275,8 +276,11 @@ impl HubConnection {
         // `wan.extra_tcp_port`, which does not accept QUIC.
         if (prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
             && let Some(other) = find_address_with_other_port(address, &fleet.dialer.hub_addresses(&self.name, hub))
-            && let Ok(Ok(better)) =
-                timeout(ALTERNATE_QUIC_DIAL_TIMEOUT, dialer.dial_hub_avoiding_addresses(other, &options, avoided)).await
+            && let Ok(Ok(better)) = timeout(
+                uplink.extend_timeout_for_rtt(ALTERNATE_QUIC_DIAL_TIMEOUT),
+                dialer.dial_hub_avoiding_addresses(other, &options, avoided),
+            )
+            .await
             && fleet.dialer.authenticate_hub(&self.name, hub, &better).is_ok()
         {
             std::mem::replace(&mut uplink, better)
@@ -328,8 +332,9 @@ impl HubConnection {
             wall_ms: fleet.context.env.clock.wall_ms(),
         };
         let (server, sent) = (uplink.address().ip(), Instant::now());
-        let verdict =
-            uplink.run_with_stall_detection(timeout(SITE_ADMISSION_TIMEOUT, send_hello(&uplink, &hello))).await?;
+        let verdict = uplink
+            .run_with_stall_detection(silence::timeout(SITE_ADMISSION_TIMEOUT, send_hello(&uplink, &hello)))
+            .await?;
         let verdict =
             verdict.unwrap_or_else(|_| Err(failed_attempt_error("the hub did not complete the handshake in time")));
         let verdict = verdict.map_err(|error| AttemptError::Unanswered { server, cause: error.to_string() })?;

@@ -14,6 +14,7 @@ use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::wire::{HandshakeResponse, Hello, Rejection, ServerInfo, SiteInvitationCredential};
 use agent_runtime::env::Env;
+use agent_runtime::silence;
 use agent_uplink::{DialOptions, Dialer, Transport, Uplink};
 use tokio::time::timeout;
 
@@ -113,7 +114,10 @@ impl RedemptionAttempts<'_> {
                 let Some(uplink) = self.connect(&address, prefer).await else { break };
                 self.was_sent = true;
                 let verdict = uplink
-                    .run_with_stall_detection(timeout(SITE_ADMISSION_TIMEOUT, send_hello(&uplink, &self.hello)))
+                    .run_with_stall_detection(silence::timeout(
+                        SITE_ADMISSION_TIMEOUT,
+                        send_hello(&uplink, &self.hello),
+                    ))
                     .await;
                 uplink.close("the site has redeemed its invitation, and will connect again when its agent starts");
                 let is_stalled = verdict.is_err();

@@ -142,7 +142,7 @@ impl PortForwards {
             let reply = read_reply(&mut stream).await;
             reply.map(|()| stream)
         };
-        match timeout(REPLY_TIMEOUT, exchange).await.unwrap_or(Err(Refusal::TimedOut)) {
+        match timeout(route.extend_timeout_for_rtt(REPLY_TIMEOUT), exchange).await.unwrap_or(Err(Refusal::TimedOut)) {
             Err(Refusal::NoResponse) if route.uplink.has_ended() => Err(Refusal::Offline),
             opened => opened.map(|stream| (stream, slot)),
         }

@@ -20,6 +20,7 @@ use agent_core::wan::target::DatacenterOfflineError;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use tokio::time::timeout;
@@ -42,6 +43,9 @@ const TUNNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request fails once its connection has acknowledged nothing for this long.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
+/// An open mesh tunnel fails once its data has not been acknowledged for this long. It outlasts a radio link's stalls.
+pub(super) const TUNNEL_SILENCE_MAX: Duration = Duration::from_secs(15);
+
 fn unreachable_error(cause: impl ToString) -> RemoteError {
     RemoteError::NoResponse(ForwardError::Unreachable(cause.to_string()))
 }
@@ -63,7 +67,7 @@ pub(super) struct Destination<'a> {
 }
 
 impl Destination<'_> {
-    /// Sends an HTTP request. `limit` bounds the wait for the start of the response.
+    /// Sends an HTTP request. `limit` bounds the silence before the start of the response.
     pub async fn send_http_request(&self, request: &Request, limit: Option<Duration>) -> Result<Response, RemoteError> {
         if self.fleet.registry.site(self.datacenter).is_none() && request.body.len() > quota::REQUEST_BYTES_MAX {
             let message = "the request is too large: a site can send at most 1 MiB per request to another datacenter";
@@ -247,10 +251,11 @@ impl Fleet {
                 };
                 Ok((head?, stream))
             };
-            let result = match timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start).await {
+            let start = timeout(RESPONSE_TIMEOUT, silence::timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start));
+            let result = match start.await.unwrap_or(Err(silence::SilenceError)) {
                 Ok(Ok((head, stream))) => match (split_message(&head), window) {
                     (Ok((ReplyHeader::Tunnel, trailer)), Some(window)) => Ok(Reply::Tunnel(tunnel::open(
-                        stream,
+                        route.uplink.fail_when_unacknowledged(stream, TUNNEL_SILENCE_MAX),
                         FlowControlOffer::negotiated_framing(&trailer, hop),
                         window,
                     ))),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use agent_core::token_bucket::{Rate, TokenBucket};
 use agent_runtime::env::Env;
+use agent_runtime::silence;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -73,9 +74,14 @@ pub(super) async fn throttle(bucket: &mut TokenBucket, requests: usize, bytes: u
     }
 }
 
-/// Runs `work`, a transfer of `bytes` bytes, with a timeout that depends on that size.
+/// Runs `work`, a transfer of `bytes` bytes, with a timeout that depends on that size. A site cannot prolong it.
 pub(super) async fn with_transfer_timeout<T>(bytes: usize, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(TRANSFER_BASE_TIMEOUT + Duration::from_secs(bytes as u64 / TRANSFER_BYTES_PER_SECOND_MIN), work).await?
+}
+
+/// Runs a site's request to its hub, for as long as it makes progress.
+pub(super) async fn with_silence_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    silence::timeout(TRANSFER_BASE_TIMEOUT, work).await?
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use agent_core::fleet::trailer;
 use agent_core::fleet::wire::Rejection;
 use agent_fleet_rules::admission::Applicant;
 use agent_fleet_rules::rejected_devices::{DeviceRole, RejectedDevice};
-use tokio::time::timeout;
+use agent_runtime::silence;
 
 use crate::Fleet;
 use crate::siblings::send_sibling_request;
@@ -67,7 +67,7 @@ impl Fleet {
                 trailer::decode::<Vec<RejectedDevice>>(&read_message_up_to(&mut stream, RESPONSE_BYTES_MAX).await.ok()?)
                     .ok()?
             };
-            if let Ok(Some(listed)) = timeout(SIBLING_TIMEOUT, asking).await {
+            if let Ok(Some(listed)) = silence::timeout(SIBLING_TIMEOUT, asking).await {
                 devices.extend(listed);
                 responses += 1;
             }

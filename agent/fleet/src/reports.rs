@@ -229,7 +229,7 @@ impl Reports {
             self.store_report_from_sibling(site.into(), stored.clone());
             Some(stored)
         };
-        let stored = timeout(REPORT_REFRESH_TIMEOUT, refreshed).await.ok().flatten();
+        let stored = timeout(route.extend_timeout_for_rtt(REPORT_REFRESH_TIMEOUT), refreshed).await.ok().flatten();
         Ok(stored.ok_or(RefreshError::NoResponse)?.report)
     }
 
@@ -250,7 +250,8 @@ impl Reports {
             answered.wait_for(|answered| *answered >= number).await.ok()?;
             self.report(site)
         };
-        timeout(REPORT_REFRESH_TIMEOUT, exchange).await.ok()?
+        let route = self.connections.local_route(site)?;
+        timeout(route.extend_timeout_for_rtt(REPORT_REFRESH_TIMEOUT), exchange).await.ok()?
     }
 
     /// Serves the report stream of a site. A newer stream from the same site replaces this stream.

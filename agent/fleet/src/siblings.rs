@@ -19,8 +19,9 @@ use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::trailer;
 use agent_core::fleet::wire::{Operation, Rejection, RemoteCall, SiteRequest};
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use agent_runtime::task::SpawnBoxed;
-use agent_uplink::{TrafficClass, Uplink};
+use agent_uplink::{ROUND_TRIP_MAX, TrafficClass, Uplink};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -70,6 +71,9 @@ async fn relay(mut from: Box<dyn Stream>, from_class: TrafficClass, uplink: &Upl
     } else {
         from_class.fail_unless_shut_down();
     }
+    if let Ok((SiteRequest::Call(RemoteCall { operation: Operation::Tunnel { .. }, .. }), _)) = split_message(&start) {
+        to = uplink.fail_when_unacknowledged(to, crate::outbound::TUNNEL_SILENCE_MAX);
+    }
     to.write_all(&[&length.to_be_bytes()[..], &start[..]].concat()).await?;
     drop(start);
     tokio::select! {
@@ -88,7 +92,35 @@ impl Route {
     pub(super) async fn open_stream(&self, name: &str) -> io::Result<(Box<dyn Stream>, TrafficClass)> {
         match self.is_local {
             true => self.uplink.open_stream_with_class().await.map_err(io::Error::other),
-            false => open_sibling_stream(&self.uplink, SiblingRequest::Relay(name.to_owned())).await,
+            false => {
+                let (stream, class) = open_sibling_stream(&self.uplink, SiblingRequest::Relay(name.to_owned())).await?;
+                Ok((Box::new(silence::ReportingStream::new(stream, self.rtt())), class))
+            }
+        }
+    }
+
+    /// The round-trip time to the other end. A sibling does not share its measurement, but ends a relayed stream if the
+    /// other end acknowledges nothing.
+    fn rtt(&self) -> Duration {
+        if self.is_local { self.uplink.rtt() } else { ROUND_TRIP_MAX }
+    }
+
+    /// Adds the time that retransmissions may take on this route to `limit`.
+    pub(super) fn extend_timeout_for_rtt(&self, limit: Duration) -> Duration {
+        limit + silence::ordinary_pause(self.rtt())
+    }
+
+    /// Runs a short exchange. Fails after `limit` if the first hop acknowledges nothing, and otherwise allows for
+    /// retransmissions.
+    pub(super) async fn run_while_responsive<T>(
+        &self,
+        limit: Duration,
+        exchange: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
+        tokio::select! {
+        biased;
+        result = timeout(self.extend_timeout_for_rtt(limit), exchange) => result?,
+        false = self.uplink.responds_within(limit) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 }
@@ -135,7 +167,7 @@ impl Fleet {
     /// Pings the site first. If the site responds, calls `close_duplicate_site_connection`.
     async fn resolve_duplicate_connection(self: Arc<Self>, name: ServerName) {
         if let Some(own) = self.connections.local_route(&name)
-            && ping(&own.uplink).await
+            && ping(&own).await
         {
             self.close_duplicate_site_connection(&name).await;
         }
@@ -163,11 +195,14 @@ impl Fleet {
             return self.answer_duplicate_connection_check(&challenge).await;
         }
         let is_reconnection = route.presence.instance == challenge.instance;
-        let limit = if is_reconnection { OLD_CONNECTION_CLOSE_TIMEOUT } else { DUPLICATE_CONNECTION_CHECK_TIMEOUT };
+
         let asked = async {
             receive(&mut send_sibling_request(&route.uplink, SiblingRequest::Challenge(challenge)).await?).await
         };
-        matches!(timeout(limit, asked).await, Ok(Ok(true)))
+        match is_reconnection {
+            true => matches!(timeout(OLD_CONNECTION_CLOSE_TIMEOUT, asked).await, Ok(Ok(true))),
+            false => matches!(route.run_while_responsive(DUPLICATE_CONNECTION_CHECK_TIMEOUT, asked).await, Ok(true)),
+        }
     }
 
     async fn answer_duplicate_connection_check(&self, challenge: &DuplicateConnectionCheck) -> bool {
@@ -176,7 +211,7 @@ impl Fleet {
             own.uplink.close("the hub closed this connection because the site has reconnected");
             return false;
         }
-        let is_alive = ping(&own.uplink).await;
+        let is_alive = ping(&own).await;
         if is_alive {
             self.connections.record_duplicate_device(&challenge.site, challenge.address);
         }
@@ -231,13 +266,14 @@ impl Fleet {
 }
 
 /// Tests a connection, and closes it if the other end does not respond.
-async fn ping(uplink: &Uplink) -> bool {
+async fn ping(route: &Route) -> bool {
+    let uplink = &route.uplink;
     let exchange = async {
         let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
         write_message(&mut stream, &SiteRequest::Ping, &[]).await?;
         read_message_up_to(&mut stream, MESSAGE_BYTES_MAX).await
     };
-    let is_alive = matches!(timeout(PING_TIMEOUT, exchange).await, Ok(Ok(_)));
+    let is_alive = route.run_while_responsive(PING_TIMEOUT, exchange).await.is_ok();
     if !is_alive {
         uplink.close(
             "the hub closed this connection: the site opened a new one and did not answer a ping on the old one",

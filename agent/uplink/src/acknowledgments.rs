@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use agent_runtime::silence;
 use tokio::time::sleep;
 
 use crate::Uplink;
@@ -9,9 +10,6 @@ use crate::Uplink;
 /// The interval for polling the connection's counters while an acknowledgment is expected. quinn has no notification
 /// for acknowledgments.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The minimum timeout for an acknowledgment, in round trips.
-const ACK_TIMEOUT_RTT_MULTIPLIER: u32 = 4;
 
 impl Uplink {
     /// Waits for the next acknowledgment. Sends nothing, and never resolves on a closed connection.
@@ -34,9 +32,9 @@ impl Uplink {
         self.wait_for_next_acknowledgment().await;
     }
 
-    /// Returns `limit` or the duration of several round trips, whichever is longer.
-    pub(crate) fn extend_timeout_for_rtt(&self, limit: Duration) -> Duration {
-        limit.max(self.shared.connection.rtt() * ACK_TIMEOUT_RTT_MULTIPLIER)
+    /// Adds the time that retransmissions may take on this connection to `limit`. The addition is bounded.
+    pub fn extend_timeout_for_rtt(&self, limit: Duration) -> Duration {
+        limit + silence::ordinary_pause(self.rtt())
     }
 
     pub(crate) fn acknowledgments_received(&self) -> u64 {

@@ -26,6 +26,12 @@ pub const KEEP_ALIVE_DEFAULT: Duration = Duration::from_secs(25);
 /// The supported keepalive intervals.
 pub const KEEP_ALIVE_RANGE: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
 
+/// The longest round trip of the operating range. Assume it for a WAN path that this agent cannot measure.
+pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
+
+/// How long a Retry token is valid. It outlasts the retransmissions of a connection attempt on a slow path.
+const RETRY_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
+
 /// The initial limit on streams that the other side opens. quinn reserves memory for each stream.
 pub const INITIAL_STREAM_LIMIT: u32 = 4;
 
@@ -66,6 +72,10 @@ const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 /// The jitter is small enough that a connection attempt still has time for two retransmissions.
 const RTT_JITTER_MS_MAX: u64 = 400;
 
+/// A server's initial round-trip time estimate. Its first retransmission then comes just after [`ROUND_TRIP_MAX`]. Each
+/// needless retransmission would double the time that the handshake takes to recover from a real loss.
+const SERVER_INITIAL_RTT: Duration = Duration::from_millis(800);
+
 /// The role in which this side dials.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
@@ -105,6 +115,7 @@ impl Config {
         server
             .transport_config(inbound_transport(true))
             .max_incoming(PENDING_CONNECTIONS_MAX)
+            .retry_token_lifetime(RETRY_TOKEN_LIFETIME)
             .incoming_buffer_size(PENDING_CONNECTION_BYTES_MAX)
             .time_source(Arc::new(SteadyClock(env.clone())));
         let mut compact_server = server.clone();
@@ -147,7 +158,9 @@ impl Config {
         match role {
             Role::Site => transport
                 .initial_rtt(SITE_INITIAL_RTT + Duration::from_millis(self.env.random.u64() % RTT_JITTER_MS_MAX)),
-            Role::Server => transport.max_concurrent_bidi_streams(WAN_POOL_INITIAL_STREAM_LIMIT.into()),
+            Role::Server => transport
+                .initial_rtt(SERVER_INITIAL_RTT)
+                .max_concurrent_bidi_streams(WAN_POOL_INITIAL_STREAM_LIMIT.into()),
         };
         client.transport_config(Arc::new(transport));
         client

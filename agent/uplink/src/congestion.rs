@@ -6,9 +6,8 @@
 #![expect(clippy::disallowed_types, reason = "quinn's interface uses std's Instant")]
 
 use std::any::Any;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
@@ -22,11 +21,12 @@ pub(crate) const CONGESTION_WINDOW_MIN: u64 = 32 << 10;
 ///
 /// The congestion controller sets the flag, because quinn reports a Retry nowhere else.
 #[derive(Clone, Default)]
-pub(crate) struct PeerRespondedFlag(Arc<AtomicBool>);
+pub(crate) struct PeerRespondedFlag(Arc<OnceLock<Duration>>);
 
 impl PeerRespondedFlag {
-    pub fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+    /// How long the first response took, if there was one.
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.0.get().copied()
     }
 }
 
@@ -67,7 +67,7 @@ impl Controller for CubicWithMinimumWindow {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         if let Some(responded) = self.responded.take() {
-            responded.0.store(true, Ordering::Relaxed);
+            responded.0.get_or_init(|| now - sent);
         }
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
         let ack = PacketAck { time: now - self.started, rtt: now - sent, bytes, is_app_limited: app_limited };

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use agent_tls::sites::SITE_PROTOCOL;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -201,9 +202,14 @@ impl Uplink {
         }
     }
 
+    /// The round-trip time.
+    pub fn rtt(&self) -> Duration {
+        self.shared.connection.rtt()
+    }
+
     /// The round-trip time, in microseconds.
     pub fn rtt_us(&self) -> u32 {
-        u32::try_from(self.shared.connection.rtt().as_micros()).unwrap_or(u32::MAX)
+        u32::try_from(self.rtt().as_micros()).unwrap_or(u32::MAX)
     }
 
     /// The current address of the other side, or the proxy's address if the connection goes through a proxy.
@@ -242,6 +248,7 @@ impl Uplink {
     /// # Errors
     /// The connection is closed.
     pub async fn open_stream_with_class(&self) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
+        silence::report(Instant::now() + silence::ordinary_pause(self.rtt()));
         self.combine_stream_halves(self.shared.connection.open_bi().await)
     }
 

@@ -7,11 +7,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_runtime::env::{QuicSocket, Stream};
+use agent_runtime::silence;
 use agent_tls::HostPort;
 use agent_tls::proxy::{Proxy, ProxySettings};
-use quinn::{ConnectionError, Endpoint, TokioRuntime, TransportErrorCode};
+use quinn::{Connecting, ConnectionError, Endpoint, TokioRuntime, TransportErrorCode};
 use rustls::AlertDescription;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, Role};
 use crate::congestion::PeerRespondedFlag;
@@ -28,7 +29,8 @@ const TCP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// UDP, but then turned out to be reachable over TCP.
 const SECOND_UDP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout for all attempts over one transport, including DNS lookups and handshakes.
+/// The timeout for all attempts over one transport, including DNS lookups and handshakes. Like the other
+/// timeouts, it grows with the round-trip time once that is known.
 const DIAL_TIMEOUT_PER_TRANSPORT: Duration = Duration::from_secs(15);
 
 /// The maximum number of addresses to try per host name.
@@ -77,6 +79,8 @@ pub struct Dialer {
     /// The endpoint for IPv6 addresses, if `endpoint` has an IPv4 address. It is opened on first use.
     pub(crate) ipv6: Arc<OnceLock<Endpoint>>,
     pub(crate) config: Arc<Config>,
+    /// The expected round-trip time, or zero.
+    pub(crate) round_trip: Duration,
 }
 
 impl Dialer {
@@ -86,7 +90,13 @@ impl Dialer {
     /// No port can be bound.
     pub fn with_new_port(&self) -> Result<Dialer, EndpointError> {
         let endpoint = self.open_endpoint(self.endpoint.local_addr()?.ip())?;
-        Ok(Dialer { endpoint, ipv6: Arc::default(), config: Arc::clone(&self.config) })
+        Ok(Dialer { endpoint, ipv6: Arc::default(), ..self.clone() })
+    }
+
+    /// Returns a dialer that waits long enough for a path on which this round-trip time was measured.
+    #[must_use]
+    pub fn with_round_trip(self, round_trip: Duration) -> Dialer {
+        Dialer { round_trip, ..self }
     }
 
     fn open_endpoint(&self, ip: IpAddr) -> Result<Endpoint, EndpointError> {
@@ -114,11 +124,14 @@ impl Dialer {
     }
 
     async fn connect_tcp(&self, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
-        let connected = timeout(TCP_RESPONSE_TIMEOUT, self.config.env.network.connect(to)).await;
-        connected.map_err(|_| ConnectError::NoResponse)?.map_err(ConnectError::Unreachable)
+        let (started, limit) = (Instant::now(), TCP_RESPONSE_TIMEOUT + report_round_trip(self.round_trip));
+        let connected = timeout(limit, self.config.env.network.connect(to)).await;
+        let stream = connected.map_err(|_| ConnectError::NoResponse)?.map_err(ConnectError::Unreachable)?;
+        report_round_trip(started.elapsed());
+        Ok(stream)
     }
 
-    /// Connects a site to its hub within 30 seconds. `address` is a host name or an IP address, with an optional port.
+    /// Connects a site to its hub. `address` is a host name or an IP address, with an optional port.
     ///
     /// # Errors
     /// The address is malformed, or both transports fail.
@@ -158,6 +171,7 @@ impl Dialer {
             avoided,
             resolved: None,
             silent: Vec::new(),
+            unanswered: None,
             causes: Vec::new(),
             is_rejected: false,
         };
@@ -170,7 +184,7 @@ impl Dialer {
                     Transport::Tcp => attempt.dial_over_tcp(&options.proxy).await,
                 }
             };
-            match timeout(DIAL_TIMEOUT_PER_TRANSPORT, Box::pin(connecting)).await {
+            match silence::timeout(DIAL_TIMEOUT_PER_TRANSPORT, Box::pin(connecting)).await {
                 Ok(Some(uplink)) => return Ok(uplink),
                 Ok(None) => {}
                 Err(_) => attempt.causes.push(format!("{name} connection to {}: timed out", attempt.remote)),
@@ -193,6 +207,9 @@ struct DialAttempt<'a> {
     resolved: Option<Vec<SocketAddr>>,
     /// The addresses that did not respond over UDP.
     silent: Vec<SocketAddr>,
+    /// A server's QUIC handshake that got no response in time, and continues while TCP is tested. A site abandons its
+    /// handshake instead, because the retransmissions would double the traffic of an outage.
+    unanswered: Option<(Connecting, PeerRespondedFlag)>,
     causes: Vec<String>,
     /// Whether any attempt was refused, by the hub, a proxy or this side's allowlist, instead of failing for another
     /// reason.
@@ -232,7 +249,7 @@ impl DialAttempt<'_> {
 
     async fn dial_over_udp(&mut self) -> Option<Uplink> {
         for to in self.resolve_allowed_addresses().await {
-            match self.quic_handshake(to, UDP_RESPONSE_TIMEOUT).await {
+            match self.quic_handshake(to, UDP_RESPONSE_TIMEOUT + report_round_trip(self.dialer.round_trip)).await {
                 Ok(uplink) => return Some(uplink),
                 Err(cause) => self.record_failed_connection(&format!("QUIC connection to {to}"), &cause),
             }
@@ -240,22 +257,35 @@ impl DialAttempt<'_> {
         None
     }
 
-    async fn quic_handshake(&mut self, to: SocketAddr, silence: Duration) -> Result<Uplink, ConnectError> {
+    async fn quic_handshake(&mut self, to: SocketAddr, limit: Duration) -> Result<Uplink, ConnectError> {
         let (config, responded) = (&self.dialer.config, PeerRespondedFlag::default());
         let client = config.client_config(self.role, Transport::Quic, self.keep_alive, responded.clone());
-        let mut connecting = self.dialer.endpoint_for(to)?.connect_with(client, to, &self.remote.host.to_str())?;
-        let result = match timeout(silence, &mut connecting).await {
+        let connecting = self.dialer.endpoint_for(to)?.connect_with(client, to, &self.remote.host.to_str())?;
+        self.finish_quic_handshake(to, (connecting, responded), limit).await
+    }
+
+    async fn finish_quic_handshake(
+        &mut self,
+        to: SocketAddr,
+        (mut connecting, responded): (Connecting, PeerRespondedFlag),
+        limit: Duration,
+    ) -> Result<Uplink, ConnectError> {
+        let result = match timeout(limit, &mut connecting).await {
             Ok(result) => result,
-            // UDP works, but the hub is busy or the path is slow. Keep waiting, because trying TCP would only add load.
-            Err(_) if responded.is_set() => connecting.await,
             Err(_) => {
-                self.silent.push(to);
-                return Err(ConnectError::NoResponse);
+                let Some(round_trip) = responded.round_trip() else {
+                    self.silent.push(to);
+                    self.unanswered = (self.role == Role::Server).then_some((connecting, responded));
+                    return Err(ConnectError::NoResponse);
+                };
+                // UDP works, but the hub is busy or the path is slow. Keep waiting, because TCP would only add load.
+                report_round_trip(round_trip);
+                connecting.await
             }
         };
         let unknown_protocol = TransportErrorCode::crypto(AlertDescription::NoApplicationProtocol.into());
         match result {
-            Ok(connection) => Ok(Uplink::new(connection, NetworkPath::Udp(config.allowed.clone()))),
+            Ok(connection) => Ok(Uplink::new(connection, NetworkPath::Udp(self.dialer.config.allowed.clone()))),
             Err(ConnectionError::ConnectionClosed(close))
                 if close.error_code == unknown_protocol && self.role == Role::Site =>
             {
@@ -285,10 +315,18 @@ impl DialAttempt<'_> {
             //
             // So use TCP only to check that the hub is up, and then try UDP once more. Close that TCP connection at
             // once, so that it holds none of the hub's handshake slots.
-            drop(self.dialer.connect_tcp(to).await?);
-            if let Ok(uplink) = self.quic_handshake(to, SECOND_UDP_ATTEMPT_TIMEOUT).await {
+            let started = Instant::now();
+            let round_trip = self.dialer.connect_tcp(to).await.map(|_| started.elapsed());
+            if let Some(late) = self.unanswered.take().filter(|(_, responded)| responded.round_trip().is_some())
+                && let Ok(uplink) = self.finish_quic_handshake(to, late, Duration::ZERO).await
+            {
                 return Ok(uplink);
             }
+            let limit = SECOND_UDP_ATTEMPT_TIMEOUT + silence::ordinary_pause(round_trip?);
+            if let Ok(uplink) = self.quic_handshake(to, limit).await {
+                return Ok(uplink);
+            }
+            self.unanswered = None;
         }
         self.perform_tunnel_handshake(self.dialer.connect_tcp(to).await?, to).await
     }
@@ -320,4 +358,13 @@ impl DialAttempt<'_> {
         let client = config.client_config(self.role, Transport::Tcp, self.keep_alive, PeerRespondedFlag::default());
         tunnel::connect(config, stream, to, &self.remote.host, client).await
     }
+}
+
+/// Gives the next step of an attempt time for its retransmissions, and returns that time.
+fn report_round_trip(round_trip: Duration) -> Duration {
+    let pause = silence::ordinary_pause(round_trip);
+    if !pause.is_zero() {
+        silence::report(Instant::now() + pause);
+    }
+    pause
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use agent_core::fleet::failover::{Action, Failover};
 use agent_core::fleet::wire::UPLINK_TEST_CLOSE_REASON;
+use agent_runtime::silence;
 use tokio::time::{sleep, timeout};
 
 use crate::Uplink;
@@ -73,7 +74,7 @@ impl Uplink {
     pub async fn close_when_silent(&self, keep_alive: Duration) -> String {
         let interval = self.effective_keep_alive_interval(keep_alive);
         let (mut received, mut silence) = (self.traffic_counters().bytes_received, Duration::ZERO);
-        while silence < interval + KEEPALIVE_RESPONSE_TIMEOUT {
+        while silence < interval + KEEPALIVE_RESPONSE_TIMEOUT.max(silence::ordinary_pause(self.rtt())) {
             sleep(CHECK_INTERVAL).await;
             let before = std::mem::replace(&mut received, self.traffic_counters().bytes_received);
             silence = if received == before { silence + CHECK_INTERVAL } else { Duration::ZERO };

@@ -7,6 +7,7 @@
 //! stall.rs             detects a network path that drops all packets after the handshake
 //! acknowledgments.rs   whether the other side still receives packets
 //! liveness.rs          probes a connection when a request gets no reply
+//! probing_stream.rs    a stream that fails when its writes get no acknowledgment
 //! retry_limit.rs       stops responding to a connection attempt that the client has abandoned
 //! connection.rs        an open connection
 //! error.rs             the errors of endpoints, connections and streams
@@ -31,6 +32,8 @@
 //!
 //! # Decisions that affect other crates
 //!
+//! - **Streams report their progress** and the round-trip time to [`agent_runtime::silence`]. Use its timeout for work
+//!   with a trusted server. An untrusted one gets a total limit, from [`Uplink::extend_timeout_for_rtt`].
 //! - **WAN connections are tuned for radio links.** CUBIC congestion control slows down after every lost packet, so
 //!   lictor sets a minimum congestion window. Slow reads are sent again; writes are not. The dialing side sends
 //!   keepalives, which keep NAT mappings open. It probes how long its NAT keeps them (`core::fleet::keep_alive`).
@@ -46,6 +49,7 @@ mod hub_failover;
 mod liveness;
 mod metering;
 mod priority;
+mod probing_stream;
 mod queue_limit;
 mod quic;
 pub mod reset_key;
@@ -58,7 +62,9 @@ mod transport_choice;
 mod tunnel;
 
 pub use agent_tls::proxy::{ProxyError, ProxySettings};
-pub use config::{INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, WAN_POOL_INITIAL_STREAM_LIMIT};
+pub use config::{
+    INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, ROUND_TRIP_MAX, WAN_POOL_INITIAL_STREAM_LIMIT,
+};
 pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, DialOptions, Dialer};
 pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};

@@ -14,6 +14,9 @@ use crate::Uplink;
 const PROBE_PACKETS: u32 = 3;
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(250);
 
+/// The shortest silence that fails a request, in round trips. It spans two probes, because a lossy path can lose one.
+const SILENT_ROUND_TRIPS_MIN: u32 = 8;
+
 /// How often a monitor checks for silence in each keepalive interval.
 const CHECKS_PER_KEEP_ALIVE: u32 = 3;
 
@@ -46,7 +49,10 @@ impl Uplink {
     async fn probe(&self) -> bool {
         let (since, acknowledgments) =
             (self.silent_since().unwrap_or_else(Instant::now), self.acknowledgments_received());
-        for sent in 0..=PROBE_PACKETS {
+        let stream_frames = || self.shared.connection.stats().frame_rx.stream;
+        let mut sent = 0;
+        while sent <= PROBE_PACKETS {
+            let received = stream_frames();
             if sent > 0 {
                 self.send_keep_alive();
             }
@@ -54,16 +60,22 @@ impl Uplink {
             if self.acknowledgments_received() != acknowledgments {
                 return true;
             }
+            // While data arrives, the acknowledgment may be queued behind it. A side that receives nothing soon stops
+            // sending data.
+            sent += u32::from(stream_frames() == received);
         }
         *self.shared.silence.lock() = Some(Silence { acknowledgments, since });
         false
     }
 
     /// Probes at least once, until the other side responds or has been silent for `limit`. Returns whether it
-    /// responded.
+    /// responded. A slow path gets a longer limit.
     pub async fn responds_within(&self, limit: Duration) -> bool {
         while !self.probe().await {
-            if self.silent_since().is_some_and(|since| since.elapsed() >= limit) {
+            if self
+                .silent_since()
+                .is_some_and(|since| since.elapsed() >= limit.max(self.rtt() * SILENT_ROUND_TRIPS_MIN))
+            {
                 return false;
             }
         }

@@ -19,6 +19,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -223,12 +224,23 @@ pub(crate) fn build_prioritized_stream(
     }));
     let class =
         TrafficClass { connection: connection.clone(), tunnels: Arc::clone(tunnels), sender: Arc::downgrade(&sender) };
-    (Box::new(PrioritizedStream { rx, sender, transfer: TransferTracker::default(), phase: None }), class)
+    let stream = PrioritizedStream {
+        rx,
+        sender,
+        connection: connection.clone(),
+        progressed: Instant::now(),
+        transfer: TransferTracker::default(),
+        phase: None,
+    };
+    (Box::new(stream), class)
 }
 
 struct PrioritizedStream {
     rx: RecvStream,
     sender: Arc<Mutex<StreamSender>>,
+    connection: Connection,
+    /// When a read or a write last completed.
+    progressed: Instant,
     transfer: TransferTracker,
     /// How far the current transfer had progressed at the last priority update. A tunnel's priority is updated only
     /// when this value changes. `None` at the beginning of a transfer.
@@ -236,6 +248,16 @@ struct PrioritizedStream {
 }
 
 impl PrioritizedStream {
+    /// Reports the last progress. The pause also covers written data that has not been sent yet: a full stream window
+    /// leaves within 8 round trips, even with the smallest congestion window.
+    fn report_progress<T>(&mut self, polled: Poll<T>) -> Poll<T> {
+        match polled {
+            Poll::Ready(_) => self.progressed = Instant::now(),
+            Poll::Pending => silence::report(self.progressed + silence::ordinary_pause(self.connection.rtt())),
+        }
+        polled
+    }
+
     fn update_priority(&mut self) {
         let tunnels = self.sender.lock().tunnels.clone();
         let Some(tunnels) = tunnels else {
@@ -261,7 +283,8 @@ impl AsyncRead for PrioritizedStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
-        ready!(AsyncRead::poll_read(Pin::new(&mut self.rx), context, buffer))?;
+        let polled = AsyncRead::poll_read(Pin::new(&mut self.rx), context, buffer);
+        ready!(self.report_progress(polled))?;
         self.transfer.record_read(buffer.filled().len() - start);
         Poll::Ready(Ok(()))
     }
@@ -284,7 +307,7 @@ impl AsyncWrite for PrioritizedStream {
             }
             Poll::Ready(Err(_)) | Poll::Pending => self.transfer.record_blocked_write(),
         }
-        polled
+        self.report_progress(polled)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -140,7 +140,12 @@ impl QuicEndpoint {
 
     /// A dialer that presents the current certificate.
     pub fn dialer(&self) -> Dialer {
-        Dialer { endpoint: self.endpoint.clone(), ipv6: Arc::clone(&self.ipv6), config: Arc::clone(&self.config) }
+        Dialer {
+            endpoint: self.endpoint.clone(),
+            ipv6: Arc::clone(&self.ipv6),
+            config: Arc::clone(&self.config),
+            round_trip: Duration::ZERO,
+        }
     }
 
     /// Returns the next connection attempt from an allowed and validated address, or `None` if the socket has failed.

@@ -1,6 +1,5 @@
 //! A cache of responses, served while the servers or a remote datacenter are unreachable.
 
-use std::fmt;
 use std::time::Duration;
 
 use agent_core::client::last_seen::StaleResponseCache;
@@ -12,6 +11,7 @@ use hyper::StatusCode;
 use hyper::header::{AGE, HeaderMap, HeaderValue};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::cache_refresh::CacheRefreshes;
 use crate::rpc::forward::header_map;
 use crate::rpc::frame::{DnsAnswer, DnsReply};
 
@@ -27,6 +27,7 @@ pub struct CachedResponse {
 pub struct SharedStaleCache<T> {
     env: Env,
     entries: Mutex<StaleResponseCache<T>>,
+    pub(super) refreshes: CacheRefreshes,
 }
 
 /// Cached HTTP responses.
@@ -38,7 +39,11 @@ pub type StaleDnsAnswers = SharedStaleCache<DnsAnswer>;
 impl<T: Clone> SharedStaleCache<T> {
     /// Creates an empty cache.
     pub fn new(env: Env, bytes_max: usize) -> SharedStaleCache<T> {
-        SharedStaleCache { env, entries: Mutex::new(StaleResponseCache::new(bytes_max)) }
+        SharedStaleCache {
+            env,
+            entries: Mutex::new(StaleResponseCache::new(bytes_max)),
+            refreshes: CacheRefreshes::default(),
+        }
     }
 
     fn entries(&self) -> MutexGuard<'_, StaleResponseCache<T>> {
@@ -91,37 +96,20 @@ impl StaleResponses {
 }
 
 impl StaleDnsAnswers {
-    /// Caches and returns the answer to a forwarded DNS query. If the query failed, returns the cached answer instead.
-    ///
-    /// After a failure, the `newer` callback may supply a more recent answer than the cached one. The callback receives
-    /// the age of the cached answer.
-    pub fn cache_or_fall_back<E: fmt::Display>(
-        &self,
-        cache_key: &[u8],
-        token: &str,
-        answered: Result<DnsAnswer, E>,
-        newer: impl FnOnce(Duration) -> Option<DnsAnswer>,
-    ) -> Option<DnsAnswer> {
-        let key = [&token.len().to_be_bytes()[..], token.as_bytes(), cache_key].concat();
-        match answered {
-            Ok(answer) => {
-                let names = if let DnsReply::Resolve { names, .. } = &answer.head { &names[..] } else { &[] };
-                let names_size: usize = names.iter().map(|name| name.len() + size_of::<String>()).sum();
-                let size = answer.packet.len() + names_size + size_of::<DnsAnswer>();
-                // Bytes 6 and 7 of a DNS message count its answer records.
-                let has_records = !names.is_empty() || answer.packet.get(6..8).is_some_and(|count| count != [0, 0]);
-                let keep =
-                    if has_records { StaleResponseCache::insert } else { StaleResponseCache::insert_negative_response };
-                keep(&mut self.entries(), self.env.now(), &key, answer.clone(), size);
-                Some(answer)
-            }
-            Err(error) => {
-                tracing::debug!(%error, "no server responded to a DNS query; using cached answers");
-                let cached = self.entries().find(&key);
-                let age = cached.as_ref().map_or(Duration::MAX, |(_, since)| self.env.now().saturating_since(*since));
-                newer(age).or(cached.map(|(answer, _)| answer))
-            }
-        }
+    /// Caches the answer to a forwarded DNS query.
+    pub(super) fn cache_answer(&self, key: &[u8], answer: &DnsAnswer) {
+        let names = if let DnsReply::Resolve { names, .. } = &answer.head { &names[..] } else { &[] };
+        let names_size: usize = names.iter().map(|name| name.len() + size_of::<String>()).sum();
+        let size = answer.packet.len() + names_size + size_of::<DnsAnswer>();
+        // Bytes 6 and 7 of a DNS message count its answer records.
+        let has_records = !names.is_empty() || answer.packet.get(6..8).is_some_and(|count| count != [0, 0]);
+        let keep = if has_records { StaleResponseCache::insert } else { StaleResponseCache::insert_negative_response };
+        keep(&mut self.entries(), self.env.now(), key, answer.clone(), size);
+    }
+
+    /// The cached answer to a query, and its age.
+    pub(super) fn cached_answer(&self, key: &[u8]) -> Option<(DnsAnswer, Duration)> {
+        self.entries().find(key).map(|(answer, since)| (answer, self.env.now().saturating_since(since)))
     }
 }
 

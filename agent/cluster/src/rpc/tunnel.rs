@@ -10,12 +10,13 @@ use std::time::Duration;
 use agent_core::fleet::forward::Target;
 use agent_runtime::accept::ConnectionSlot;
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use agent_tls::{PrefixedStream, VerifiedNames};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::frame::{Hello, ProxyAddress};
 use super::pool::{CallError, Pool};
@@ -115,7 +116,7 @@ impl Pool {
             }
         };
         let late = |_| Err(CallError::Lost("timed out waiting for the server".to_owned()));
-        timeout(OPEN_TIMEOUT, opening).await.unwrap_or_else(late)
+        silence::timeout(OPEN_TIMEOUT, opening).await.unwrap_or_else(late)
     }
 }
 

@@ -19,7 +19,7 @@ use hyper::header::AGE;
 use hyper::{HeaderMap, Method, StatusCode};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::upstream::PollError;
 use super::{Upstream, ViewContents, ViewData, ViewKey, ViewSlot, ViewSource, ViewTable, Views, wire};
@@ -240,17 +240,10 @@ impl Poller {
         let request =
             Request::new(Method::GET, &uri, &HeaderMap::new(), body, None).map_err(PollError::lasting_rejection)?;
         let (authorizer, agent) = (Authorizer::new(self.key.token.clone()), Some(self.views.node.as_str().into()));
-        let (request, limit) = (Request { authorizer, agent, ..request }, wait + self.upstream.timing().timeout);
-        let exchange = async {
-            let Response { status, headers, body } = self.upstream.send(&self.key.datacenter, &request, limit).await?;
-            let body = body
-                .collect_limited(self.views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR)
-                .await
-                .map_err(PollError::lasting_rejection)?;
-            Ok((status, headers, body))
-        };
-        let result = timeout(limit, exchange).await.map_err(|elapsed| PollError::Failed(elapsed.to_string()))?;
-        let (status, headers, body) = result?;
+        let request = Request { authorizer, agent, ..request };
+        let limit = wait + self.upstream.poll_timeout(&request);
+        let Response { status, headers, body } = self.upstream.send(&self.key.datacenter, &request, limit).await?;
+        let body = read_update(body, self.views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR).await?;
         self.views.received_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
         match status {
             _ if body.len() > self.views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR => {
@@ -261,6 +254,20 @@ impl Poller {
             _ => Err(PollError::temporary_rejection(status)),
         }
     }
+}
+
+/// Reads a body until it ends or exceeds `bytes_max`. There is no time limit: a body fails with its connection.
+async fn read_update(body: Content, bytes_max: usize) -> Result<Bytes, PollError> {
+    let (mut chunks, mut update) = match body {
+        Content::Whole(bytes) => return Ok(bytes),
+        Content::Stream(chunks) => (chunks, Vec::new()),
+    };
+    while update.len() <= bytes_max
+        && let Some(chunk) = chunks.recv().await.map_err(|error| PollError::Failed(error.to_string()))?
+    {
+        update.extend_from_slice(&chunk);
+    }
+    Ok(update.into())
 }
 
 /// Decodes and applies an update. Returns `None` if the view needs a snapshot.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::{Request, Response};
+use agent_runtime::silence;
 
 use crate::client::Servers;
 use crate::wan::{RemoteError, Wan};
@@ -22,8 +23,8 @@ pub enum Upstream {
 pub(super) struct SubscriptionTiming {
     /// How long a request waits for the subscription to connect before the request is forwarded.
     pub connect_grace: Duration,
-    /// The extra time that a poll gets before it times out, on top of the time for which the server may block it.
-    pub timeout: Duration,
+    /// The silence after which a poll fails, on top of the time for which the server may block it.
+    timeout: Duration,
     /// The minimum time between two polls. Changes within that time are merged into one update.
     pub interval: Duration,
     /// The maximum backoff after failed polls.
@@ -79,6 +80,15 @@ impl Upstream {
         }
     }
 
+    /// The timeout of a poll. A server sends nothing to its client agent while it reads from a remote target.
+    pub(super) fn poll_timeout(&self, request: &Request) -> Duration {
+        if request.has_parameter("dc") || request.has_parameter("peer") {
+            WAN_TIMING.timeout
+        } else {
+            self.timing().timeout
+        }
+    }
+
     pub(super) async fn send(
         &self,
         datacenter: &str,
@@ -90,7 +100,8 @@ impl Upstream {
                 servers.poll_view(request, limit).await.map_err(|error| PollError::Failed(error.to_string()))
             }
             Upstream::Wan(wan) => {
-                match wan.send_remote_http(RemoteTarget::Datacenter(datacenter), request, false).await {
+                let sending = wan.send_remote_http(RemoteTarget::Datacenter(datacenter), request, false);
+                match silence::timeout(limit, sending).await.map_err(|error| PollError::Failed(error.to_string()))? {
                     Ok(response) => Ok(response),
                     Err(error @ RemoteError::NoPath) => Err(PollError::temporary_rejection(error)),
                     Err(error) => Err(PollError::Failed(error.to_string())),

@@ -8,12 +8,12 @@ use agent_core::digest::Digest;
 use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::state::State;
 use agent_core::wan::pool::Status;
+use agent_runtime::silence;
 use agent_runtime::task::SpawnBoxed;
 use agent_uplink::Uplink;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use super::Deps;
 use super::exchange::{Handshake, WanInvitation, WanRequest, read_message, refusal_head, split_message};
@@ -129,7 +129,7 @@ async fn require_name_unused_by_sites(links: &Links, name: &str) -> Result<(), S
     for datacenter in links.deps.store.read(State::datacenter_records).keys() {
         let Some((_, path)) = links.paths(datacenter).into_iter().next() else { continue };
         let request = WanRequest::CheckName(name.to_owned());
-        checks.spawn_boxed(timeout(NAME_CHECK_TIMEOUT, async move {
+        checks.spawn_boxed(silence::timeout(NAME_CHECK_TIMEOUT, async move {
             let response = read_message(&mut path.open(request, &[]).await.ok()?).await.ok()?;
             let ReplyHead::Refused(why) = split_message(&response).ok()?.0 else { return None };
             Some(why.into_owned())

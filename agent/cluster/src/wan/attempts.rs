@@ -2,26 +2,26 @@
 
 use std::collections::BTreeMap;
 use std::future::ready;
+use std::pin::pin;
 use std::time::Duration;
 
 use agent_core::wan::target::{NoRouteError, RemoteTarget};
+use agent_runtime::silence;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::links::{Links, ServerName, ServerPath};
+use super::serving::NO_ONWARD_CONNECTION;
 use crate::client::ForwardError;
 use crate::rpc::CallError;
 
 const ATTEMPTS_MAX: usize = 5;
 const REMEMBERED_SERVERS_MAX: usize = 1_024;
 
-/// The round trips that a server gets beyond its time limit. On a saturated link, each takes seconds.
-const EXTRA_ROUND_TRIPS: u64 = 3;
-
 /// How long a failover query tries a datacenter last after all its servers have failed.
 const RECENT_FAILURE_PERIOD: Duration = Duration::from_secs(15);
 
-/// How long a read whose stream was reset waits for the news that a relay has lost its connection.
+/// How long a read that a relay has reset or refused waits for the news that the relay has lost its connection.
 const ROUTE_UPDATE_DELAY: Duration = Duration::from_millis(250);
 
 /// How long a request waits while no route works. Radio links stall for seconds, and a closed connection may reopen.
@@ -37,6 +37,8 @@ impl RouteWait {
     pub const LONG: RouteWait = RouteWait { in_outage: Duration::from_secs(8), at_least: Duration::from_secs(1) };
     /// For a caller that may have other targets.
     pub const SHORT: RouteWait = RouteWait { in_outage: Duration::from_secs(2), at_least: Duration::ZERO };
+    /// For a caller that has a cached response.
+    pub const WITH_CACHE: RouteWait = RouteWait { in_outage: Duration::from_secs(1), at_least: Duration::ZERO };
     /// For a caller that tries its other targets first.
     pub const NONE: RouteWait = RouteWait { in_outage: Duration::ZERO, at_least: Duration::ZERO };
 }
@@ -102,7 +104,8 @@ pub(super) struct Attempts<'a> {
     pub to: RemoteTarget<'a>,
     /// Whether the request may be sent again after it may have been applied.
     pub reads: bool,
-    /// The total wait for the start of a response. Each server but the last gets half of the remaining time.
+    /// The total wait for the start of a response. Each server but the last gets half of the remaining time. The waits
+    /// for a route and for retransmissions are not included.
     pub limit: Option<Duration>,
     pub route_wait: RouteWait,
 }
@@ -129,18 +132,19 @@ impl Attempts<'_> {
         B: Future<Output = Result<T, CallError>>,
     {
         let (started, failures) = (Instant::now(), &self.links.request_failures);
-        let share = || self.limit.map_or(Duration::MAX, |limit| limit.saturating_sub(started.elapsed()) / 2);
+        let mut remaining = self.limit;
         let (mut result, mut tried) = (Err(no_route_error(self.to)), Vec::new());
         for _ in 0..ATTEMPTS_MAX {
-            let paths = timeout(share(), self.wait_for_paths(started)).await.unwrap_or_default();
+            let paths = self.wait_for_paths(started).await;
             let mut untried = paths.into_iter().filter(|(server, _)| !tried.contains(server));
             let (Some((server, path)), is_last) = (untried.next(), untried.next().is_none()) else { break };
             tracing::debug!(%server, "forwarding to {}", self.to);
             let exchange = async {
-                let head = tokio::select! {
-                    biased;
-                    head = ask(path.clone()) => head,
-                    () = self.wait_until_overdue(&path, share(), is_last) => return None,
+                let head = match remaining {
+                    Some(limit) => {
+                        self.wait_for_head(&path, if is_last { limit } else { limit / 2 }, ask(path.clone())).await?
+                    }
+                    None => ask(path.clone()).await,
                 };
                 Some(async { read_body(head?).await }.await)
             };
@@ -150,7 +154,13 @@ impl Attempts<'_> {
                 () = self.wait_until_abandoned(&path) => Some(Err(CallError::Lost(NoRouteError(self.to).to_string()))),
             };
             let has_server_failed = answered.as_ref().is_none_or(|answer| answer.as_ref().is_ok_and(lacks_leader));
-            let is_reset = matches!(answered, Some(Err(CallError::Lost(_))));
+            if answered.is_none() {
+                remaining = remaining.map(|limit| limit / 2);
+            }
+            let is_reset = match &answered {
+                Some(Err(CallError::Refused(why))) => why.starts_with(NO_ONWARD_CONNECTION),
+                other => matches!(other, Some(Err(CallError::Lost(_)))),
+            };
             let answered = answered.unwrap_or_else(|| Err(CallError::Lost("the server did not answer in time".into())));
             result = answered.map_err(|error| ForwardError::from_call_error(error, self.reads));
             if has_server_failed && self.links.is_intact(&path) {
@@ -174,14 +184,17 @@ impl Attempts<'_> {
         result
     }
 
-    /// Waits until a server has had enough time to start its response.
-    async fn wait_until_overdue(&self, path: &ServerPath, share: Duration, is_last: bool) {
-        sleep(share).await;
-        if is_last && self.links.is_intact(path) {
-            sleep(share).await;
-        }
-        if self.links.is_intact(path) {
-            sleep(Duration::from_micros(path.rtt_us.max(path.uplink.rtt_us().into()) * EXTRA_ROUND_TRIPS)).await;
+    /// Waits for the start of a response, until the server has been silent for `limit` on a working path. An outage of
+    /// the path is not the server's fault, and is left to `wait_until_abandoned`.
+    async fn wait_for_head<H>(&self, path: &ServerPath, limit: Duration, head: impl Future<Output = H>) -> Option<H> {
+        let mut head = pin!(head);
+        loop {
+            let is_intact = self.links.is_intact(path);
+            tokio::select! {
+            biased;
+            head = silence::timeout(if is_intact { limit } else { Duration::MAX }, &mut head) => return head.ok(),
+            _ = self.wait_until(None, || self.links.is_intact(path) != is_intact) => {}
+            }
         }
     }
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use agent_http::message::Response;
 use agent_http::{ChunkSender, Chunks, Content};
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use agent_runtime::task::spawn;
 use hyper::HeaderMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::timeout;
 
 use super::exchange::{write_message, write_stream_head};
 use crate::rpc::frame::ReplyHead;
@@ -59,7 +59,7 @@ pub async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>) -> io
         _ => Ok(()),
     };
     let (mut start, mut limited) = (Vec::new(), (&mut stream).take(UNSTREAMED_BODY_BYTES_MAX as u64));
-    while timeout(STALL_TIMEOUT, limited.read_buf(&mut start)).await?? > 0 {}
+    while silence::timeout(STALL_TIMEOUT, limited.read_buf(&mut start)).await?? > 0 {}
     if start.len() < UNSTREAMED_BODY_BYTES_MAX {
         return check_length(start.len()).map(|()| Content::Whole(start.into()));
     }

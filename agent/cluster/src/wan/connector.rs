@@ -22,13 +22,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 use super::attempts::forget_ended_outages;
-use super::handshake::{self, ConnectError, INBOUND_QUIC_TIMEOUT, InboundPeer, OutboundPeer};
+use super::handshake::{self, ConnectError, InboundPeer, OutboundPeer};
 use super::keep_alive::LOCAL_KEEP_ALIVE;
 use super::links::{LinkDirection, Links};
 use super::member_connection::MemberConnection;
+use super::outage_grace::OutageGrace;
 use super::records::{self, Introduction};
 use super::site_connections::SiteConnections;
 use super::tcp_port::{self, TcpPort};
@@ -67,6 +68,7 @@ struct Connector {
     quic: QuicEndpoint,
     tls: Arc<WanTls>,
     schedule: DialSchedule,
+    outage_grace: OutageGrace,
     joining: Vec<PendingJoin>,
     dials: JoinSet<DialResult>,
     /// The inbound handshakes in progress.
@@ -190,6 +192,7 @@ impl Connector {
             quic,
             tls,
             schedule,
+            outage_grace: OutageGrace::default(),
             joining: Vec::new(),
             dials,
             inbound,
@@ -204,7 +207,9 @@ impl Connector {
     fn dial_due_targets(&mut self) -> Option<Instant> {
         forget_ended_outages(&self.links);
         let local = local_servers_to_dial(&self.links);
-        self.schedule.set_members(self.links.env.now(), &local, &remote_datacenters(&self.links));
+        let mut remote = remote_datacenters(&self.links);
+        self.outage_grace.apply(&self.links, &mut remote);
+        self.schedule.set_members(self.links.env.now(), &local, &remote);
         let is_excluded = |datacenter: &str| self.links.pool_exclusion_reason(datacenter).is_some();
         for target in self.schedule.take_due_targets(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
             let keep_alive = if local.contains(&target.address) { LOCAL_KEEP_ALIVE } else { self.links.keep_alive };
@@ -217,7 +222,8 @@ impl Connector {
             ));
         }
         self.links.failures.store(Arc::new(self.schedule.failures()));
-        self.schedule.deadline().map(|at| self.links.env.to_tokio_instant(at))
+        let next_dial = self.schedule.deadline().map(|at| self.links.env.to_tokio_instant(at));
+        next_dial.into_iter().chain(self.outage_grace.deadline()).min()
     }
 
     /// Handles the result of an outbound attempt.
@@ -361,10 +367,7 @@ async fn accept_and_authenticate(
     incoming: IncomingConnection,
     _slot: ConnectionSlot,
 ) -> Option<(InboundPeer, Uplink)> {
-    let uplink = match timeout(INBOUND_QUIC_TIMEOUT, incoming.accept()).await {
-        Ok(Ok(uplink)) => uplink,
-        Ok(Err(_)) | Err(_) => return None,
-    };
+    let uplink = incoming.accept().await.ok()?;
     match handshake::accept(&links, &uplink, &tls).await {
         Ok(peer) => Some((peer, uplink)),
         Err(cause) => {

@@ -18,18 +18,14 @@ use http_body_util::BodyExt;
 use hyper::header::HeaderMap;
 use hyper::{Method, StatusCode, Uri};
 use serde_json::Value;
-use tokio::time::timeout;
 
 use super::Wan;
 use super::attempts::{RouteWait, has_just_failed};
-use super::remote::{HttpPolicy, RemoteError};
+use super::remote::{HttpPolicy, RemoteError, limit_untrusted_lookup};
 use crate::acl::is_delegated_token;
 
 /// How long to wait for a response from one server before trying the next server or datacenter.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long a federated datacenter may take for a whole response.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum number of instances used from one remote response.
 const INSTANCES_MAX: usize = 4_096;
@@ -133,7 +129,10 @@ impl Wan {
                 Err(error) => Err(ApiError::internal(error)),
             }
         };
-        timeout(if is_site_route { limit } else { TRANSFER_TIMEOUT }, executing)
+        if !is_site_route {
+            return executing.await;
+        }
+        limit_untrusted_lookup(limit, executing)
             .await
             .map_err(|_| ApiError::internal("the remote datacenter did not respond in time"))?
     }
@@ -156,7 +155,7 @@ impl Wan {
             let answer = self.send_remote_http(peer, &request, false).await;
             answer.map_err(ApiError::internal)
         };
-        let response = match timeout(ATTEMPT_TIMEOUT, asked).await {
+        let response = match limit_untrusted_lookup(ATTEMPT_TIMEOUT, asked).await {
             Ok(Ok(response)) => {
                 self.peer_cache.cache_response(&question, &response);
                 Some(response)

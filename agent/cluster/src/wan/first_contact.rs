@@ -10,12 +10,14 @@ use agent_core::ca::enrollment::AgentCa;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_runtime::env::Env;
+use agent_runtime::silence;
 use agent_tls::WanTls;
 use agent_tls::issue::SigningCa;
 use agent_uplink::{DialOptions, Dialer, QuicEndpoint, Transport, Uplink, reset_key};
 use tokio::time::timeout;
 
 use super::exchange::{RequestEnvelope, WanInvitation, WanRequest, read_message_up_to, split_message, write_message};
+use super::handshake::DECISION_TIMEOUT;
 use super::trust::verify_against_pinned_ca;
 use super::{PORT, ServerIdentity};
 use crate::ca::{agent_certificate_names, validity_from_now};
@@ -28,7 +30,6 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3600);
 /// How long to wait for the inviter to learn that the connection is closed.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 
 /// Why a datacenter has not joined the federation.
@@ -99,7 +100,8 @@ pub(super) async fn request_tokens(
         for prefer in [Transport::Quic, Transport::Tcp] {
             let connected = connect(&endpoint.dialer(), address, prefer, invitation, identity).await;
             let Ok(uplink) = connected.map_err(|cause| unreachable.push(cause)) else { break };
-            let result = uplink.run_with_stall_detection(timeout(RESPONSE_TIMEOUT, enroll(&uplink, &request))).await;
+            let result =
+                uplink.run_with_stall_detection(silence::timeout(DECISION_TIMEOUT, enroll(&uplink, &request))).await;
             uplink.close("the invitation was presented");
             let is_stalled = result.is_err();
             refusals.push(match result {

@@ -13,6 +13,7 @@ use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{DialOutcome, Server};
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use agent_tls::WanTls;
 use agent_uplink::{DialOptions, Dialer, StallError, Uplink};
 use serde::Serialize;
@@ -32,10 +33,6 @@ use super::trust::{VerifiedServer, identify_server_by_ca_digest, identify_server
 use crate::gossip::resolve;
 use crate::rpc::frame::{FrameError, ReplyHead};
 
-/// The time limit for accepting an inbound connection: the dialing server must complete the QUIC handshake within this
-/// time.
-pub(super) const INBOUND_QUIC_TIMEOUT: Duration = Duration::from_secs(8);
-
 /// The size limit of a handshake, in bytes. It is enough to list thousands of servers and their connections.
 const HANDSHAKE_BYTES_MAX: usize = 4 << 20;
 
@@ -43,8 +40,11 @@ const HANDSHAKE_BYTES_MAX: usize = 4 << 20;
 /// datacenter or of a cluster peer.
 const UNTRUSTED_HANDSHAKE_BYTES_MAX: usize = 256 << 10;
 
-/// The time limit for the handshake, which may include a Raft write.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for the transfer of a handshake message on a fast path. For a trusted server, only silence counts.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long the dialing server waits for the response to its first request, which may need several Raft writes.
+pub(super) const DECISION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a WAN connection was not established.
 #[derive(Debug, thiserror::Error)]
@@ -206,7 +206,7 @@ pub(super) async fn initiate(
             .map_err(|error| error.to_string())?;
         read_message(&mut stream).await.map_err(|error| error.to_string())
     };
-    let response = timeout(HANDSHAKE_TIMEOUT, request).await.map_err(|_| handshake_timeout_error())??;
+    let response = silence::timeout(DECISION_TIMEOUT, request).await.map_err(|_| handshake_timeout_error())??;
     let (server, view) = match split_message::<ReplyHead<'_>>(&response)? {
         (ReplyHead::Done, payload) => split_message::<Server>(&payload)?,
         (ReplyHead::Refused(reason), _) => return Err(ConnectError::from_wire(&reason)),
@@ -272,14 +272,23 @@ pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) ->
     }
     // Box the `respond` future. Otherwise it would be stored inside this function's future, which would then be large
     // even for site connections, although they never call `respond`.
-    timeout(HANDSHAKE_TIMEOUT, Box::pin(respond(links, uplink, tls))).await.map_err(|_| handshake_timeout_error())?
+    Box::pin(respond(links, uplink, tls)).await
 }
 
 async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
-    let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
+    let limit = uplink.extend_timeout_for_rtt(MESSAGE_TIMEOUT);
     let trusted = identify_server_by_certificate(&uplink.chain, tls, links);
     let bytes_max = if trusted.is_ok() { HANDSHAKE_BYTES_MAX } else { UNTRUSTED_HANDSHAKE_BYTES_MAX };
-    let message = read_message_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
+    let receiving = async {
+        let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
+        let message = read_message_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
+        Ok::<_, String>((message, stream))
+    };
+    let received = match trusted {
+        Ok(_) => silence::timeout(limit, receiving).await.ok(),
+        Err(_) => timeout(limit, receiving).await.ok(),
+    };
+    let (message, stream) = received.ok_or_else(handshake_timeout_error)??;
     let (RequestEnvelope { asks, .. }, view) = split_message(&message)?;
     let handshake = match asks {
         WanRequest::Handshake(handshake) => handshake,
@@ -289,7 +298,7 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
         }
         WanRequest::Enroll(invitation) => {
             let tokens = enroll(links, uplink, trusted, &invitation).await;
-            send_decision(stream, tokens.as_ref()).await?;
+            send_decision(uplink, stream, tokens.as_ref()).await?;
             return Ok(tokens.map(|_| InboundPeer::Enrolled)?);
         }
         _ => return Err("the connection did not start with a WAN handshake".to_owned().into()),
@@ -297,25 +306,32 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     let decision = authorize_inbound_server(links, uplink, trusted, &handshake)
         .await
         .and_then(|()| Ok(links.merge_pool_state(&view)?));
-    send_decision(stream, decision.as_ref().map(|_| (links.own_member_record(), links.membership_snapshot()))).await?;
+    send_decision(uplink, stream, decision.as_ref().map(|_| (links.own_member_record(), links.membership_snapshot())))
+        .await?;
     decision.map(|_| InboundPeer::Server(Box::new(handshake.server), handshake.cluster))
 }
 
 /// Responds to the first request of a connection.
 pub(super) async fn send_decision(
+    uplink: &Uplink,
     mut stream: Box<dyn Stream>,
     decision: Result<impl Serialize, impl Display>,
 ) -> Result<(), String> {
+    let is_admitted = decision.is_ok();
     let (head, payload) = match decision {
         Ok(value) => (ReplyHead::Done, postcard::to_allocvec(&value).map_err(|error| error.to_string())?),
         Err(error) => (refusal_head(error.to_string()), Vec::new()),
     };
-    write_message(&mut stream, &head, &payload).await.map_err(|error| error.to_string())?;
-    // Wait for the remote server to end the stream, because closing the connection would discard a response that has
-    // not been delivered.
-    let _ = stream.shutdown().await;
-    let _ = stream.read(&mut [0]).await;
-    Ok(())
+    let sending = async {
+        write_message(&mut stream, &head, &payload).await.map_err(|error| error.to_string())?;
+        // Wait for the remote server to end the stream, because closing the connection would discard a response that
+        // has not been delivered.
+        let _ = stream.shutdown().await;
+        let _ = stream.read(&mut [0]).await;
+        Ok(())
+    };
+    let limit = uplink.extend_timeout_for_rtt(if is_admitted { DECISION_TIMEOUT } else { MESSAGE_TIMEOUT });
+    timeout(limit, sending).await.map_err(|_| handshake_timeout_error().to_string())?
 }
 
 async fn authorize_inbound_server(

@@ -14,6 +14,7 @@ use agent_core::wan::pool::Status;
 use agent_core::wan::topology::DatacenterLinks;
 use agent_core::wan::{Input, Pool, Server, datacenter_of};
 use agent_runtime::env::{Env, Stream};
+use agent_runtime::silence::ReportingStream;
 use agent_uplink::{StreamError, Uplink};
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
@@ -55,6 +56,11 @@ pub(super) enum OpenError {
 }
 
 impl ServerPath {
+    /// The round-trip time to the destination.
+    pub fn rtt(&self) -> Duration {
+        Duration::from_micros(self.rtt_us).max(self.uplink.rtt())
+    }
+
     /// Opens a stream and sends a request on it.
     pub async fn open(&self, request: WanRequest<'_>, payload: &[u8]) -> Result<Box<dyn Stream>, OpenError> {
         if request.is_on_behalf_of_client() {
@@ -67,7 +73,8 @@ impl ServerPath {
         }
         let envelope = RequestEnvelope { through: self.behind.clone(), asks: request };
         write_message(&mut stream, &envelope, payload).await?;
-        Ok(stream)
+        // The stream itself knows only the round trip to the first hop.
+        Ok(if self.behind.is_empty() { stream } else { Box::new(ReportingStream::new(stream, self.rtt())) })
     }
 }
 
@@ -209,6 +216,23 @@ impl Links {
     /// The connections between this datacenter and another.
     pub(super) fn datacenter_links(&self, datacenter: &str) -> DatacenterLinks {
         DatacenterLinks::of(&mut self.pool(), datacenter)
+    }
+
+    /// For this server and each connected sibling, the servers of `datacenter` that it has working connections to.
+    pub(super) fn connected_servers(&self, datacenter: &str) -> BTreeMap<ServerName, BTreeSet<ServerName>> {
+        let pool = self.pool();
+        let neighbors_in = |of: &str, datacenter: &str| {
+            let mut neighbors = pool.directory().neighbors(of);
+            neighbors.retain(|name| datacenter_of(name) == datacenter && pool.directory().are_connected(of, name));
+            neighbors
+        };
+        let local = neighbors_in(&self.own_name, &self.identity.datacenter).into_iter().chain([self.own_name.clone()]);
+        local.map(|name| (name.clone(), neighbors_in(&name, datacenter))).collect()
+    }
+
+    /// Whether a local server's connection may still be open. Only that server can tell silence from a close.
+    pub(super) fn may_be_open(&self, local: &str, remote: &str) -> bool {
+        *local != *self.own_name || self.lock_open_links().contains_key(remote)
     }
 
     /// Whether all servers of a datacenter were pruned from the pool.

@@ -50,6 +50,7 @@ pub mod keep_alive;
 mod links;
 mod member_connection;
 mod names;
+mod outage_grace;
 mod peers;
 pub mod primary;
 mod records;
@@ -96,7 +97,7 @@ pub use failover::FailoverError;
 use links::Links;
 pub use names::RemoteQueryResult;
 pub use peers::{FORWARDED_QUERY_PARAMETERS, PeeringRedeemError};
-pub use remote::RemoteError;
+pub use remote::{RemoteError, limit_untrusted_lookup};
 use site_connections::SiteConnections;
 pub use views::{DialFailureView, LinkView};
 

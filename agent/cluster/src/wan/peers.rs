@@ -44,9 +44,6 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 
 const SPARE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The handshake timeout, which allows for a Raft write on the peer.
-const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The maximum size of a handshake response.
 const PEER_HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 
@@ -290,7 +287,11 @@ async fn connect_to_target(links: &Arc<Links>, target: &PeerDialTarget) -> Resul
     }
     let (about, uplink) = connected?;
     // Without a leader, the next connection stores the CA.
-    let _ = timeout(PEER_HANDSHAKE_TIMEOUT, pin_successor_ca_of_peer(links, &uplink, &target.peering.id)).await;
+    let _ = timeout(
+        uplink.extend_timeout_for_rtt(handshake::DECISION_TIMEOUT),
+        pin_successor_ca_of_peer(links, &uplink, &target.peering.id),
+    )
+    .await;
     if let Err(error) = links.deps.serve.record_peer_info(target.name.clone(), about).await {
         tracing::debug!(peer = target.name, error, "could not store the peer's datacenter and trust domain");
     }
@@ -403,8 +404,11 @@ async fn connect_to_peer(
     secret: &str,
 ) -> Result<(PeerInfo, Uplink), String> {
     let introduced = async |uplink: Uplink| {
-        let introduced =
-            timeout(PEER_HANDSHAKE_TIMEOUT, send_peer_handshake(links, &uplink, own_ca, target, secret)).await;
+        let introduced = timeout(
+            uplink.extend_timeout_for_rtt(handshake::DECISION_TIMEOUT),
+            send_peer_handshake(links, &uplink, own_ca, target, secret),
+        )
+        .await;
         introduced.unwrap_or_else(|_| Err("the peering handshake timed out".to_owned()))
     };
     handshake::connect(links, dialer, (&target.address, links.keep_alive), introduced).await
@@ -454,7 +458,7 @@ pub(super) async fn accept_peer_handshake(
         Ok(()) => links.deps.serve.peer(who).await,
         Err(why) => Err(why),
     };
-    handshake::send_decision(stream, judged.as_ref().map(|_| local_peer_info(links))).await?;
+    handshake::send_decision(uplink, stream, judged.as_ref().map(|_| local_peer_info(links))).await?;
     judged.map(|name| (name, peering))
 }
 

@@ -16,6 +16,7 @@ use agent_core::wan::target::RemoteTarget;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use tokio::time::timeout;
@@ -38,8 +39,11 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for a non-blocking read when a cached response is available.
 const READ_TIMEOUT_WITH_CACHE: Duration = Duration::from_secs(2);
 
-/// The time limit for a DNS query. Resolvers give up after a few seconds.
+/// The longest silence in a DNS query. Resolvers give up after a few seconds.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The total time of a lookup at a site or a peer, which could otherwise prolong it by sending slowly.
+const UNTRUSTED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait beyond the round-trip time before a read request is sent again.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
@@ -127,7 +131,8 @@ impl Wan {
             false => READ_TIMEOUT,
         };
         let limit = (reads && !waits).then_some(limit);
-        self.send_with_policy(to, request, HttpPolicy { reads, limit, route_wait: RouteWait::LONG }).await
+        let route_wait = if has_cached && limit.is_some() { RouteWait::WITH_CACHE } else { RouteWait::LONG };
+        self.send_with_policy(to, request, HttpPolicy { reads, limit, route_wait }).await
     }
 
     pub(super) async fn send_with_policy(
@@ -168,8 +173,8 @@ impl Wan {
         if let Some((fleet, route)) = self.site_route_to(RemoteTarget::Datacenter(datacenter)) {
             let failed = |error| RemoteError::NoResponse(ForwardError::from_call_error(error, true));
             let request = self.dns_request(question, token).map_err(failed)?;
-            let response = timeout(DNS_TIMEOUT, fleet.http(route, &request, None)).await;
-            let answer = decode_dns_answer(&response.map_err(|elapsed| failed(connection_lost_error(elapsed)))??)
+            let response = limit_untrusted_lookup(DNS_TIMEOUT, fleet.http(route, &request, None)).await;
+            let answer = decode_dns_answer(&response.map_err(|silence| failed(connection_lost_error(silence)))??)
                 .map_err(failed)?;
             let is_hub = fleet.hubs().iter().any(|hub| hub == datacenter);
             return if is_hub { Ok(answer) } else { forbid_dns_recursion(answer).map_err(failed) };
@@ -299,6 +304,17 @@ impl Wan {
     }
 }
 
+/// Runs a lookup at a site or a peer, until it has been silent for `limit` or has used up its total time.
+///
+/// # Errors
+/// One of the two limits has passed.
+pub async fn limit_untrusted_lookup<T>(
+    limit: Duration,
+    lookup: impl Future<Output = T>,
+) -> Result<T, silence::SilenceError> {
+    timeout(UNTRUSTED_LOOKUP_TIMEOUT, silence::timeout(limit, lookup)).await.unwrap_or(Err(silence::SilenceError))
+}
+
 /// Prevents a site's DNS answer from making this datacenter query its DNS recursors.
 ///
 /// Two kinds of reply ask for that. `Recurse` becomes an error. `Resolve` is a partial answer with external names to
@@ -350,7 +366,7 @@ where
     if !path.uplink.has_high_packet_loss() {
         return ask().await;
     }
-    let late = Duration::from_micros(path.rtt_us) * 9 / 8 + HEDGE_DELAY_MIN;
+    let late = path.rtt() * 9 / 8 + HEDGE_DELAY_MIN;
     let mut first = pin!(ask());
     if let Ok(answer) = timeout(late, &mut first).await {
         return answer;

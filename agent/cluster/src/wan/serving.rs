@@ -7,6 +7,7 @@ use std::time::Duration;
 use agent_core::wan::Input;
 use agent_http::message::Response;
 use agent_runtime::env::{BoxFuture, Stream};
+use agent_runtime::silence;
 use agent_runtime::telemetry::RequestId;
 use agent_uplink::{TrafficClass, Uplink, WAN_POOL_INITIAL_STREAM_LIMIT};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
@@ -34,11 +35,11 @@ const PEER_STREAMS_MAX: u32 = 1_024;
 const TUNNELS_PER_SERVER_MAX: u32 = 12_288;
 const PEER_TUNNELS_MAX: u32 = 2_048;
 
-/// The timeout for receiving a request from a peer.
+/// The timeout for receiving a request. It limits the total time of a peer, and the silence of a pool member.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The timeout for receiving a request that may have a body. It allows for 512 KiB at 16 kbit/s.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
+/// The start of a relay's refusal when it has no connection to the next server.
+pub(super) const NO_ONWARD_CONNECTION: &str = "could not forward the request: no WAN connection";
 
 /// The size of the relay buffer in each direction, in bytes. It is allocated when data first arrives.
 const BUFFER_BYTES: usize = 16 << 10;
@@ -189,13 +190,12 @@ async fn read_and_dispatch_request(
     (mut stream, class): (Box<dyn Stream>, TrafficClass),
 ) -> Result<DispatchOutcome, String> {
     // A peered cluster sends only reads, which have no payload.
-    let (bytes_max, limit) = if peer.is_some() {
-        (HEAD_BYTES_MAX, READ_TIMEOUT)
-    } else {
-        (HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX, UPLOAD_TIMEOUT)
+    let reading = read_message_up_to(&mut stream, HEAD_BYTES_MAX + if peer.is_some() { 0 } else { PAYLOAD_BYTES_MAX });
+    let message = match peer {
+        Some(_) => timeout(uplink.extend_timeout_for_rtt(READ_TIMEOUT), reading).await.ok(),
+        None => silence::timeout(READ_TIMEOUT, reading).await.ok(),
     };
-    let reading = timeout(limit, read_message_up_to(&mut stream, bytes_max));
-    let message = reading.await.map_err(|error| error.to_string())?.map_err(io_error_text)?;
+    let message = message.ok_or("timed out waiting for the request")?.map_err(io_error_text)?;
     let (RequestEnvelope { through, asks }, payload) = split_message(&message).map_err(|error| error.to_string())?;
     if asks.is_on_behalf_of_client() {
         uplink.record_request_activity();
@@ -221,10 +221,7 @@ async fn read_and_dispatch_request(
             .filter(|_| rest.len() < ROUTE_HOPS_MAX && links.may_relay(uplink, &through))
         {
             Some(to) => open_onward_stream(links, (uplink, class), &to, &asks).await,
-            None => Err(format!(
-                "could not forward the request: no WAN connection from {} to {next}",
-                links.own_member_record().name
-            )),
+            None => Err(format!("{NO_ONWARD_CONNECTION} from {} to {next}", links.own_member_record().name)),
         };
         return match passed {
             Ok((mut onward, tunnel)) => {

@@ -14,6 +14,7 @@ use agent_fleet::repair::{HubRequest, RepairLink, respond};
 use agent_fleet_rules::repair::{RepairOrder, RepairPermission, RequestToServer, printable};
 use agent_runtime::dial::is_local;
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use agent_runtime::task::spawn;
 use tokio::time::timeout;
 
@@ -62,7 +63,7 @@ impl Repair {
         let result = self.store_order(&hub, &fault, order).await.map_err(|error| error.to_string());
         let _ = respond(&mut stream, &result).await;
         if result.is_ok() {
-            let _ = timeout(DELIVERY_TIMEOUT, until_closed(&mut stream)).await;
+            let _ = silence::timeout(DELIVERY_TIMEOUT, until_closed(&mut stream)).await;
             self.restart.notify_one();
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use agent_cluster::peering;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
+use agent_cluster::wan::limit_untrusted_lookup;
 use agent_core::peering::{
     ClusterLocation, DisconnectReason, PEERING_PROTOCOL, StoredPeering, Token, check_peer_name, delete_peering_op,
 };
@@ -166,7 +167,7 @@ async fn imported_services(api: &ServerApi, name: &str) -> Vec<String> {
     };
     match api.wan.peer_connection_status(name).open {
         0 => Vec::new(),
-        _ => tokio::time::timeout(LIST_EXPORTED_SERVICES_TIMEOUT, asked).await.ok().flatten().unwrap_or_default(),
+        _ => limit_untrusted_lookup(LIST_EXPORTED_SERVICES_TIMEOUT, asked).await.ok().flatten().unwrap_or_default(),
     }
 }
 

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::BundleReceiver;
-use crate::quota::with_transfer_timeout;
+use crate::quota::with_silence_timeout;
 
 /// The backoff with which a site reopens its subscription to the hub's desired state, if the subscription fails but the
 /// connection stays open.
@@ -54,7 +54,7 @@ impl BundleOffer {
             write_message(&mut stream, &SiteRequest::Fetch(batch.chunks()), &[]).await?;
             read_message_up_to(&mut stream, batch.size() + 16).await
         };
-        match split_message(&with_transfer_timeout(batch.size(), exchange).await?).map_err(io::Error::other)? {
+        match split_message(&with_silence_timeout(exchange).await?).map_err(io::Error::other)? {
             (ChunkFetchReply::Chunks, data) => Ok(data),
             (ChunkFetchReply::Denied, _) => Err(io::Error::other("the hub no longer assigns this content to the site")),
             (ChunkFetchReply::Busy, _) => Err(io::Error::other("the hub is busy with other transfers")),

@@ -11,8 +11,8 @@ use std::time::Duration;
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
 use agent_core::fleet::applied::confirmation::UplinkTestResult;
 use agent_core::fleet::wire::{SiteRequest, UPLINK_TEST_CLOSE_REASON};
+use agent_runtime::silence;
 use agent_uplink::{DialOptions, Dialer, Transport, Uplink};
-use tokio::time::timeout;
 
 use super::HubDialer;
 
@@ -26,7 +26,7 @@ impl HubDialer {
             return UplinkTestResult::NewConnection;
         }
         let Some(open) = self.connections.local_route(name) else { return UplinkTestResult::Unreachable };
-        match timeout(PING_TIMEOUT, ping(&open.uplink)).await {
+        match silence::timeout(PING_TIMEOUT, ping(&open.uplink)).await {
             Ok(Ok(())) => UplinkTestResult::OpenConnectionOnly,
             Ok(Err(_)) | Err(_) => UplinkTestResult::Unreachable,
         }
@@ -41,6 +41,8 @@ impl HubDialer {
         let hub =
             self.context.store.read(|state| state.hub(name)).map(|record| record.content.known).unwrap_or_default();
         let open = self.connections.local_route(name).map(|route| route.uplink);
+        // A download may fill the uplink's queue, and that delay must not count as a blocked connection.
+        let dialer = dialer.with_round_trip(open.as_ref().map_or(Duration::ZERO, Uplink::rtt));
         let prefer = open.as_ref().map_or(Transport::Quic, Uplink::transport);
         let (mut addresses, current) = (self.hub_addresses(name, &hub), open.map(|open| open.address().to_string()));
         addresses.sort_by_key(|address| Some(address) != current.as_ref());

@@ -16,12 +16,13 @@ use agent_core::fleet::release::transfer::{
 };
 use agent_core::fleet::trailer;
 use agent_core::fleet::wire::SiteRequest;
+use agent_runtime::silence;
 use agent_uplink::Uplink;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ChunkResult, ReleaseFiles};
-use crate::quota::with_transfer_timeout;
+use crate::quota::with_silence_timeout;
 use crate::siblings::send_sibling_request;
 
 /// How long a request for a missing release file waits for this server to download the file. This is much shorter than
@@ -75,10 +76,11 @@ impl FileSource {
 
     async fn fetch_chunk(&self, request: ChunkRequest) -> ChunkResult {
         let message = match self {
-            FileSource::Sibling(..) => {
-                timeout(SIBLING_RESPONSE_TIMEOUT, self.send_chunk_request(request)).await.ok().and_then(Result::ok)
-            }
-            FileSource::Hub(_) => with_transfer_timeout(CHUNK_BYTES, self.send_chunk_request(request)).await.ok(),
+            FileSource::Sibling(..) => silence::timeout(SIBLING_RESPONSE_TIMEOUT, self.send_chunk_request(request))
+                .await
+                .ok()
+                .and_then(Result::ok),
+            FileSource::Hub(_) => with_silence_timeout(self.send_chunk_request(request)).await.ok(),
         };
         decode_chunk(&message.ok_or(FetchError::Offline)?)
     }

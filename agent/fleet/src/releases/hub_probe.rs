@@ -11,7 +11,7 @@ use agent_core::fleet::trailer;
 use agent_core::fleet::wire::SiteRequest;
 use agent_fleet_rules::release::ConnectionTestResponse;
 use agent_raft::ReadMode;
-use tokio::time::timeout;
+use agent_runtime::silence;
 
 use super::ReleaseFiles;
 
@@ -40,11 +40,11 @@ impl ReleaseFiles {
         let connecting = async {
             let is_needed = opens_connection && self.connections.local_route(&hub).is_none();
             is_needed
-                && timeout(CONNECTIVITY_CHECK_TIMEOUT, Box::pin(self.dialer.can_open_connection(&hub))).await
+                && silence::timeout(CONNECTIVITY_CHECK_TIMEOUT, Box::pin(self.dialer.can_open_connection(&hub))).await
                     == Ok(true)
         };
         let (contact, has_connected) = tokio::join!(
-            timeout(REVISION_QUERY_TIMEOUT, self.query_whether_revision_is_stable(&hub, revision)),
+            silence::timeout(REVISION_QUERY_TIMEOUT, self.query_whether_revision_is_stable(&hub, revision)),
             connecting
         );
         let contact = contact.ok()?.inspect_err(|error| tracing::debug!(%error, "the hub did not respond")).ok()?;
@@ -81,7 +81,7 @@ impl ReleaseFiles {
         let is_final = || self.context.store.read(|state| state.is_revision_stable(revision));
         let is_stable = is_final()
             && matches!(
-                timeout(READ_BARRIER_TIMEOUT, self.context.consensus.barrier(ReadMode::Quorum)).await,
+                silence::timeout(READ_BARRIER_TIMEOUT, self.context.consensus.barrier(ReadMode::Quorum)).await,
                 Ok(Ok(()))
             )
             && is_final();

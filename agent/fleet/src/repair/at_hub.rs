@@ -51,7 +51,7 @@ impl Fleet {
         let admitted = self.admit_broken_server(links, uplink, &hello);
         if respond(&mut stream, admitted.as_ref().map(drop)).await.is_ok() && admitted.is_err() {
             // Closing the connection earlier could discard the response.
-            let _ = timeout(REJECTION_DELIVERY_TIMEOUT, until_closed(&mut stream)).await;
+            let _ = timeout(uplink.extend_timeout_for_rtt(REJECTION_DELIVERY_TIMEOUT), until_closed(&mut stream)).await;
         }
         let ca = admitted.map_err(|rejection| failed(rejection.to_string()))?;
         let details = ConnectionDetails {
@@ -169,7 +169,7 @@ impl Fleet {
         let route =
             self.responding_route(&name).await.ok_or_else(|| io::Error::other("the server does not respond"))?;
         let asking = async { exchange(route.open_stream(&name).await?.0, &trailer::encode(request)).await };
-        decode_json(&timeout(RESPONSE_TIMEOUT, asking).await??)
+        decode_json(&timeout(route.extend_timeout_for_rtt(RESPONSE_TIMEOUT), asking).await??)
     }
 
     /// Whether the site's leader responds. After a power cut, a site stays listed as online for a while.
@@ -180,7 +180,7 @@ impl Fleet {
     async fn responding_route(&self, name: &str) -> Option<Route> {
         for route in self.connections.routes(name) {
             let ping = async { exchange(route.open_stream(name).await?.0, &[]).await };
-            if matches!(timeout(PING_TIMEOUT, ping).await, Ok(Ok(_))) {
+            if route.run_while_responsive(PING_TIMEOUT, ping).await.is_ok() {
                 return Some(route);
             }
         }

@@ -15,7 +15,7 @@ use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::forward::{CONNECTIONS_PER_SITE_MAX, ForwardRequest, Refusal};
 use agent_core::fleet::hub::Hub;
-use agent_core::fleet::release::transfer::{self, ChunkRequest, FetchError, ReleaseRequest, RevisionQueryResponse};
+use agent_core::fleet::release::transfer::{ChunkRequest, FetchError, ReleaseRequest, RevisionQueryResponse};
 use agent_core::fleet::window::RestartPermission;
 use agent_core::fleet::wire::{Hello, Rejection, ServerInfo, SiteRequest};
 use agent_core::fleet::{PinnedCa, trailer};
@@ -25,6 +25,7 @@ use agent_fleet_rules::repair::{
 };
 use agent_runtime::env::{Env, Stream};
 use agent_runtime::release_files::FileStore;
+use agent_runtime::silence;
 use agent_tls::WanTls;
 use agent_uplink::{DialOptions, QuicEndpoint, Transport, Uplink, reset_key};
 use bytes::Bytes;
@@ -35,7 +36,7 @@ use crate::FleetSettings;
 use crate::accept::SITE_ADMISSION_TIMEOUT;
 use crate::dialer::{authenticate_hub, hub_addresses};
 use crate::forward::PortForwardSlot;
-use crate::quota::with_transfer_timeout;
+use crate::quota::with_silence_timeout;
 use crate::releases::fetch::decode_chunk;
 use crate::tunnel_quota::TunnelQuota;
 
@@ -100,7 +101,7 @@ impl RepairDialer {
             uplink.set_stream_limit(STREAMS_MAX);
             uplink.raise_receive_window();
             // A firewall may pass only the first packets of a QUIC connection.
-            let greeting = timeout(SITE_ADMISSION_TIMEOUT, self.send_hello(&uplink, cause));
+            let greeting = silence::timeout(SITE_ADMISSION_TIMEOUT, self.send_hello(&uplink, cause));
             if let Ok(verdict) = uplink.run_with_stall_detection(greeting).await {
                 return Ok(verdict??.map(|()| RepairLink {
                     hub: name.clone(),
@@ -158,8 +159,7 @@ impl RepairLink {
     pub async fn next_request(&self) -> Option<(HubRequest, Box<dyn Stream>)> {
         loop {
             let (mut stream, class) = self.uplink.accept_stream_with_class().await.ok()?;
-            let Ok(message) = with_transfer_timeout(0, read_message_up_to(&mut stream, 4 * HEAD_BYTES_MAX)).await
-            else {
+            let Ok(message) = with_silence_timeout(read_message_up_to(&mut stream, 4 * HEAD_BYTES_MAX)).await else {
                 continue;
             };
             match split_message(&message).map(|(head, json)| (head, decode_json(&json))) {
@@ -196,7 +196,7 @@ impl RepairLink {
     /// Asks whether the maintenance window permits a restart for `revision`.
     pub async fn restart_permission(&self, revision: RevisionId) -> Option<RestartPermission> {
         let response =
-            with_transfer_timeout(0, self.ask(RequestToHub::Release(ReleaseRequest::ReleaseRevision(revision)))).await;
+            with_silence_timeout(self.ask(RequestToHub::Release(ReleaseRequest::ReleaseRevision(revision)))).await;
         Some(decode_json::<RevisionQueryResponse>(&response.ok()?).ok()?.restarts)
     }
 
@@ -208,9 +208,7 @@ impl RepairLink {
         let mut offset = files.append(blob, 0, Vec::new()).await?;
         while offset < blob.size {
             let asking = self.ask(RequestToHub::Release(ReleaseRequest::ReleaseChunk(ChunkRequest { blob, offset })));
-            match decode_chunk(
-                &with_transfer_timeout(transfer::CHUNK_BYTES, asking).await.map_err(|_| FetchError::Offline)?,
-            )? {
+            match decode_chunk(&with_silence_timeout(asking).await.map_err(|_| FetchError::Offline)?)? {
                 Some(data) => offset = files.append(blob, offset, data).await?,
                 None => sleep(CHUNK_RETRY_DELAY).await,
             }

@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 
 use crate::context::Context;
-use crate::quota::with_transfer_timeout;
+use crate::quota::with_silence_timeout;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
@@ -177,7 +177,7 @@ impl ValueOutbox {
             if is_due {
                 self.send_batch(&mut open).await?;
             } else {
-                let receipt = with_transfer_timeout(0, read_receipt(&mut open.stream)).await?;
+                let receipt = with_silence_timeout(read_receipt(&mut open.stream)).await?;
                 self.apply_receipt(&mut open, receipt)?;
             }
             backoff.reset();
@@ -218,7 +218,7 @@ impl ValueOutbox {
             Ok((read_message_up_to(&mut stream, RESPONSE_BYTES_MAX).await?, stream))
         };
         let asked = self.context.env.now();
-        let (response, stream) = with_transfer_timeout(0, exchange).await?;
+        let (response, stream) = with_silence_timeout(exchange).await?;
         // Most responses are a postcard message followed by a JSON trailer. The request was sent as a ping, and the
         // response to a ping has no postcard part. So decode all of `response` as JSON.
         let ValueStreamResponse { has_no_values, time_ms } =
@@ -266,7 +266,7 @@ impl ValueOutbox {
                 }
             }
         };
-        let receipt = with_transfer_timeout(payload.len(), exchange).await?;
+        let receipt = with_silence_timeout(exchange).await?;
         let mut queue = self.queue_of(open.instance)?;
         queue.backlog.record_receipt(&batch);
         if let Some(arrival_ms) = receipt.arrival_ms {

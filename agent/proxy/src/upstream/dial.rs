@@ -8,6 +8,7 @@ use agent_core::mesh::chain::Destination;
 use agent_core::wan::target::{DatacenterOfflineError, NoRouteError};
 use agent_runtime::dial::{connect, join_host_port};
 use agent_runtime::env::{BoxFuture, Env, Stream};
+use agent_runtime::silence;
 use agent_runtime::task::spawn;
 use parking_lot::Mutex;
 use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
@@ -76,9 +77,12 @@ impl MeshDialer<'_> {
     async fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
         let identity = &self.context.identity;
         let tls = identity.current_tls_config().await?;
+        let started = Instant::now();
         let stream = self.node_failure.wrap_stream(self.dial(address, timeout).await?);
+        // Connecting took one round trip.
+        let limit = HANDSHAKE_TIMEOUT + silence::ordinary_pause(started.elapsed());
         let handshake = TlsConnector::from(Arc::clone(&tls.outgoing)).connect(self.server_name(), stream);
-        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
+        let handshake = tokio::time::timeout(limit, handshake).await;
         let mut secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
         secured.get_mut().1.set_buffer_limit(TLS_BUFFER_LIMIT);
         let verified = identity.verify(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;

@@ -59,8 +59,13 @@ pub fn run_federation(seed: u64) -> Report {
             world.resolves(node, "in-dc0.service.dc0.consul", REMOTE_INSTANCE)?;
         }
         // The value is replicated while it is read.
-        world.transfers_largest_value(CLIENT, "app/largest", "dc0")?;
-        world.eventually_succeeds(LOCAL, "GET kv/app/largest").map(drop)
+        world.transfers_largest_value(
+            world.random.pick(&world.servers(1)[..usize::from(sizes[1])]),
+            "app/largest",
+            "dc0",
+        )?;
+        world.eventually_succeeds(LOCAL, "GET kv/app/largest")?;
+        world.succeeds(CLIENT, "GET kv/app/largest?raw&dc=dc0", "").map(drop)
     })
 }
 

@@ -7,9 +7,13 @@ use agent_core::digest::Digest;
 use agent_core::wan::cache::{CacheKey, CacheValue, QueryProtocol};
 use tokio::time::timeout;
 
+use crate::cache_refresh::FRESH_DNS_ANSWER_WAIT;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 use crate::wan::remote::DNS_ANSWER_FOR_REJECTED_TOKEN;
 use crate::wan::{RemoteError, Wan};
+
+/// The age up to which a cached answer counts as recent, in milliseconds.
+const RECENT_ANSWER_AGE_MS_MAX: u64 = 10_000;
 
 /// A DNS query for another datacenter.
 pub struct RemoteDnsQuery {
@@ -23,8 +27,7 @@ pub struct RemoteDnsQuery {
     pub cache_key: Option<Vec<u8>>,
     /// The function that hashes an answer packet, excluding the parts that change with every answer.
     pub fingerprint: fn(&[u8]) -> Digest,
-    /// How long to wait for a fresh answer before falling back to a cached answer, if there is one. `None` waits until
-    /// the query succeeds or fails.
+    /// A shorter wait for a fresh answer, which applies if the cached answer is recent.
     pub stale_after: Option<Duration>,
 }
 
@@ -41,18 +44,12 @@ impl Wan {
         let key = CacheKey::new(QueryProtocol::Dns, cache_key, &query.token, &query.datacenter);
         let (datacenter, stale_after) = (query.datacenter.clone(), query.stale_after);
         let stale = || self.stale_answer(&key).filter(|_| self.datacenter_may_exist(&datacenter));
-        let mut refresh = Box::pin(Arc::clone(self).refresh_answer(query, key.clone()));
-        let early = match stale_after {
-            Some(limit) => timeout(limit, &mut refresh).await.ok(),
-            None => Some((&mut refresh).await),
-        };
-        let result = if let Some(result) = early {
+        let is_recent = || self.cache.get(&key).is_some_and(|(_, age_ms)| age_ms <= RECENT_ANSWER_AGE_MS_MAX);
+        let wait = stale_after.filter(|_| is_recent()).unwrap_or(FRESH_DNS_ANSWER_WAIT);
+        let mut refresh = self.cache.refreshes.run(Arc::clone(self).refresh_answer(query, key.clone()));
+        let result = if let Ok(result) = timeout(wait, &mut refresh).await {
             result
         } else if let Some(answer) = stale() {
-            // Let the query finish in the background. On a slow connection, the cache would otherwise never be updated.
-            if let Ok(permit) = Arc::clone(&self.cache.refreshes).try_acquire_owned() {
-                tokio::spawn(async move { drop((refresh.await, permit)) });
-            }
             return Ok(answer);
         } else {
             refresh.await

@@ -14,15 +14,12 @@ use agent_core::wan::cache::{
 };
 use agent_runtime::env::Env;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::sleep_until;
 
 use super::Wan;
+use crate::cache_refresh::CacheRefreshes;
 pub use dns::RemoteDnsQuery;
-
-/// The maximum number of DNS queries that keep running in the background after their caller has received a cached
-/// answer.
-const BACKGROUND_REFRESHES_MAX: usize = 64;
 
 /// This server's cache of responses from remote datacenters.
 pub(super) struct SharedRemoteCache {
@@ -30,18 +27,13 @@ pub(super) struct SharedRemoteCache {
     cache: Mutex<RemoteDatacenterCache>,
     /// Notified when the deadline for saving the cache to disk changes.
     rescheduled: Notify,
-    refreshes: Arc<Semaphore>,
+    refreshes: CacheRefreshes,
 }
 
 impl SharedRemoteCache {
     pub fn new(env: Env) -> Arc<SharedRemoteCache> {
         let cache = Mutex::new(RemoteDatacenterCache::new(env.now(), PersistedRemoteCache::default()));
-        Arc::new(SharedRemoteCache {
-            env,
-            cache,
-            rescheduled: Notify::new(),
-            refreshes: Arc::new(Semaphore::new(BACKGROUND_REFRESHES_MAX)),
-        })
+        Arc::new(SharedRemoteCache { env, cache, rescheduled: Notify::new(), refreshes: CacheRefreshes::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, RemoteDatacenterCache> {

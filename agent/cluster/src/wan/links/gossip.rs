@@ -7,8 +7,9 @@ use std::time::Duration;
 use agent_core::backoff::Backoff;
 use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::{Input, Output, PoolUpdates};
+use agent_runtime::silence;
 use agent_uplink::Uplink;
-use tokio::time::error::Elapsed;
+
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::{Links, OpenError, ServerName, ServerPath};
@@ -18,13 +19,13 @@ use crate::wan::exchange::{WanRequest, read_message, split_message};
 /// The limit on gossip messages in flight. Gossip is sent in batches, with one message for each neighbor.
 pub(super) const MESSAGES_IN_FLIGHT_MAX: u32 = 4_096;
 
-/// The time limit for sending a gossip message.
+/// The longest silence while sending a gossip message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time between two state syncs. It starts anew with each change of the pool.
 const SYNC_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(3600));
 
-/// The time limit for a state sync.
+/// The longest silence in a state sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The time limit for announcing that this server leaves.
@@ -48,7 +49,7 @@ enum SyncError {
     #[error(transparent)]
     Read(#[from] io::Error),
     #[error(transparent)]
-    Timeout(#[from] Elapsed),
+    Timeout(#[from] silence::SilenceError),
     #[error("the server rejected the request")]
     Rejected,
     #[error(transparent)]
@@ -162,7 +163,7 @@ impl Links {
         let Some(path) = self.direct_path(to).or_else(|| self.best_path_to(to)) else { return };
         let Ok(permit) = Arc::clone(&self.messages).try_acquire_owned() else { return };
         tokio::spawn(async move {
-            let _ = timeout(MESSAGE_TIMEOUT, path.open(WanRequest::Pool, &bytes)).await;
+            let _ = silence::timeout(MESSAGE_TIMEOUT, path.open(WanRequest::Pool, &bytes)).await;
             drop(permit);
         });
     }
@@ -200,7 +201,8 @@ impl Links {
             }
             Ok::<(), SyncError>(())
         };
-        if let Err(error) = timeout(SYNC_TIMEOUT, syncing).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        if let Err(error) = silence::timeout(SYNC_TIMEOUT, syncing).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
+        {
             tracing::debug!(server = %name, %error, "WAN state sync failed");
         }
     }

@@ -17,6 +17,7 @@ use agent_core::fleet::evidence::template_might_read_keys;
 use agent_endpoints::Api;
 use agent_endpoints::in_process_api::InProcessApi;
 use agent_runtime::durable_file;
+use agent_runtime::silence;
 use agent_runtime::task::spawn_blocking;
 use agent_template::settings::TemplateSettings;
 use base64::Engine;
@@ -212,7 +213,7 @@ async fn is_bundle_confirmed(api: &Arc<Api>) -> bool {
 
 async fn query_agent_api<T: DeserializeOwned>(api: &Arc<Api>, path: &str) -> Option<T> {
     let response =
-        timeout(API_QUERY_TIMEOUT, InProcessApi::new(Arc::clone(api)).get_as_agent(path)).await.ok()?.ok()?;
+        silence::timeout(API_QUERY_TIMEOUT, InProcessApi::new(Arc::clone(api)).get_as_agent(path)).await.ok()?.ok()?;
     serde_json::from_slice(response.body_bytes()).ok()
 }
 

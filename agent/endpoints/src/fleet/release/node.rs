@@ -11,8 +11,9 @@ use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::release::transfer::{FetchError, RevisionQueryResponse};
 use agent_fleet_rules::release::ConnectionTestResponse;
 use agent_runtime::release_files::StoreError;
+use agent_runtime::silence;
 use hyper::StatusCode;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::CHUNK_PATH;
 use crate::Api;
@@ -68,7 +69,7 @@ impl From<StoreError> for DownloadError {
 }
 
 /// Asks the hub whether `revision` is stable, which also tests that the hub is reachable. Returns `None` if the hub
-/// does not respond within about 10 seconds.
+/// is silent for about 10 seconds, or longer on a slow link.
 ///
 /// `opens_connection` matters only on a server. If it is true, the server also tests whether it can open its own
 /// connection to the hub.
@@ -82,7 +83,7 @@ pub async fn contact_hub(
     }
     let path = format!("/v1/internal/hub-contact/{}?revision={revision}", escape_path(&api.identity.node_name));
     let own_api = InProcessApi::new(Arc::clone(api));
-    let response = timeout(HUB_CONTACT_TIMEOUT, own_api.get_as_agent(&path)).await.ok()?.ok()?;
+    let response = silence::timeout(HUB_CONTACT_TIMEOUT, own_api.get_as_agent(&path)).await.ok()?.ok()?;
     if response.status != StatusCode::OK {
         return None;
     }

@@ -13,9 +13,9 @@ use agent_core::fleet::release::transfer::{ChunkRequest, upload_offset};
 use agent_gossip::Status;
 use agent_http::message::{ApiError, Request, Response};
 use agent_raft::Server;
+use agent_runtime::silence;
 use futures_util::future::join_all;
 use hyper::StatusCode;
-use tokio::time::timeout;
 
 use super::parse_chunk_request;
 use crate::ServerApi;
@@ -80,7 +80,8 @@ async fn store_chunk_on_server(
     let uri = format!("/v1/fleet/release-file/{}?size={}&offset={offset}&single-server", blob.digest.hex(), blob.size);
     let head = RequestHead::Http(HttpHead { uri: uri.into(), ..HttpHead::of(request, &api.identity.node_name) });
     let response =
-        timeout(STORE_CHUNK_TIMEOUT, api.servers.forward_http(server.address, &head, request.body.clone())).await;
+        silence::timeout(STORE_CHUNK_TIMEOUT, api.servers.forward_http(server.address, &head, request.body.clone()))
+            .await;
     let response = response.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
     match response.status {
         StatusCode::OK => serde_json::from_slice(response.body_bytes()).map_err(ApiError::internal),

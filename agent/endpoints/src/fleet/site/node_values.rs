@@ -20,9 +20,10 @@ use agent_fleet_rules::values::sampler::{MetricReading, Sampler};
 use agent_gossip::{Member, Status};
 use agent_local::checks::Prober;
 use agent_local::plugin::PluginMetric;
+use agent_runtime::silence;
 use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 use super::node_status::{StatusError, authorize_node, decode_status_response};
 use crate::{Api, ServerApi};
@@ -109,7 +110,7 @@ async fn send_values_to_leader(api: &Api, values: &NodeValues) -> Result<(), Sta
         let call = |to| servers.pool.call_unary(to, TrafficLane::Requests, &head, payload.clone());
         decode_status_response(servers.call_with_retries(retry_policy, call).await)
     };
-    timeout(SEND_TIMEOUT, request).await.unwrap_or(Err(StatusError::NoLeader))
+    silence::timeout(SEND_TIMEOUT, request).await.unwrap_or(Err(StatusError::NoLeader))
 }
 
 /// Receives another agent's metric values, and queues them at the leader. `who` is the identity in that agent's
