@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use crate::address::{AllowList, unmapped};
 use crate::liveness::Silence;
 use crate::priority::{TrafficClass, TunnelTracker, build_prioritized_stream};
+use crate::round_trip::RoundTrip;
 use crate::{ConnectionOutcome, StreamError};
 
 /// How long [`Uplink::keep_nat_open`] keeps sending packets after a request. That method sends one packet every
@@ -114,6 +115,7 @@ pub(crate) struct ConnectionState {
     /// The signal that a request was sent or received on the connection.
     used: Notify,
     pub reply_expected: Notify,
+    pub round_trip: Arc<RoundTrip>,
     pub silence: Mutex<Option<Silence>>,
     /// The reason why this side closed the connection. quinn does not store that reason.
     local_reason: OnceLock<String>,
@@ -142,6 +144,7 @@ impl Uplink {
                 tunnels: Arc::new(TunnelTracker::new(is_site)),
                 used: Notify::new(),
                 reply_expected: Notify::new(),
+                round_trip: Arc::default(),
                 silence: Mutex::new(None),
                 local_reason: OnceLock::new(),
             }),
@@ -202,14 +205,9 @@ impl Uplink {
         }
     }
 
-    /// The round-trip time.
-    pub fn rtt(&self) -> Duration {
-        self.shared.connection.rtt()
-    }
-
     /// The round-trip time, in microseconds.
     pub fn rtt_us(&self) -> u32 {
-        u32::try_from(self.rtt().as_micros()).unwrap_or(u32::MAX)
+        u32::try_from(self.shared.connection.rtt().as_micros()).unwrap_or(u32::MAX)
     }
 
     /// The current address of the other side, or the proxy's address if the connection goes through a proxy.
@@ -283,7 +281,7 @@ impl Uplink {
         if let NetworkPath::Udp(allowed) = &self.shared.path {
             allowed.check(self.address()).inspect_err(|cause| self.close(&cause.to_string()))?;
         }
-        Ok(build_prioritized_stream(&self.shared.connection, &self.shared.tunnels, halves))
+        Ok(build_prioritized_stream(&self.shared.connection, &self.shared.tunnels, &self.shared.round_trip, halves))
     }
 
     /// Returns the number of streams that are marked as mesh tunnels, whichever side opened them.

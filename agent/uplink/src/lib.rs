@@ -8,6 +8,7 @@
 //! acknowledgments.rs   whether the other side still receives packets
 //! liveness.rs          probes a connection when a request gets no reply
 //! probing_stream.rs    a stream that fails when its writes get no acknowledgment
+//! round_trip.rs        the round-trip time, including a queue that has just filled
 //! retry_limit.rs       stops responding to a connection attempt that the client has abandoned
 //! connection.rs        an open connection
 //! error.rs             the errors of endpoints, connections and streams
@@ -54,6 +55,7 @@ mod queue_limit;
 mod quic;
 pub mod reset_key;
 mod retry_limit;
+mod round_trip;
 mod stall;
 #[cfg(test)]
 mod tests;

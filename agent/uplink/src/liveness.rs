@@ -50,19 +50,26 @@ impl Uplink {
         let (since, acknowledgments) =
             (self.silent_since().unwrap_or_else(Instant::now), self.acknowledgments_received());
         let stream_frames = || self.shared.connection.stats().frame_rx.stream;
-        let mut sent = 0;
+        let (mut sent, mut queue_delay) = (0, Duration::ZERO);
         while sent <= PROBE_PACKETS {
             let received = stream_frames();
             if sent > 0 {
                 self.send_keep_alive();
             }
-            sleep(PROBE_PAUSE_MIN.max(self.shared.connection.rtt() * 5 / 4)).await;
+            let pause = PROBE_PAUSE_MIN.max(self.shared.connection.rtt() * 5 / 4);
+            sleep(pause).await;
             if self.acknowledgments_received() != acknowledgments {
+                self.shared.round_trip.record(queue_delay);
                 return true;
             }
             // While data arrives, the acknowledgment may be queued behind it. A side that receives nothing soon stops
             // sending data.
-            sent += u32::from(stream_frames() == received);
+            if stream_frames() == received {
+                sent += 1;
+            } else {
+                queue_delay += pause;
+                self.shared.round_trip.record_waiting(queue_delay);
+            }
         }
         *self.shared.silence.lock() = Some(Silence { acknowledgments, since });
         false
@@ -72,10 +79,9 @@ impl Uplink {
     /// responded. A slow path gets a longer limit.
     pub async fn responds_within(&self, limit: Duration) -> bool {
         while !self.probe().await {
-            if self
-                .silent_since()
-                .is_some_and(|since| since.elapsed() >= limit.max(self.rtt() * SILENT_ROUND_TRIPS_MIN))
-            {
+            if self.silent_since().is_some_and(|since| {
+                since.elapsed() >= limit.max(self.shared.connection.rtt() * SILENT_ROUND_TRIPS_MIN)
+            }) {
                 return false;
             }
         }

@@ -26,6 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::config::{CONNECTION_WINDOW, STREAM_WINDOW};
+use crate::round_trip::RoundTrip;
 use crate::transfer::{TransferPhase, TransferTracker};
 
 /// The bytes that a tunnel may always have in transit, however many other tunnels are stalled.
@@ -214,6 +215,7 @@ impl TrafficClass {
 pub(crate) fn build_prioritized_stream(
     connection: &Connection,
     tunnels: &Arc<TunnelTracker>,
+    round_trip: &Arc<RoundTrip>,
     (tx, rx): (SendStream, RecvStream),
 ) -> (Box<dyn Stream>, TrafficClass) {
     let sender = Arc::new(Mutex::new(StreamSender {
@@ -228,6 +230,7 @@ pub(crate) fn build_prioritized_stream(
         rx,
         sender,
         connection: connection.clone(),
+        round_trip: Arc::clone(round_trip),
         progressed: Instant::now(),
         transfer: TransferTracker::default(),
         phase: None,
@@ -239,6 +242,7 @@ struct PrioritizedStream {
     rx: RecvStream,
     sender: Arc<Mutex<StreamSender>>,
     connection: Connection,
+    round_trip: Arc<RoundTrip>,
     /// When a read or a write last completed.
     progressed: Instant,
     transfer: TransferTracker,
@@ -253,7 +257,9 @@ impl PrioritizedStream {
     fn report_progress<T>(&mut self, polled: Poll<T>) -> Poll<T> {
         match polled {
             Poll::Ready(_) => self.progressed = Instant::now(),
-            Poll::Pending => silence::report(self.progressed + silence::ordinary_pause(self.connection.rtt())),
+            Poll::Pending => {
+                silence::report(self.progressed + silence::ordinary_pause(self.round_trip.estimate(&self.connection)))
+            }
         }
         polled
     }

@@ -33,3 +33,8 @@ fn a_short_outage_opens_no_connection_and_fails_no_read() {
 fn a_gateway_responds_when_its_site_has_lost_power() {
     Seeds { ci: 2, all: 10 }.assert_all_pass(slow_uplink::run_gateway_to_dead_site);
 }
+
+#[test]
+fn lookups_succeed_behind_a_download() {
+    Seeds { ci: 2, all: 20 }.assert_all_pass(slow_wan::run_lookups_behind_download);
+}

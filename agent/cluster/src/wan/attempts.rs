@@ -1,7 +1,7 @@
 //! Tries the servers of a datacenter or a peer in turn, and remembers which ones have failed.
 
 use std::collections::BTreeMap;
-use std::future::ready;
+use std::future::{poll_fn, ready};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -189,10 +189,17 @@ impl Attempts<'_> {
     async fn wait_for_head<H>(&self, path: &ServerPath, limit: Duration, head: impl Future<Output = H>) -> Option<H> {
         let mut head = pin!(head);
         loop {
-            let is_intact = self.links.is_intact(path);
+            let (started, is_intact) = (Instant::now(), self.links.is_intact(path));
+            let waiting = poll_fn(|context| {
+                // A relay may have found a full queue since the request was sent.
+                if started.elapsed() >= limit && !path.behind.is_empty() {
+                    silence::report(started + silence::ordinary_pause(self.links.relayed_rtt(path)));
+                }
+                head.as_mut().poll(context)
+            });
             tokio::select! {
             biased;
-            head = silence::timeout(if is_intact { limit } else { Duration::MAX }, &mut head) => return head.ok(),
+            head = silence::timeout(if is_intact { limit } else { Duration::MAX }, waiting) => return head.ok(),
             _ = self.wait_until(None, || self.links.is_intact(path) != is_intact) => {}
             }
         }

@@ -213,6 +213,15 @@ impl Links {
         path.uplink.is_responsive() && hops.all(|(from, to)| self.pool().directory().are_connected(from, to))
     }
 
+    /// The round-trip time beyond the first hop of a path, as its relays have last announced it.
+    pub(super) fn relayed_rtt(&self, path: &ServerPath) -> Duration {
+        let hops: BTreeMap<_, _> = [&path.first].into_iter().chain(&path.behind).zip(&path.behind).collect();
+        let pool = self.pool();
+        let rtts_us =
+            pool.directory().connection_lists().filter_map(|list| list.links.get(*hops.get(&list.of)?).copied());
+        Duration::from_micros(rtts_us.map(u64::from).sum())
+    }
+
     /// The connections between this datacenter and another.
     pub(super) fn datacenter_links(&self, datacenter: &str) -> DatacenterLinks {
         DatacenterLinks::of(&mut self.pool(), datacenter)
@@ -408,8 +417,12 @@ impl Links {
 
     /// Passes the list of working connections to the state machine of the WAN gossip pool.
     pub(super) fn report_links_to_pool(self: &Arc<Self>) {
-        let rtt_us =
-            |links: &Vec<Link>| links.iter().rfind(|link| link.uplink.is_responsive()).map(|link| link.uplink.rtt_us());
+        let rtt_us = |links: &Vec<Link>| {
+            links
+                .iter()
+                .rfind(|link| link.uplink.is_responsive())
+                .map(|link| u32::try_from(link.uplink.rtt().as_micros()).unwrap_or(u32::MAX))
+        };
         // Read the connections under the pool's lock. Otherwise two concurrent calls could pass their lists out of
         // order, and leave the pool with the older list.
         self.handle_lazy_gossip_input(|| {

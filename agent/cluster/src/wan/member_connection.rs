@@ -44,6 +44,7 @@ impl MemberConnection {
             () = self.wait_until_surplus(), if is_dialed && !is_local => SURPLUS_CLOSE_REASON.to_owned(),
             never = uplink.monitor(LOCAL_KEEP_ALIVE, report), if is_local => match never {},
             never = keep_alive::maintain(links, uplink, is_dialed, report), if !is_local => match never {},
+            never = self.announce_rtt_changes(), if !is_local => match never {},
             never = Box::pin(self.store_records()), if !is_local => match never {},
         };
         uplink.close(&cause);
@@ -61,6 +62,14 @@ impl MemberConnection {
             spawn(Arc::clone(&self.links).sync_membership_with(Arc::clone(&self.server.name)));
         } else {
             tracing::info!(server = %self.server.name, "WAN connection does not respond; preferring other routes");
+        }
+    }
+
+    /// The servers that send requests through this one derive their timeouts from the announced round trip.
+    async fn announce_rtt_changes(&self) -> Infallible {
+        loop {
+            self.uplink.wait_for_rtt_change().await;
+            self.links.report_links_to_pool();
         }
     }
 

@@ -25,6 +25,9 @@ const CLIENT: Server = Server { datacenter: 1, number: 3 };
 const REMOTE_INSTANCE: [u8; 4] = [192, 0, 2, 1];
 const OTHER_INSTANCE: [u8; 4] = [192, 0, 2, 2];
 
+/// The surplus connections of a new federation close within this time.
+const SURPLUS_CONNECTION_LIFETIME: Duration = Duration::from_secs(130);
+
 const OUTAGE: Duration = Duration::from_secs(5);
 const TIME_BETWEEN_OUTAGES: Duration = Duration::from_secs(25);
 
@@ -114,13 +117,32 @@ pub fn run_client_dns(seed: u64) -> Report {
     })
 }
 
+/// A download fills the queue of a short, narrow link, whose round trip grows a hundredfold. Call outside a runtime.
+pub fn run_lookups_behind_download(seed: u64) -> Report {
+    let sizes = [[1, 3], [1, 1], [3, 3]][(seed % 3) as usize];
+    simulate(seed, plan(sizes, Connectivity::Full), |world| {
+        world.ground.net.disable_jumbo_frames();
+        world.set_up()?;
+        world.run_for(SURPLUS_CONNECTION_LIFETIME)?;
+        let link = LinkConditions { round_trip_ms: 20, kbit_per_second: 64, lost: 0 };
+        world.ground.net.set_link(&addresses(0), &addresses(1), link);
+        let api = Api::new(&world.ground).with_timeout(Duration::from_secs(200));
+        let download = world.users.spawn(async move { api.send_ok(LOCAL, "GET kv/large?raw&dc=dc0", "").await });
+        world.run_for(Duration::from_millis(500 + world.random.below(2_000)))?;
+        for node in world.servers(1).into_iter().rev() {
+            world.resolves(node, "in-dc0.service.dc0.consul", REMOTE_INSTANCE)?;
+            world.succeeds(node, "GET query/in-dc0/execute", "")?;
+        }
+        world.complete(async { download.await.expect("users do not panic").map(drop) })
+    })
+}
+
 /// Interrupts the WAN between two datacenters of three servers for seconds at a time. Call outside a runtime.
 pub fn run_short_outages(seed: u64) -> Report {
     let connectivity = if seed.is_multiple_of(2) { Connectivity::NatFrom(1) } else { Connectivity::Full };
     simulate(seed, plan([3, 3], connectivity), |world| {
         world.set_up()?;
-        // Surplus connections close within this time.
-        world.run_for(Duration::from_secs(130))?;
+        world.run_for(SURPLUS_CONNECTION_LIFETIME)?;
         (0..3).try_for_each(|_| world.survive_short_outage())
     })
 }
