@@ -9,7 +9,8 @@
 
 use std::fs;
 
-use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process, kill_process_group};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 use tokio::process::{Child, Command};
 
 /// Makes `program` start in its own process group, unless this process is in the foreground of a terminal.
@@ -38,9 +39,10 @@ impl ProcessTree {
     /// Returns the tree of a running child, or `None` if it has exited.
     pub fn of(program: &Child) -> Option<ProcessTree> {
         let pid = Pid::from_raw(i32::try_from(program.id()?).ok()?)?;
-        match getpgid(Some(pid)) {
-            Ok(group) if group != getpgrp() => Some(ProcessTree::Group(group)),
-            _ => Some(ProcessTree::Descendants(vec![pid])),
+        // Do not read group IDs: a group from outside the PID namespace has the ID 0, which `Pid` cannot hold.
+        match test_kill_process_group(pid) {
+            Err(Errno::SRCH) => Some(ProcessTree::Descendants(vec![pid])),
+            Ok(()) | Err(_) => Some(ProcessTree::Group(pid)),
         }
     }
 
