@@ -416,11 +416,12 @@ impl<T: Send> Link<T> {
         let room =
             if is_full { (2 * buffer.len()).clamp(READ_BUFFER_INITIAL_BYTES, READ_BUFFER_GROWTH_BYTES_MAX) } else { 1 };
         buffer.reserve(room);
+        let mut has_partial_frame = !buffer.is_empty();
         let mut read = pin!(stream.read_buf(buffer));
         let read = poll_fn(|context| {
             let (read, progress) = silence::observe(|| read.as_mut().poll(context));
-            // Part of a TLS record has arrived.
-            if read.is_pending() && progress.is_some() {
+            // Progress without data is part of a TLS record.
+            if read.is_pending() && (std::mem::take(&mut has_partial_frame) || progress.is_some()) {
                 self.lock().out.record_partial_frame();
             }
             read
@@ -459,9 +460,6 @@ impl<T: Send> Link<T> {
                 }
             }
             buffer.advance(read);
-            if !buffer.is_empty() {
-                self.lock().out.record_partial_frame();
-            }
         }
     }
 
