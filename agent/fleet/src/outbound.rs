@@ -43,7 +43,7 @@ const TUNNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request fails once its connection has acknowledged nothing for this long.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// An open mesh tunnel fails once its data has not been acknowledged for this long. It outlasts a radio link's stalls.
+/// A mesh tunnel to a site fails once its data has not been acknowledged for this long. It outlasts a radio's stalls.
 pub(super) const TUNNEL_SILENCE_MAX: Duration = Duration::from_secs(15);
 
 fn unreachable_error(cause: impl ToString) -> RemoteError {
@@ -255,7 +255,10 @@ impl Fleet {
             let result = match start.await.unwrap_or(Err(silence::SilenceError)) {
                 Ok(Ok((head, stream))) => match (split_message(&head), window) {
                     (Ok((ReplyHeader::Tunnel, trailer)), Some(window)) => Ok(Reply::Tunnel(tunnel::open(
-                        route.uplink.fail_when_unacknowledged(stream, TUNNEL_SILENCE_MAX),
+                        match self.registry.site(hop) {
+                            Some(_) => route.uplink.fail_when_unacknowledged(stream, TUNNEL_SILENCE_MAX),
+                            None => stream,
+                        },
                         FlowControlOffer::negotiated_framing(&trailer, hop),
                         window,
                     ))),

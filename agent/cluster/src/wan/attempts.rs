@@ -198,9 +198,9 @@ impl Attempts<'_> {
                 head.as_mut().poll(context)
             });
             tokio::select! {
-            biased;
-            head = silence::timeout(if is_intact { limit } else { Duration::MAX }, waiting) => return head.ok(),
-            _ = self.wait_until(None, || self.links.is_intact(path) != is_intact) => {}
+                biased;
+                head = silence::timeout(if is_intact { limit } else { Duration::MAX }, waiting) => return head.ok(),
+                _ = self.wait_until(None, || self.links.is_intact(path) != is_intact) => {}
             }
         }
     }
