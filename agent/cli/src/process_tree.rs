@@ -9,8 +9,7 @@
 
 use std::fs;
 
-use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
+use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
 /// Makes `program` start in its own process group, unless this process is in the foreground of a terminal.
@@ -39,10 +38,9 @@ impl ProcessTree {
     /// Returns the tree of a running child, or `None` if it has exited.
     pub fn of(program: &Child) -> Option<ProcessTree> {
         let pid = Pid::from_raw(i32::try_from(program.id()?).ok()?)?;
-        // Do not read group IDs: a group from outside the PID namespace has the ID 0, which `Pid` cannot hold.
-        match test_kill_process_group(pid) {
-            Err(Errno::SRCH) => Some(ProcessTree::Descendants(vec![pid])),
-            Ok(()) | Err(_) => Some(ProcessTree::Group(pid)),
+        match getpgid(Some(pid)) {
+            Ok(group) if group != getpgrp() => Some(ProcessTree::Group(group)),
+            _ => Some(ProcessTree::Descendants(vec![pid])),
         }
     }
 
