@@ -19,8 +19,9 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
-use super::link::{CancelOutcome, FrameHandler, Link, LinkState};
+use super::link::{FrameHandler, Link, LinkState};
 use super::pool::CallError;
+use super::send_queue::CancelOutcome;
 use super::serving::{CHUNKS_IN_FLIGHT_MAX, REQUESTS_PER_CONNECTION_MAX};
 use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
 

@@ -1,10 +1,9 @@
-//! The send queue and I/O task of one RPC connection, on either side.
+//! The I/O task of one RPC connection, on either side.
 //!
 //! Senders add frames to [`SendQueue`] and wake the task. The task yields once, so that all ready frames are sent in
 //! one write. The task also handles ordering, keep-alives and backpressure. [`FrameHandler`], implemented in `calls.rs`
 //! and `serving.rs`, interprets the frames.
 
-use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::{Poll, Waker};
@@ -12,15 +11,14 @@ use std::time::Duration;
 
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
-use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::frame::FrameError;
-use super::liveness::{Liveness, RECEIPT_ID};
-use super::wire::{self, BODY_BYTES_MAX, Frame, FrameKind, HEADER_BYTES, LENGTH_PREFIX_BYTES, PREAMBLE};
+use super::send_queue::{RETAINED_BUFFER_BYTES, SendQueue, WriteBatch};
+use super::wire::{self, BODY_BYTES_MAX, Frame, FrameKind, PREAMBLE, RECEIPT_ID};
 
 /// The idle time after which a keep-alive ping is sent.
 pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,208 +35,12 @@ const BATCH_TIME_MAX: Duration = Duration::from_secs(600);
 /// The send queue size in bytes above which this side stops reading the peer's requests.
 const READ_PAUSE_THRESHOLD_BYTES: usize = 1 << 20;
 
-/// The maximum size of a payload that is copied into the send buffer. Larger payloads are written from their own
-/// buffers.
-const SMALL_PAYLOAD_BYTES_MAX: usize = 16 << 10;
-
-/// The maximum number of frames from large messages in one write batch. The limit keeps large messages from delaying
-/// small ones.
-const LARGE_FRAMES_PER_BATCH: usize = 4;
-
-/// The capacity that an empty buffer retains, in bytes.
-const RETAINED_BUFFER_BYTES: usize = 64 << 10;
-
 /// The initial size of the read buffer.
 const READ_BUFFER_INITIAL_BYTES: usize = 8 << 10;
 
 /// The maximum number of bytes by which the read buffer grows at a time. This is about twice the maximum size of a
 /// frame, so one read can get a whole frame and the start of the next.
 const READ_BUFFER_GROWTH_BYTES_MAX: usize = 128 << 10;
-
-/// The send queue.
-pub(super) struct SendQueue {
-    small: Vec<u8>,
-    large: VecDeque<LargeMessage>,
-    large_bytes: usize,
-    /// The size of the batch that is being written.
-    leaving_bytes: usize,
-    /// The number of batches taken from the queue.
-    taken: u64,
-    is_pong_due: bool,
-    /// Whether the connection closes once the queue is empty.
-    closes_when_drained: bool,
-    writer: Option<Waker>,
-    /// Set when a newly queued message wakes the idle writer, `Link::write`. The writer then yields once before it
-    /// writes. That gives other tasks a chance to queue their messages, so that all are sent in one write.
-    is_woken: bool,
-    reader: Option<Waker>,
-    is_paused: bool,
-    pub liveness: Liveness,
-}
-
-/// A queued message that is too large to copy into the send buffer. It is split into several frames if necessary.
-struct LargeMessage {
-    kind: FrameKind,
-    id: u64,
-    is_begun: bool,
-    head: Bytes,
-    payload: Bytes,
-}
-
-/// The result of removing a canceled message from the send queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CancelOutcome {
-    /// No part of the message was sent.
-    Unsent,
-    /// Part of the message was sent, and the rest is discarded.
-    PartlySent,
-    /// The queue of large messages has no message with this ID. Either the message was already sent, or it is a small
-    /// message. Small messages share one buffer, and cannot be removed from it.
-    NotFound,
-}
-
-/// The data that the writer takes from the send queue and writes before one flush.
-#[derive(Default)]
-struct WriteBatch {
-    small: Vec<u8>,
-    frames: Vec<([u8; HEADER_BYTES + LENGTH_PREFIX_BYTES], usize, Bytes, Bytes)>,
-}
-
-impl SendQueue {
-    fn new() -> Self {
-        SendQueue {
-            small: PREAMBLE.to_vec(),
-            large: VecDeque::new(),
-            large_bytes: 0,
-            leaving_bytes: 0,
-            taken: 0,
-            is_pong_due: false,
-            closes_when_drained: false,
-            writer: None,
-            is_woken: false,
-            reader: None,
-            is_paused: false,
-            liveness: Liveness::new(Instant::now()),
-        }
-    }
-
-    /// Queues a message: as one frame if it fits, or else as frames interleaved with other messages.
-    pub fn queue_message<T: Serialize>(&mut self, kind: FrameKind, id: u64, head: &T, payload: Bytes) {
-        let begin = self.small.len();
-        self.small.extend_from_slice(&[0; HEADER_BYTES]);
-        let encoded = postcard::to_extend(head, std::mem::take(&mut self.small));
-        self.small = encoded.expect("RPC headers are serializable");
-        let size = self.small.len() - begin - HEADER_BYTES;
-        if payload.len() <= SMALL_PAYLOAD_BYTES_MAX && size + payload.len() <= BODY_BYTES_MAX {
-            self.small.extend_from_slice(&payload);
-            self.small[begin..begin + HEADER_BYTES].copy_from_slice(&wire::encode_header(
-                kind,
-                id,
-                size + payload.len(),
-            ));
-            return;
-        }
-        let head = Bytes::copy_from_slice(&self.small[begin + HEADER_BYTES..]);
-        self.small.truncate(begin);
-        self.large_bytes += head.len() + payload.len();
-        self.large.push_back(LargeMessage { kind, id, is_begun: false, head, payload });
-    }
-
-    /// Queues a raw frame.
-    pub fn queue_frame(&mut self, kind: FrameKind, id: u64, body: &[u8]) {
-        self.small.extend_from_slice(&wire::encode_header(kind, id, body.len()));
-        self.small.extend_from_slice(body);
-    }
-
-    pub fn queue_ping(&mut self) {
-        self.liveness.record_ping(Instant::now());
-        self.queue_frame(FrameKind::Ping, 0, &[]);
-    }
-
-    fn record_partial_frame(&mut self) {
-        if self.liveness.record_partial_frame(Instant::now()) {
-            self.queue_frame(FrameKind::Pong, RECEIPT_ID, &[]);
-        }
-    }
-
-    /// Queues a pong. One pong answers all outstanding pings.
-    pub fn queue_pong(&mut self) {
-        self.is_pong_due = true;
-    }
-
-    /// Closes the connection once the queue is drained.
-    pub fn close_when_drained(&mut self) {
-        self.closes_when_drained = true;
-    }
-
-    /// The number of batches taken from the queue for writing. If this number has not changed since a message was
-    /// queued, that message is certainly unsent.
-    pub fn batch_count(&self) -> u64 {
-        self.taken
-    }
-
-    /// The number of bytes queued or being written.
-    pub fn size_bytes(&self) -> usize {
-        self.small.len() + self.large_bytes + self.leaving_bytes
-    }
-
-    /// Removes the unsent part of a large message.
-    pub fn cancel_large_message(&mut self, id: u64) -> CancelOutcome {
-        let Some(place) = self.large.iter().position(|large| large.id == id) else { return CancelOutcome::NotFound };
-        let large = self.large.remove(place).expect("the position was just found in the queue");
-        self.large_bytes -= large.head.len() + large.payload.len();
-        if large.is_begun { CancelOutcome::PartlySent } else { CancelOutcome::Unsent }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.small.is_empty() && self.large.is_empty() && !self.is_pong_due
-    }
-
-    /// Moves the next data to send into `batch`, reusing its buffers.
-    fn fill_next_batch(&mut self, batch: &mut WriteBatch) {
-        let has_messages = !self.small.is_empty() || !self.large.is_empty();
-        if has_messages && !self.closes_when_drained && self.liveness.is_measurement_due(Instant::now()) {
-            self.queue_ping();
-        }
-        if std::mem::take(&mut self.is_pong_due) {
-            self.queue_frame(FrameKind::Pong, 0, &[]);
-        }
-        batch.small.clear();
-        batch.small.shrink_to(RETAINED_BUFFER_BYTES);
-        std::mem::swap(&mut self.small, &mut batch.small);
-        batch.frames.clear();
-        for _ in 0..LARGE_FRAMES_PER_BATCH {
-            let Some(large) = self.large.pop_front() else { break };
-            self.push_large_frame(large, batch);
-        }
-        let frames: usize = batch.frames.iter().map(|(_, size, head, piece)| size + head.len() + piece.len()).sum();
-        self.leaving_bytes = batch.small.len() + frames;
-        self.taken += 1;
-    }
-
-    /// Adds the next frame of a large message to `batch`.
-    fn push_large_frame(&mut self, mut large: LargeMessage, batch: &mut WriteBatch) {
-        let size = large.head.len() + large.payload.len();
-        let (kind, extra) = match large.is_begun {
-            false if size <= BODY_BYTES_MAX => (large.kind, 0),
-            false => (FrameKind::Begin, LENGTH_PREFIX_BYTES),
-            true => (FrameKind::More, 0),
-        };
-        let room = BODY_BYTES_MAX - extra;
-        let head = large.head.split_to(large.head.len().min(room));
-        let piece = large.payload.split_to(large.payload.len().min(room - head.len()));
-        let mut header = [0; HEADER_BYTES + LENGTH_PREFIX_BYTES];
-        header[..HEADER_BYTES].copy_from_slice(&wire::encode_header(kind, large.id, extra + head.len() + piece.len()));
-        header[HEADER_BYTES..]
-            .copy_from_slice(&u32::try_from(size).expect("the message size limit fits the length field").to_be_bytes());
-        self.large_bytes -= head.len() + piece.len();
-        batch.frames.push((header, HEADER_BYTES + extra, head, piece));
-        large.is_begun = true;
-        if !large.head.is_empty() || !large.payload.is_empty() {
-            self.large.push_back(large);
-        }
-    }
-}
 
 /// A connection's state: the send queue, and `T`, in which the client or server side tracks its requests.
 pub(super) struct Link<T> {
@@ -281,7 +83,7 @@ impl<T: Send> Link<T> {
             let mut state = self.lock();
             let result = change(&mut state);
             let out = &mut state.out;
-            let writer = if out.is_empty() && !out.closes_when_drained { None } else { out.writer.take() };
+            let writer = if out.is_ready() || out.closes_when_drained { out.writer.take() } else { None };
             out.is_woken |= writer.is_some();
             (result, writer)
         };
@@ -309,7 +111,7 @@ impl<T: Send> Link<T> {
         poll_fn(|context| {
             let mut state = self.lock();
             let out = &mut state.out;
-            if !out.is_empty() {
+            if out.is_ready() {
                 return Poll::Ready(Some(std::mem::take(&mut out.is_woken)));
             }
             if out.closes_when_drained {
@@ -364,8 +166,8 @@ impl<T: Send> Link<T> {
         buffer: &mut BytesMut,
     ) -> Result<(), FrameError> {
         self.lock().out.is_paused = true;
-        let (mut taken, mut taken_at) = (self.lock().out.taken, Instant::now());
-        let mut read_ahead_to = buffer.len() + BODY_BYTES_MAX;
+        let (mut taken, mut taken_at) = (self.lock().out.batch_count(), Instant::now());
+        let (mut scanned, mut read_ahead_to) = (0, buffer.len() + BODY_BYTES_MAX);
         let mut room = pin!(poll_fn(|context| {
             let mut state = self.lock();
             if state.out.size_bytes() <= READ_PAUSE_THRESHOLD_BYTES {
@@ -377,6 +179,7 @@ impl<T: Send> Link<T> {
         loop {
             let patience = SEND_STALL_TIMEOUT + self.lock().out.liveness.ordinary_pause();
             let may_read = buffer.len() < read_ahead_to;
+            self.lock().out.misses_receipts = !may_read;
             let is_silent = tokio::select! {
                 biased;
                 () = &mut room => break,
@@ -384,11 +187,12 @@ impl<T: Send> Link<T> {
                     if read.map_err(|error| FrameError::Broken(error.to_string()))? == 0 {
                         read_ahead_to = 0;
                     }
+                    scanned += self.apply_receipts(&buffer[scanned..])?;
                     false
                 }
                 () = sleep(patience) => true,
             };
-            let now = self.lock().out.taken;
+            let now = self.lock().out.batch_count();
             if std::mem::replace(&mut taken, now) != now {
                 taken_at = Instant::now();
             } else if is_silent || taken_at.elapsed() > BATCH_TIME_MAX {
@@ -398,9 +202,22 @@ impl<T: Send> Link<T> {
             }
         }
         let mut state = self.lock();
-        state.out.is_paused = false;
+        (state.out.is_paused, state.out.misses_receipts) = (false, false);
         state.out.liveness.heard_at = Instant::now();
         Ok(())
+    }
+
+    /// Applies the receipts among the complete frames of `bytes`, and returns the size of those frames. Reading a receipt
+    /// again later does no harm.
+    fn apply_receipts(&self, bytes: &[u8]) -> Result<usize, FrameError> {
+        let mut scanned = 0;
+        while let Some((frame, size)) = wire::parse(&bytes[scanned..], BODY_BYTES_MAX)? {
+            scanned += size;
+            if frame.kind == FrameKind::Pong && frame.id >= RECEIPT_ID {
+                self.lock().out.record_frame(frame);
+            }
+        }
+        Ok(scanned)
     }
 
     /// Reads more data into `buffer`. Returns false at the end of the stream.
@@ -453,10 +270,12 @@ impl<T: Send> Link<T> {
             let mut read = 0;
             while let Some((frame, size)) = wire::parse(&buffer[read..], side.body_max())? {
                 read += size;
-                match frame.kind {
-                    FrameKind::Ping => self.with_state(|state| state.out.queue_pong()),
-                    FrameKind::Pong => self.lock().out.liveness.record_pong(Instant::now(), frame.id),
-                    _ => side.receive(frame).await?,
+                let is_for_link = matches!(frame.kind, FrameKind::Ping | FrameKind::Pong);
+                if is_for_link || frame.kind.is_bulk(frame.body.len()) {
+                    self.lock().out.record_frame(frame);
+                }
+                if !is_for_link {
+                    side.receive(frame).await?;
                 }
             }
             buffer.advance(read);

@@ -8,9 +8,6 @@ use std::time::Duration;
 use agent_runtime::silence::ordinary_pause;
 use tokio::time::Instant;
 
-/// The ID that marks a pong as a receipt. Version 0.9 takes it for an ordinary pong.
-pub(super) const RECEIPT_ID: u64 = 1;
-
 const RECEIPT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a ping accompanies other messages, to measure the round trip.
@@ -22,7 +19,7 @@ const ROUND_TRIP_JUMP: Duration = Duration::from_millis(100);
 pub(super) struct Liveness {
     /// When anything last arrived.
     pub heard_at: Instant,
-    /// When part of a frame last arrived at either end.
+    /// When a bulk frame or part of any frame last arrived at either end.
     moved_at: Instant,
     receipt_at: Instant,
     /// When the oldest unanswered ping was queued.
@@ -69,10 +66,13 @@ impl Liveness {
         self.pinged_at.get_or_insert(now);
     }
 
-    pub fn record_pong(&mut self, now: Instant, id: u64) {
-        if id == RECEIPT_ID {
-            self.moved_at = now;
-        } else if let Some(sample) = self.pinged_at.take().map(|at| now.saturating_duration_since(at)) {
+    /// Records the arrival of a bulk frame or of a receipt.
+    pub fn record_transfer(&mut self, now: Instant) {
+        self.moved_at = now;
+    }
+
+    pub fn record_pong(&mut self, now: Instant) {
+        if let Some(sample) = self.pinged_at.take().map(|at| now.saturating_duration_since(at)) {
             // A single long sample may be a pause of either process.
             self.round_trip = self.last_sample.replace(sample).map_or(sample, |previous| previous.min(sample));
             let has_jumped = sample > 2 * self.round_trip + ROUND_TRIP_JUMP;

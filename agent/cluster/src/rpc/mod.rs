@@ -19,7 +19,9 @@ pub mod forward;
 pub mod frame;
 mod link;
 mod liveness;
+mod pacing;
 pub mod pool;
+mod send_queue;
 pub mod server;
 mod serving;
 #[cfg(test)]

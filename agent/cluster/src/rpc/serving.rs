@@ -19,7 +19,8 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
-use super::link::{FrameHandler, Link, LinkState, SendQueue};
+use super::link::{FrameHandler, Link, LinkState};
+use super::send_queue::SendQueue;
 use super::server::{Caller, HANDSHAKE_REQUIRED_ERROR, PendingResponse, Reply, RequestHandler};
 use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
 
@@ -451,14 +452,14 @@ async fn stream_response_body(
             credit.acquire().await.expect("the semaphore is never closed").forget();
             link.with_state(|state| {
                 if state.side.running.contains_key(&id) {
-                    state.out.queue_frame(FrameKind::Chunk, id, &part);
+                    state.out.queue_stream_frame(FrameKind::Chunk, id, part);
                 }
             });
         }
     };
     link.with_state(|state| {
         if let Some(out) = state.finish_request(id) {
-            out.queue_frame(FrameKind::End, id, error.as_bytes());
+            out.queue_stream_frame(FrameKind::End, id, error.into());
         }
     });
 }

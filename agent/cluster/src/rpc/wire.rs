@@ -15,6 +15,16 @@ pub const PREAMBLE: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', PROTOC
 /// The maximum size of a frame body, in bytes.
 pub const BODY_BYTES_MAX: usize = 64 << 10;
 
+/// The maximum size of a message that is never split or held back, in bytes.
+pub(super) const SMALL_MESSAGE_BYTES_MAX: usize = 16 << 10;
+
+/// The size of bulk frames on the slowest link, in bytes.
+pub(super) const BULK_FRAME_BYTES_MIN: usize = 4 << 10;
+
+/// A pong with at least this ID is a receipt, and the excess is the total size of the bulk frames that have arrived. A
+/// ping with this ID says that its sender sends receipts. Version 0.9 ignores both IDs.
+pub(super) const RECEIPT_ID: u64 = 1;
+
 /// The size of a frame header, in bytes.
 pub const HEADER_BYTES: usize = 13;
 
@@ -46,11 +56,21 @@ pub enum FrameKind {
     Unprocessed = 10,
     /// A keep-alive request, which the peer answers with [`FrameKind::Pong`].
     Ping = 11,
-    /// The response to a ping, or a receipt for part of a frame.
+    /// The response to a ping, or a receipt for data.
     Pong = 12,
 }
 
 impl FrameKind {
+    /// Whether a frame with a body of `size` bytes is paced by its sender, and confirmed by its receiver.
+    pub(super) fn is_bulk(self, size: usize) -> bool {
+        match self {
+            FrameKind::Begin | FrameKind::More => true,
+            FrameKind::Whole => size > SMALL_MESSAGE_BYTES_MAX,
+            FrameKind::Chunk => size >= BULK_FRAME_BYTES_MIN,
+            _ => false,
+        }
+    }
+
     fn of(byte: u8) -> Option<FrameKind> {
         let kinds = [
             FrameKind::Whole,
@@ -144,10 +164,10 @@ impl PartialMessage {
             return Err(FrameError::Damaged("received a malformed RPC message (its length is missing)".to_owned()));
         };
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
-            // Reject a multi-frame message that would fit in one frame. Each partial message is charged to the memory
+            // Reject a small message that is split into several frames. Each partial message is charged to the memory
             // budget by its declared length. With tiny lengths, a peer could start a huge number of partial messages
             // and still stay within the budget.
-            ..=BODY_BYTES_MAX => Err(FrameError::Damaged(
+            ..=SMALL_MESSAGE_BYTES_MAX => Err(FrameError::Damaged(
                 "received a malformed RPC message (invalid length for a multipart message)".to_owned(),
             )),
             size if size > max => Err(FrameError::TooLarge(max)),
@@ -240,7 +260,7 @@ mod tests {
         assert_eq!(PartialMessage::begin(&begin(size), size - 1).unwrap_err(), FrameError::TooLarge(size - 1));
         assert!(
             PartialMessage::begin(b"\0\0\0", size).is_err()
-                && PartialMessage::begin(&begin(BODY_BYTES_MAX), size).is_err()
+                && PartialMessage::begin(&begin(SMALL_MESSAGE_BYTES_MAX), size).is_err()
         );
     }
 }

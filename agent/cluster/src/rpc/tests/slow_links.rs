@@ -61,6 +61,24 @@ async fn a_renewal_does_not_wait_behind_an_upload() {
     assert!(tokio::join!(upload, renewal).1.unwrap().is_ok());
 }
 
+#[tokio::test(start_paused = true)]
+async fn bulk_data_in_either_direction_leaves_the_queue_of_the_link_short() {
+    for size in [60 << 10, 512 << 10] {
+        let pool = pool_over_link(8_000);
+        let echo = |size| pool.call_unary(address(), TrafficLane::Bulk, &ECHO, vec![7; size].into());
+        let small_calls = async {
+            loop {
+                sleep(2 * SECOND).await;
+                timeout(4 * SECOND, echo(1)).await.unwrap().unwrap();
+            }
+        };
+        tokio::select! {
+            large = echo(size) => assert_eq!(large.unwrap().len(), size),
+            () = small_calls => {}
+        }
+    }
+}
+
 fn address() -> SocketAddr {
     ([192, 0, 2, 1], 8300).into()
 }
