@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use redb::StorageBackend;
@@ -50,17 +51,25 @@ pub(super) struct ExternalHeaderBackend {
     file: File,
     manifest: Manifest,
     header: Mutex<Vec<u8>>,
+    /// Whether the file may have changes that are not durable, including those of a killed process.
+    is_dirty: AtomicBool,
 }
 
 impl ExternalHeaderBackend {
     pub fn new(file: File, manifest: Manifest) -> ExternalHeaderBackend {
-        let mut header = manifest.with_contents(|contents| contents.header.clone());
-        match header.len() {
-            HEADER_BYTES => force_verification_on_open(&mut header),
-            _ => header = vec![0; HEADER_BYTES],
-        }
-        ExternalHeaderBackend { file, manifest, header: Mutex::new(header) }
+        let header = Mutex::new(manifest.with_contents(|contents| header_as_opened(&contents.header)));
+        ExternalHeaderBackend { file, manifest, header, is_dirty: AtomicBool::new(true) }
     }
+}
+
+/// The header that redb gets when it opens a database with the header `stored`.
+fn header_as_opened(stored: &[u8]) -> Vec<u8> {
+    let mut header = stored.to_vec();
+    match header.len() {
+        HEADER_BYTES => force_verification_on_open(&mut header),
+        _ => header = vec![0; HEADER_BYTES],
+    }
+    header
 }
 
 /// Returns the part of the range `offset..offset + length` that lies within the header.
@@ -82,18 +91,28 @@ impl StorageBackend for ExternalHeaderBackend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        self.is_dirty.store(true, Ordering::Relaxed);
         self.file.set_len(len)
     }
 
+    /// Skips the flushes that change nothing for the next start. redb asks for many when it opens and closes a file.
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()?;
-        self.manifest.update(|contents| contents.header.clone_from(&self.header.lock()))
+        if self.is_dirty.swap(false, Ordering::Relaxed) {
+            self.file.sync_data().inspect_err(|_| self.is_dirty.store(true, Ordering::Relaxed))?;
+        }
+        let header = self.header.lock();
+        self.manifest.update(|contents| {
+            if header_as_opened(&contents.header) != header_as_opened(&header) {
+                contents.header.clone_from(&header);
+            }
+        })
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let range = overlap_with_header(offset, data.len());
         let (header, rest) = data.split_at(range.len());
         self.header.lock()[range].copy_from_slice(header);
+        self.is_dirty.fetch_or(!rest.is_empty(), Ordering::Relaxed);
         if rest.is_empty() { Ok(()) } else { self.file.write(offset + header.len() as u64, rest) }
     }
 }

@@ -369,3 +369,14 @@ async fn the_disk_format_is_upgraded_when_the_feature_level_is_raised() {
     start(&files).await.unwrap().0.shutdown().await;
     assert_eq!(formats(), [5; 2]);
 }
+
+#[tokio::test]
+async fn a_restart_needs_few_flushes() {
+    let files = FileSystem::default();
+    files.open_disk(Duration::ZERO).await.unwrap().close().await;
+    let before = files.sync_count();
+
+    files.open_disk(Duration::ZERO).await.unwrap().close().await;
+
+    assert!(files.sync_count() - before <= 16, "{}", files.sync_count() - before);
+}
