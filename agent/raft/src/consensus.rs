@@ -136,6 +136,8 @@ pub(crate) struct Inner {
     pub(crate) elections: Elections,
     /// The read index that this server has not applied in time; zero if there is none.
     pub(crate) overdue_index: AtomicU64,
+    /// Notified when `overdue_index` is set.
+    pub(crate) fell_behind: Notify,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) stamp: ProposalStampFn,
@@ -213,6 +215,11 @@ impl Consensus {
     pub fn is_lagging(&self) -> bool {
         let index = self.inner.overdue_index.load(Ordering::Relaxed);
         index > 0 && self.stats().applied_index < index && self.has_leader()
+    }
+
+    /// Waits until a pending [`Consensus::barrier`] finds that this server [is lagging](Consensus::is_lagging).
+    pub async fn wait_until_lagging(&self) {
+        self.inner.fell_behind.notified().await;
     }
 
     /// The current leader and term.

@@ -334,6 +334,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        // Raft needs only the term and the candidate on the disk. openraft also saves that the candidate has won, which
+        // would double the time of an election on a slow disk. After a restart, the next heartbeat says so again.
+        if vote.committed && self.log().vote.is_some_and(|stored| stored.leader_id == vote.leader_id) {
+            let mut log = self.log();
+            (log.vote, log.vote_writes.undecided) = (Some(*vote), 0);
+            return Ok(());
+        }
         let started = tokio::time::Instant::now();
         self.log().vote_writes.is_pending = true;
         write_durably(&*self.disk, Op::Vote(encode_vote(vote))).await?;

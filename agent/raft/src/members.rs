@@ -169,6 +169,19 @@ impl Consensus {
         }
     }
 
+    /// Runs `change`, such as [`Consensus::step_down`], for at most `limit` plus the time that slow links and disks need.
+    pub async fn with_change_timeout<T>(&self, limit: Duration, change: impl Future<Output = T>) -> Option<T> {
+        let (started, mut change) = (Instant::now(), std::pin::pin!(change));
+        // A leaving leader drains its writes, transfers the leadership, and is then removed with two commits.
+        let deadline = || started + limit + 3 * self.inner.patience().allowance();
+        while deadline() > Instant::now() {
+            if let Ok(result) = tokio::time::timeout_at(deadline(), &mut change).await {
+                return Some(result);
+            }
+        }
+        None
+    }
+
     /// The replication progress of the other servers; empty unless this server is the leader.
     pub fn followers(&self) -> Vec<Follower> {
         let metrics = self.inner.raft.metrics();
@@ -406,13 +419,16 @@ impl Inner {
         // Block new proposals, which then go to the next leader. Let the proposals in flight finish before the
         // transfer. If a write takes longer than `PROPOSAL_DRAIN_TIMEOUT`, its outcome may be unknown.
         let _closed = self.proposals.block_new_proposals();
-        let _ = tokio::time::timeout(PROPOSAL_DRAIN_TIMEOUT + self.links.slack(), self.proposals.wait_until_drained())
-            .await;
+        let _ = tokio::time::timeout(
+            PROPOSAL_DRAIN_TIMEOUT + self.patience().allowance(),
+            self.proposals.wait_until_drained(),
+        )
+        .await;
         if self.raft.trigger().transfer_leader(to).await.is_err() {
             return Err(ChangeStepError::Failed(ChangeError::Unknown));
         }
         let mut metrics = self.raft.server_metrics();
-        let mut ends = Instant::now() + self.links.contact_timeout();
+        let mut ends = Instant::now() + 4 * self.timing.election_max + self.patience().allowance();
         loop {
             match metrics.borrow_and_update().current_leader {
                 Some(leader) if leader != self.raft_id => return Ok(leader),

@@ -73,6 +73,11 @@ impl Patience {
         Some(ended + took.min(VOTE_WRITE_TIME_MAX) * 3 / 2 + wait)
     }
 
+    /// The time that slow links and disks add to an election or to a change of the membership.
+    pub fn allowance(&self) -> Duration {
+        2 * (self.slack + self.votes.latest.map_or(Duration::ZERO, |(_, took)| took.min(VOTE_WRITE_TIME_MAX)))
+    }
+
     /// Whether this server agrees to a new election.
     pub fn is_exhausted(&self, now: Instant) -> bool {
         self.leader_deadline().max(self.election_deadline(now)) <= Some(now)
@@ -82,7 +87,7 @@ impl Patience {
     pub fn campaign_time(&self, now: Instant, not_before: Instant, random: u64) -> Instant {
         let RaftTiming { election_min, election_max, heartbeat: _ } = self.timing;
         let earliest = self.leader_deadline().map(|at| at + election_min).max(self.election_deadline(now));
-        let spread = election_max.saturating_sub(election_min) + self.slack / 4;
+        let spread = election_max.saturating_sub(election_min) / 2 + self.slack / 4;
         earliest.map_or(not_before, |at| at.max(not_before)) + spread.mul_f64((random % 1_000) as f64 / 1_000.0)
     }
 }
@@ -102,9 +107,9 @@ mod tests {
 
     #[test]
     fn patience_grows_only_with_delay_slow_votes_and_failed_elections() {
-        assert_eq!(campaign_after(Duration::ZERO, 1_000 * MS, 0), [900, 1_199]);
-        assert_eq!(campaign_after(2_000 * MS, Duration::ZERO, 0), [2_900, 3_699]);
-        assert_eq!(campaign_after(Duration::ZERO, 1_000 * MS, 1), [1_800, 2_099]);
+        assert_eq!(campaign_after(Duration::ZERO, 1_000 * MS, 0), [900, 1_049]);
+        assert_eq!(campaign_after(2_000 * MS, Duration::ZERO, 0), [2_900, 3_549]);
+        assert_eq!(campaign_after(Duration::ZERO, 1_000 * MS, 1), [1_800, 1_949]);
         assert_eq!(
             [1, 2, 99].map(|failed| campaign_after(Duration::ZERO, Duration::ZERO, failed)[0]),
             [300, 600, 1_200]

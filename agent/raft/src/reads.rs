@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use agent_core::store::StateReadiness;
 use openraft::errors::RaftError;
 use openraft::raft::linearizable_read::LinearizerOption;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::consensus::{Inner, LeaderLocation, ReadError, ReadMode, describe_fatal_error};
 use crate::types::LogId;
@@ -70,19 +70,29 @@ impl Inner {
             Err(stopped) => return Some(Err(stopped)),
         };
         let mut applied = self.raft.watch_apply_progress();
-        match tokio::time::timeout(patience + self.links.slack(), applied.wait_until_ge(&Some(entry))).await {
-            Ok(Ok(_)) => {
+        let give_up = async {
+            sleep(self.timing.election_min).await;
+            if matches!(self.leader(), LeaderLocation::Remote(..)) {
+                self.overdue_index.store(entry.index, Ordering::Relaxed);
+                self.fell_behind.notify_waiters();
+            }
+            sleep(patience + self.links.slack() - self.timing.election_min).await;
+        };
+        let target = Some(entry);
+        let applied = tokio::select! {
+            biased;
+            applied = applied.wait_until_ge(&target) => applied,
+            () = give_up => return None,
+        };
+        match applied {
+            Ok(_) => {
                 self.overdue_index.store(0, Ordering::Relaxed);
                 self.store.advance_readiness(StateReadiness::Ready);
                 Some(Ok(()))
             }
             // Raft stopped while this call was waiting. Return Raft's error. If Raft has not published its error yet,
             // return `None` so that the caller retries.
-            Ok(Err(_)) => self.check_running().err().map(Err),
-            Err(_) => {
-                self.overdue_index.store(entry.index, Ordering::Relaxed);
-                None
-            }
+            Err(_) => self.check_running().err().map(Err),
         }
     }
 

@@ -218,6 +218,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         links,
         elections: Elections::new(tokio::time::Instant::now() + timing.election_min),
         overdue_index: AtomicU64::new(0),
+        fell_behind: tokio::sync::Notify::new(),
         disk,
         transport,
         stamp,

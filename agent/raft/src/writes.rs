@@ -158,7 +158,7 @@ impl Inner {
                 std::future::pending::<()>().await;
             }
         }
-        tokio::time::sleep(self.timing.election_max + self.links.slack()).await;
+        tokio::time::sleep(self.timing.election_max + self.patience().allowance() / 2).await;
     }
 
     /// Waits until this server has lost contact with the leader. On the leader, waits until it has lost contact with a

@@ -231,18 +231,19 @@ impl SimDisk {
     /// Flushes pending writes in batches until the disk crashes or closes.
     async fn flush(self: Arc<Self>) {
         loop {
-            let group = {
+            let (group, has_vote) = {
                 let queue = self.queue();
                 if queue.dead {
                     return;
                 }
-                queue.waiting.len()
+                (queue.waiting.len(), queue.waiting.iter().any(|(op, _)| matches!(op, Op::Vote(_))))
             };
             if group == 0 || self.health.has_write_error() || self.disks.inner().hangs {
                 self.filled.notified().await;
                 continue;
             }
-            tokio::time::sleep(self.disks.flush_time()).await;
+            // A vote goes to both copies of the manifest.
+            tokio::time::sleep(self.disks.flush_time() * (1 + u32::from(has_vote))).await;
             self.complete_flush(group);
         }
     }

@@ -79,6 +79,46 @@ pub fn run(seed: u64, plan: Plan) -> Report {
     })
 }
 
+/// Transfers the leadership several times, and then cuts off the leader for longer than any timer. Call outside a runtime.
+pub fn run_leadership_changes(seed: u64, plan: Plan) -> Report {
+    World::simulate(seed, plan, |world| {
+        (0..4).try_for_each(|_| world.transfer_leadership())?;
+        let former = world.leader()?;
+        world.write(former, "before", 1)?;
+        world
+            .ground
+            .net
+            .set_partitions(&SERVERS.map(Node::ip), |from, to| (from == former.ip()) != (to == former.ip()));
+        world.run_for(SHORT)?;
+        world.write(Node((former.0 + 1) % 3), "during", 1)?;
+        world.expect_text(former, "GET kv/during", "No cluster leader")?;
+        world.ground.net.heal();
+        world.wait_for("recovery", former, "GET kv/during")?;
+        world.verify_values(former)
+    })
+}
+
+/// Renews a session at a client agent and at a follower, while the largest value fills their links. Each renewal must be
+/// in time for `lictor lock`. Call outside a runtime.
+pub fn run_renewals_beside_bulk_data(seed: u64) -> Report {
+    let uplink = LinkConditions { round_trip_ms: 300, kbit_per_second: 64, lost: 0 };
+    let between_servers = LinkConditions { kbit_per_second: 1_000, ..uplink };
+    World::simulate(seed, Plan { between_servers, uplink, flush_ms: 1 }, |world| {
+        let renewal = format!("PUT session/renew/{}", world.take_lock()?);
+        let follower = Node((world.leader()?.0 + 1) % 3);
+        for (request, bytes) in [("PUT kv/large", LARGEST_VALUE_BYTES), ("GET kv/large?raw", 0)] {
+            let api = Api::new(&world.ground).with_timeout(LONG);
+            let bulk = world.users.spawn(async move { api.send_ok(CLIENT, request, vec![7; bytes]).await });
+            for node in [CLIENT, follower].into_iter().cycle().take_while(|_| !bulk.is_finished()) {
+                let (api, renewal) = (Api::new(&world.ground).with_timeout(Duration::from_secs(5)), renewal.clone());
+                world.complete(async move { api.send_ok(node, &renewal, "").await })?;
+            }
+            world.complete(async { bulk.await.expect("users do not panic") })?;
+        }
+        Ok(())
+    })
+}
+
 /// Narrows the servers' links to far below the range. The stuck write must be reported, and must finish once the links
 /// have recovered. Call outside a runtime.
 pub fn run_beyond_the_range(seed: u64) -> Report {
@@ -199,6 +239,22 @@ impl World {
         self.call(former, "GET kv/while-catching-up", "")?;
         self.run_until("catch-up", LONG, |world| world.holds(former, |raft| raft.stats().applied_index > index))?;
         self.wait_for("health", former, "GET operator/autopilot/health").map(drop)
+    }
+
+    /// Asks any server for a transfer. The new leader must keep its term.
+    fn transfer_leadership(&mut self) -> Result<(), String> {
+        self.run_for(Duration::from_secs(15))?;
+        let (former, asked) = (self.leader()?, Node(self.random.below(3) as u8));
+        self.call(asked, "POST operator/raft/transfer-leader", "")?;
+        self.call(asked, "PUT kv/after-transfer", "")?;
+        let leader = self.leader()?;
+        for _ in 0..20 {
+            if leader == former || !self.holds(leader, |raft| raft.leadership().is_self) {
+                return Err(format!("transfer: {leader:?} did not keep the leadership that {former:?} gave up"));
+            }
+            self.run_for(Duration::from_secs(1))?;
+        }
+        Ok(())
     }
 
     fn restore(&mut self) -> Result<(), String> {

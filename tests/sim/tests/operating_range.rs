@@ -1,6 +1,7 @@
 //! Simulations of a datacenter on slow links and disks.
 
-use sim::operating_range::{Plan, run, run_beyond_the_range};
+use sim::agents::slow_links::LinkConditions;
+use sim::operating_range::{Plan, run, run_beyond_the_range, run_leadership_changes, run_renewals_beside_bulk_data};
 use sim::seeds::Seeds;
 
 #[test]
@@ -11,4 +12,18 @@ fn everything_completes_within_the_range() {
 #[test]
 fn a_stuck_commit_is_reported_with_its_cause_and_recovers() {
     Seeds { ci: 1, all: 10 }.assert_all_pass(run_beyond_the_range);
+}
+
+#[test]
+fn leadership_survives_transfers_and_a_long_partition() {
+    let fast = LinkConditions { round_trip_ms: 2, kbit_per_second: 100_000, lost: 0 };
+    let slow_cards = Plan { between_servers: fast, uplink: fast, ..Plan::WORST };
+    Seeds { ci: 2, all: 40 }.assert_all_pass(|seed| {
+        run_leadership_changes(seed, if seed % 2 == 0 { Plan::from_seed(seed) } else { slow_cards })
+    });
+}
+
+#[test]
+fn renewals_do_not_wait_behind_bulk_data() {
+    Seeds { ci: 1, all: 10 }.assert_all_pass(run_renewals_beside_bulk_data);
 }

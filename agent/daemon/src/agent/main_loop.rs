@@ -24,7 +24,7 @@ use crate::config::{self, Config, LoadedConfig, ReloadableConfig};
 use crate::release::handover::Handover;
 use crate::repair::Repair;
 
-/// How long a leaving server waits to be removed from the Raft configuration.
+/// How long a leaving server waits to be removed from the Raft configuration, with fast links and disks.
 const RAFT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An event in the agent's main loop.
@@ -301,10 +301,11 @@ async fn leave_cluster(agent: &Agent) {
     server.wan.leave().await;
     // Remove this server from the Raft voters, so that it no longer counts toward the quorum. The other servers must
     // agree to the removal before the timeout.
-    match tokio::time::timeout(RAFT_REMOVAL_TIMEOUT, server.consensus.remove_self_from_cluster()).await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),
-        Err(_) => {
+    match server.consensus.with_change_timeout(RAFT_REMOVAL_TIMEOUT, server.consensus.remove_self_from_cluster()).await
+    {
+        Some(Ok(())) => {}
+        Some(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),
+        None => {
             tracing::warn!(
                 "this server timed out removing itself from the Raft configuration; the other servers will remove it \
                  later"

@@ -107,7 +107,7 @@ pub struct Agent {
     last_known_writer: Option<AbortOnDropTask>,
 }
 
-/// How long a stopping server waits for the leadership transfer.
+/// How long a stopping server waits for the leadership transfer, with fast links and disks.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a shutdown waits while a hub saves its sites' reports, or a site its measured values.
@@ -246,7 +246,7 @@ impl Agent {
         drop((discovery, watches, hub, api));
         if let Some(consensus) = &consensus {
             // If the transfer times out, the cluster has no leader until the next election.
-            let _ = tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, consensus.step_down()).await;
+            let _ = consensus.with_change_timeout(LEADERSHIP_TRANSFER_TIMEOUT, consensus.step_down()).await;
         }
         // Sending fails only if every task has already stopped.
         let _ = stop.send(true);

@@ -225,18 +225,9 @@ async fn dispatch_server_route(
         return answered;
     }
     if token_resolution::must_catch_up_first(api, request, route)
-        && let Err(error) = api.server().barrier().await
+        && let Some(answered) = catch_up_or_forward(api, request, route).await
     {
-        let cannot_catch_up = api.consensus.has_left_cluster()
-            || api.consensus.is_lagging()
-            || api.consensus.leader_if_local_disk_is_faulty().is_some();
-        // The leader must not mistake a request from another datacenter for a local one.
-        let forwarded = if cannot_catch_up && !request.is_remote_origin {
-            Box::pin(api.forward_to_leader(request)).await
-        } else {
-            None
-        };
-        return forwarded.unwrap_or(Err(error.into()));
+        return answered;
     }
     let index = api.store.read(|state| state.index);
     resolve_token_on_server(api, request, route).await?;
@@ -264,15 +255,43 @@ async fn dispatch_server_route(
     }
 }
 
+/// Waits until this server has the current state. Returns the response if it cannot get that state soon.
+async fn catch_up_or_forward(api: &ServerApi, request: &Request, route: &Route) -> Option<Result<Response, ApiError>> {
+    let error = loop {
+        let server = api.server();
+        tokio::select! {
+            biased;
+            caught_up = server.barrier() => break caught_up.err()?,
+            () = api.consensus.wait_until_lagging(), if can_leader_serve(api, request, route) => {}
+        }
+        if let Some(answered) = Box::pin(api.forward_to_leader(request)).await {
+            return Some(answered);
+        }
+    };
+    let cannot_catch_up = api.consensus.has_left_cluster()
+        || api.consensus.is_lagging()
+        || api.consensus.leader_if_local_disk_is_faulty().is_some();
+    // The leader must not mistake a request from another datacenter for a local one.
+    let forwarded = if cannot_catch_up && !request.is_remote_origin {
+        Box::pin(api.forward_to_leader(request)).await
+    } else {
+        None
+    };
+    forwarded.or(Some(Err(error.into())))
+}
+
 /// Lets the leader serve a request that needs the current state, while a slow link keeps this server behind.
 async fn forward_if_lagging(api: &ServerApi, request: &Request, route: &Route) -> Option<Result<Response, ApiError>> {
-    let needs_leader = api.consensus.is_lagging()
-        && !request.is_remote_origin
+    let needs_leader = api.consensus.is_lagging() && can_leader_serve(api, request, route);
+    if needs_leader { Box::pin(api.forward_to_leader(request)).await } else { None }
+}
+
+fn can_leader_serve(api: &ServerApi, request: &Request, route: &Route) -> bool {
+    !request.is_remote_origin
         && !is_delegated_token(request.authorizer.token())
         && !request.has_parameter("stale")
         && !route.pattern.starts_with("/v1/status/")
-        && remote_datacenter(api, request).is_none();
-    if needs_leader { Box::pin(api.forward_to_leader(request)).await } else { None }
+        && remote_datacenter(api, request).is_none()
 }
 
 async fn serve_with_resolved_token(
