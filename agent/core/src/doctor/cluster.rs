@@ -109,14 +109,15 @@ pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>
 }
 
 pub(super) fn check_rpc(facts: &Facts, findings: &mut Findings<'_>) {
-    for ServerProbeResult { address, status, .. } in &facts.servers {
+    for server @ ServerProbeResult { address, status, .. } in &facts.servers {
         if let Err(cause) = status {
+            let fault = find_fault(facts, server).map(|(fault, _)| format!(". The leader reports: {fault}."));
             let remedy = format!(
                 "Check that the server is running and that TCP port {} is open. Both agents also need matching \
                  TLS settings and correct clocks.",
                 address.port()
             );
-            findings.add(Warning, format!("Server {address} does not respond to RPC: {cause}"), remedy);
+            findings.add(Warning, format!("Server {address} does not respond to RPC: {cause}{}", fault.unwrap_or_default()), remedy);
         }
     }
 }

@@ -251,3 +251,13 @@ fn work_that_depends_on_one_of_several_servers_is_reported() {
         );
     }
 }
+
+#[test]
+fn the_cause_of_stuck_replication_is_reported_even_if_the_server_does_not_respond() {
+    let report = expect_problems(&[("failure-tolerance", Warning), ("rpc", Warning)], |facts| {
+        facts.servers[2].status = Err("timed out".to_owned());
+        let address = facts.servers[2].address;
+        server_status_mut(facts, 0).unhealthy.insert(address, "replication is stuck".to_owned());
+    });
+    assert!(format!("{report:?}").contains("timed out. The leader reports: replication is stuck."));
+}
