@@ -8,6 +8,9 @@ use lictor_plugin::{Context, Outcome, Password, Result, Thresholds, bail, ensure
 use serde::Deserialize;
 use serde_json::Value;
 
+/// The maximum size of a response body, before and after decompression.
+const BODY_BYTES_MAX: usize = 1 << 20;
+
 #[derive(Deserialize)]
 struct Config {
     url: String,
@@ -55,20 +58,33 @@ fn run(config: Config) -> Result<Outcome> {
     let (request, url) = (build_request(&config)?, http::display_url(&config.url));
     let charset = config.charset.as_deref().map(Charset::from_label).transpose()?;
     let evaluates_redirect = config.disable_redirects || (300..400).contains(&config.status);
-    let answer = if evaluates_redirect { request.send()? } else { request.send_following_redirects()? };
+    let request = request.body_max(BODY_BYTES_MAX).keep_compressed();
+    let mut answer = if evaluates_redirect { request.send()? } else { request.send_following_redirects()? };
+    let decompressed = answer.decompress(BODY_BYTES_MAX);
     if answer.status != config.status {
         // An error page can echo the `Authorization` header, whose encoded password the agent cannot redact.
         let has_credentials = config.username.is_some() || url != config.url;
-        ensure!(!has_credentials, "{url} answered {}, not {}", answer.status, config.status);
+        ensure!(!has_credentials && decompressed.is_ok(), "{url} answered {}, not {}", answer.status, config.status);
         bail!("{url} answered {}, not {}: {}", answer.status, config.status, truncate_for_display(&answer.text()));
     }
     let Some(pointer) = &config.pointer else {
         return Ok(Outcome::passing(format!("{url} answered {}", answer.status)));
     };
+    decompressed.with_context(|| format!("could not read the response from {url}"))?;
     // Strip trailing NUL bytes, because some devices send the terminator of a C string.
-    let document: Value = serde_json::from_str(answer.decode(charset)?.trim_end_matches('\0'))
-        .with_context(|| format!("the response from {url} is not valid JSON"))?;
+    let parse = |text: String| serde_json::from_str::<Value>(text.trim_end_matches('\0'));
+    let document = match answer.decode(charset) {
+        Ok(text) => parse(text).with_context(|| format!("the response from {url} is not valid JSON"))?,
+        Err(error) if charset.is_some() => return Err(error),
+        Err(error) => parse(answer.text()).ok().filter(|it| is_decidable(&config, it.pointer(pointer))).ok_or(error)?,
+    };
     check_json_value(&config, pointer, &document)
+}
+
+/// Whether the characters that could not be decoded have no influence on the check's status.
+fn is_decidable(config: &Config, value: Option<&Value>) -> bool {
+    let compares_ascii = config.equals.iter().chain(&config.not_equals).all(|other| other.to_string().is_ascii());
+    value.is_some_and(|value| compares_ascii || !value.to_string().contains(char::REPLACEMENT_CHARACTER))
 }
 
 fn build_request(config: &Config) -> Result<http::Request> {

@@ -10,6 +10,7 @@ use lictor_plugin::{Channel, Context, Result, ensure, tls};
 use rquickjs::Object;
 
 use crate::call::{Argument, Call, DEFAULT_TIMEOUT, READ_BYTES_MAX, define_function};
+use crate::legibility;
 
 /// The silence that ends a response without a terminator. It equals three characters at 300 baud.
 const DEFAULT_IDLE: Duration = Duration::from_millis(100);
@@ -38,8 +39,11 @@ impl Endpoint {
 
     pub fn decode(&self, bytes: &[u8]) -> Result<String> {
         let text = match self.charset {
-            Some(charset) => charset.decode(bytes),
-            None => text::decode(skip_telnet_options(bytes)),
+            Some(charset) => charset.decode(bytes).and_then(legibility::record),
+            None => {
+                let bytes = skip_telnet_options(bytes);
+                legibility::or_replace(text::decode(bytes), bytes)
+            }
         };
         text.with_context(|| format!("could not decode the response from {}", self.address))
     }

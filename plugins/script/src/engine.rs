@@ -9,7 +9,7 @@ use rquickjs::promise::PromiseState;
 use rquickjs::{Coerced, Context, Ctx, Module, Persistent, Runtime, Value};
 
 use crate::report::SharedReport;
-use crate::{host, http, locale, report, sockets, timers, web};
+use crate::{host, http, legibility, locale, report, sockets, timers, web};
 
 /// The name of the script in stack traces.
 const MODULE_NAME: &str = "check.js";
@@ -41,6 +41,7 @@ pub fn format_problem(Problem { message, line }: Problem) -> String {
 /// Runs a script. If the script fails, the check becomes critical, but keeps the lines and metrics that the script
 /// reported before the error.
 pub fn run(source: &str, settings: &serde_json::Value) -> Result<Outcome> {
+    legibility::start(&format!("{source}{settings}"))?;
     let (context, report) = (start_interpreter()?, SharedReport::default());
     let rejections = track_rejections(context.runtime());
     context.with(|js| {

@@ -7,6 +7,7 @@ use rquickjs::{Object, Value};
 use serde_json::value::RawValue;
 
 use crate::call::{Call, READ_BYTES_MAX, define_function, define_namespace};
+use crate::legibility;
 
 /// How far in the future a file's time may be, because the clock of a file server differs a little.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
@@ -20,11 +21,13 @@ const LOG_FUNCTIONS: [(&str, LogFunction); 5] =
 pub fn define_functions(globals: &Object<'_>) -> Result<()> {
     let namespace = define_namespace(globals, "files")?;
     let path = |call: &Call<'_>| call.argument(0, "the path").text();
-    define_function(&namespace, "read", move |call| Ok(files::read_to_string(path(call)?, READ_BYTES_MAX as u64)?))?;
+    define_function(&namespace, "read", move |call| {
+        legibility::record(files::read_to_string(path(call)?, READ_BYTES_MAX as u64)?)
+    })?;
     define_function(&namespace, "list", move |call| Ok(files::list(path(call)?)?))?;
     define_function(&namespace, "age", move |call| file_age_seconds(&path(call)?))?;
 
-    define_function(globals, "env", read_environment_variable)?;
+    define_function(globals, "env", |call| legibility::record(read_environment_variable(call)?))?;
 
     let namespace = define_namespace(globals, "state")?;
     define_function(&namespace, "load", load_state)?;

@@ -134,7 +134,8 @@ impl Options {
     fn send(self) -> Result<Page> {
         let Options { method, url, headers, body, timeout, follows_redirects, username, password, auth, charset } =
             self;
-        let request = Request::new(&method, &url).body(body).timeout(timeout).body_max(READ_BYTES_MAX);
+        let request =
+            Request::new(&method, &url).body(body).timeout(timeout).body_max(READ_BYTES_MAX).keep_compressed();
         let request =
             headers.iter().fold(request.auth_scheme(auth), |request, (name, value)| request.header(name, value));
         let request = match (username, password) {
@@ -148,10 +149,15 @@ impl Options {
         };
         // Redact the URL in the error by searching for the exact URL string. `redact_urls` could miss the URL or a part
         // of it, because the URL may contain spaces or lack a scheme.
-        let (response, target) =
+        let (mut response, target) =
             result.map_err(|error| anyhow!(explain(&error).replacen(&url, &redact_url(&url), 1)))?;
+        // As in browsers, the headers describe the response as it was sent.
+        let headers = response.headers.clone();
+        let body_error = response.decompress(READ_BYTES_MAX).err();
+        response.headers = headers;
         Ok(Page {
             response,
+            body_error,
             charset,
             is_redirected: target.is_some(),
             url: target.unwrap_or_else(|| display_url(&url)),

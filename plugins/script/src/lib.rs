@@ -9,6 +9,7 @@ mod connection;
 mod engine;
 mod host;
 mod http;
+mod legibility;
 mod locale;
 mod redact;
 mod report;

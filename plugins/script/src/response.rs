@@ -5,25 +5,28 @@ use std::rc::Rc;
 
 use lictor_plugin::http::Response;
 use lictor_plugin::text::Charset;
-use lictor_plugin::{Result, anyhow};
+use lictor_plugin::{Error, Result, anyhow};
 use rquickjs::function::Constructor;
 use rquickjs::{ArrayBuffer, Ctx, IntoJs, Object, Value};
 
 use crate::call::{Call, define_function};
+use crate::legibility;
 use crate::web::define_lazy;
 
 type BodyReader = for<'js> fn(&Call<'js>, &Page) -> Result<Value<'js>>;
 
 const BODY_READERS: [(&str, BodyReader); 4] = [
-    ("text", |call, page| Ok(page.response.decode(page.charset)?.into_js(&call.js)?)),
-    ("json", |call, page| parse_json(&call.js, &page.response.decode(page.charset)?)),
-    ("bytes", |call, page| Ok(call.create_byte_array(&page.response.body)?.into_value())),
-    ("arrayBuffer", |call, page| Ok(ArrayBuffer::new_copy(call.js.clone(), &page.response.body)?.into_value())),
+    ("text", |call, page| Ok(page.text()?.into_js(&call.js)?)),
+    ("json", |call, page| parse_json(&call.js, &page.text()?)),
+    ("bytes", |call, page| Ok(call.create_byte_array(page.body()?)?.into_value())),
+    ("arrayBuffer", |call, page| Ok(ArrayBuffer::new_copy(call.js.clone(), page.body()?)?.into_value())),
 ];
 
 /// A response and its origin.
 pub struct Page {
     pub response: Response,
+    /// Why the body cannot be decompressed. This fails only a script that reads the body.
+    pub body_error: Option<Error>,
     pub url: String,
     pub is_redirected: bool,
     /// The encoding that the script has chosen.
@@ -56,6 +59,18 @@ impl Page {
             Ok(js.globals().get::<_, Constructor<'_>>("Headers")?.construct((page.headers(),))?)
         })?;
         Ok(object)
+    }
+
+    fn body(&self) -> Result<&[u8]> {
+        self.body_error.as_ref().map_or(Ok(&self.response.body), |error| Err(anyhow!("{error}")))
+    }
+
+    fn text(&self) -> Result<String> {
+        let body = self.body()?;
+        match self.charset {
+            Some(_) => legibility::record(self.response.decode(self.charset)?),
+            None => legibility::or_replace(self.response.decode(None), body),
+        }
     }
 
     fn status_object<'js>(&self, js: &Ctx<'js>) -> Result<Object<'js>> {

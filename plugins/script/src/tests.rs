@@ -211,10 +211,18 @@ fn hashes_match_their_test_vectors() {
 }
 
 #[test]
+fn a_locale_and_its_format_options_fall_back_to_the_default() {
+    assert_outputs(&[
+        ("passing((1234).toLocaleString('de-DE'), (1.5).toLocaleString(['fr'], {useGrouping: false}))", "1234 1.5"),
+        ("passing(new Date(9e8).toLocaleDateString('de', {timeZone: 'UTC', year: 'numeric'}).slice(-4))", "1970"),
+        ("passing('ä'.toLocaleUpperCase('de'), 'a'.localeCompare('b', 'de', {numeric: false}))", "Ä -1"),
+    ]);
+}
+
+#[test]
 fn an_unsupported_option_is_an_error() {
     assert_errors(&[
         ("new Date().toLocaleString('de', {timeZone: 'CET'})", "line 1: toLocaleString(): the option timeZone"),
-        ("(1.5).toLocaleString('de')", "line 1: toLocaleString(): a locale is not supported"),
         ("'a'.localeCompare('b', undefined, {numeric: true})", "line 1: localeCompare(): the option numeric"),
         ("passing()\nfetch('http://a/', {agent: 1})", "line 2: fetch(): options.agent is unknown"),
         ("if (!fetch('http://a/', {agent: 1}).status) passing()", "line 1: TypeError: this value is a promise"),

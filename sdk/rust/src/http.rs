@@ -60,6 +60,14 @@ impl Response {
         self.decode(None).unwrap_or_else(|_| String::from_utf8_lossy(body).into_owned())
     }
 
+    /// Decompresses the body after [`Request::keep_compressed`], and removes `Content-Encoding` and `Content-Length`.
+    ///
+    /// # Errors
+    /// The compression is unsupported, the data is corrupt, or the result is longer than `bytes_max`.
+    pub fn decompress(&mut self, bytes_max: usize) -> Result<()> {
+        compression::decompress(self, bytes_max)
+    }
+
     fn header_values(&self, name: &str) -> impl Iterator<Item = Cow<'_, str>> {
         self.headers.iter().filter(move |(found, _)| found == name).map(|(_, value)| String::from_utf8_lossy(value))
     }
@@ -84,6 +92,7 @@ pub struct Request {
     timeout: Duration,
     body_max: usize,
     needs_body: bool,
+    keeps_compressed: bool,
     credentials: Option<Credentials>,
     auth_scheme: AuthScheme,
 }
@@ -110,6 +119,7 @@ impl Request {
             timeout: Duration::from_secs(10),
             body_max: 1 << 20,
             needs_body: true,
+            keeps_compressed: false,
             credentials,
             auth_scheme: AuthScheme::Auto,
         }
@@ -159,6 +169,13 @@ impl Request {
     #[must_use]
     pub fn status_only(mut self) -> Request {
         self.needs_body = false;
+        self
+    }
+
+    /// Leaves the response as the server sent it. Call [`Response::decompress`] before you read its body.
+    #[must_use]
+    pub fn keep_compressed(mut self) -> Request {
+        self.keeps_compressed = true;
         self
     }
 
@@ -218,7 +235,10 @@ impl Request {
     }
 
     fn decompress(&self, mut response: Response) -> Result<Response> {
-        match compression::decompress(&mut response, self.body_max) {
+        if self.keeps_compressed {
+            return Ok(response);
+        }
+        match response.decompress(self.body_max) {
             Ok(()) => Ok(response),
             Err(error) if self.needs_body => Err(error),
             Err(_) => Ok(Response { body: Vec::new(), ..response }),

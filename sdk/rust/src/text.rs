@@ -1,7 +1,7 @@
 //! Decodes the text that a device sends. A check that searches wrongly decoded text for a fault would pass, so bytes
 //! that cannot be decoded are an error. Errors never quote the text, because it may contain a secret.
 
-use encoding_rs::{Encoding, UTF_16BE, UTF_16LE, WINDOWS_1252};
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
 use crate::{Context, Result, ensure};
 
@@ -40,6 +40,14 @@ impl Charset {
         Ok(text.into_owned())
     }
 
+    /// Like [`Charset::decode`], but tolerates stray bytes in UTF-8, such as the firmware's degree sign.
+    pub(crate) fn decode_declared(self, bytes: &[u8]) -> Result<String> {
+        self.decode(bytes).or_else(|error| match self.0 == UTF_8 && has_only_stray_bytes(bytes) {
+            true => Ok(decode_mixed(bytes).trim_start_matches('\u{feff}').to_owned()),
+            false => Err(error),
+        })
+    }
+
     /// Like [`Charset::decode`], but replaces invalid bytes with U+FFFD.
     pub fn decode_lossy(self, bytes: &[u8]) -> String {
         self.0.decode_with_bom_removal(bytes).0.into_owned()
@@ -53,18 +61,55 @@ impl Charset {
 /// The bytes look like binary data or like another alphabet.
 pub fn decode(bytes: &[u8]) -> Result<String> {
     if let Some((encoding, _)) = Encoding::for_bom(bytes) {
-        return Charset(encoding).decode(bytes);
+        return Charset(encoding).decode_declared(bytes);
     }
     if let Ok(text) = str::from_utf8(bytes) {
         return Ok(text.to_owned());
     }
     ensure!(is_western_text(bytes), "the text is neither UTF-8 nor Latin-1: set charset to the device's encoding");
+    Ok(decode_mixed(bytes))
+}
+
+/// Whether the bytes are text in some superset of ASCII, rather than binary or compressed data. Even if their encoding
+/// is unknown, a search for an ASCII word is then reliable.
+pub fn extends_ascii(bytes: &[u8]) -> bool {
+    let bytes = without_terminator(bytes);
+    // One in nine bytes of compressed data is a control character.
+    let controls = bytes.iter().filter(|byte| is_control(byte)).count();
+    let has_word = bytes.windows(2).any(|pair| pair.iter().all(u8::is_ascii_alphanumeric));
+    has_word && !has_binary_data(bytes) && controls <= bytes.len() / 64
+}
+
+/// Whether the bytes are UTF-8 without control characters.
+pub(crate) fn is_printable(bytes: &[u8]) -> bool {
+    str::from_utf8(bytes).is_ok() && !without_terminator(bytes).iter().any(is_control)
+}
+
+fn is_control(byte: &u8) -> bool {
+    byte.is_ascii_control() && !byte.is_ascii_whitespace()
+}
+
+/// Whether each invalid sequence stands alone, and cannot be a letter of a word in another encoding.
+fn has_only_stray_bytes(bytes: &[u8]) -> bool {
+    let may_be_letter = |character: char| character.is_alphabetic() || !character.is_ascii();
+    let following = bytes.utf8_chunks().skip(1).map(|chunk| chunk.valid()).chain([" "]);
+    extends_ascii(bytes)
+        && bytes.utf8_chunks().zip(following).all(|(chunk, next)| match chunk.invalid() {
+            _ if !next.starts_with(|character: char| character.is_ascii()) => false,
+            // The no-break space, and the signs for degree and micro.
+            [] | [0xa0 | 0xb0 | 0xb5] => true,
+            _ => !chunk.valid().ends_with(may_be_letter) && !next.starts_with(may_be_letter),
+        })
+}
+
+/// Decodes UTF-8, and any other bytes as Windows-1252.
+fn decode_mixed(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
         text.push_str(&Charset(WINDOWS_1252).decode_lossy(chunk.invalid()));
     }
-    Ok(text)
+    text
 }
 
 /// Recognizes a document's encoding by its byte order mark, or by the zero bytes of UTF-16.
@@ -76,17 +121,25 @@ pub(crate) fn detect_unicode(bytes: &[u8]) -> Option<Charset> {
     }
 }
 
-fn is_western_text(mut bytes: &[u8]) -> bool {
-    // Some devices send the terminator of a C string.
+/// Some devices send the terminator of a C string.
+fn without_terminator(mut bytes: &[u8]) -> &[u8] {
     while let [rest @ .., 0] = bytes {
         bytes = rest;
     }
-    // Serial protocols and terminals use the other control characters. Windows-1252 leaves five bytes unassigned.
-    let has_binary_data = bytes.iter().any(|byte| matches!(byte, 0 | 0x1f));
+    bytes
+}
+
+/// Serial protocols and terminals use the other control characters.
+fn has_binary_data(bytes: &[u8]) -> bool {
+    without_terminator(bytes).iter().any(|byte| matches!(byte, 0 | 0x1f))
+}
+
+fn is_western_text(bytes: &[u8]) -> bool {
+    // Windows-1252 leaves five bytes unassigned.
     let is_letter = |byte: &u8| !matches!(byte, 0x81 | 0x8d | 0x8f | 0x90 | 0x9d);
     let is_western = |run: &[u8]| {
         const NO_BREAK_SPACE: u8 = 0xa0;
         run.iter().all(is_letter) && run.iter().filter(|byte| **byte != NO_BREAK_SPACE).count() <= ADJACENT_ACCENTS_MAX
     };
-    !has_binary_data && bytes.split(u8::is_ascii).all(|run| str::from_utf8(run).is_ok() || is_western(run))
+    !has_binary_data(bytes) && bytes.split(u8::is_ascii).all(|run| str::from_utf8(run).is_ok() || is_western(run))
 }

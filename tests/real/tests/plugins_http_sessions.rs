@@ -30,11 +30,44 @@ fn a_page_that_cannot_be_decoded_is_critical() {
     let compressed = gzip(b"\"fine\"");
     assert_pages_are_critical(&[
         ("a.utf8", b"\"St\xf6rung\"", "not valid UTF-8: set charset"),
-        ("a.br", b"\"fine\"", "only gzip and deflate"),
+        ("a.br", b"\x8b\x02\x80\"fine\"\x03", "only gzip and deflate"),
         ("cut.gz", &compressed[..compressed.len() - 9], "corrupt or incomplete"),
         ("large.gz", &gzip(&vec![b' '; 20 << 20]), "after decompression"),
         ("undeclared", &compressed, "neither UTF-8 nor Latin-1"),
     ]);
+}
+
+#[test]
+fn a_flaw_that_cannot_hide_a_fault_does_not_fail_a_check() {
+    let pages: [(&str, &[u8]); 6] = [
+        ("degrees.utf8", b"[\"OK\", \"4\xb0C\"]"),
+        ("name.utf8", b"[\"OK\", \"K\xfcche\"]"),
+        ("cyrillic", b"[\"OK\", \"\xea\xe0\xf1\xf1\xe0\"]"),
+        ("plain.gz", b"[\"OK\"]"),
+        ("degrees.gz", b"[\"OK\", \"4\xb0C\"]"),
+        ("plain.br", b"[\"OK\"]"),
+    ];
+    let device = start_web_device(&pages);
+    for (name, _) in pages {
+        let (servers, url) = ([device.address], format!("http://{}/{name}", device.address));
+        assert_script(&servers, &format!("passing(http.get('{url}').text())"), "OK");
+        let config = json!({"url": url, "pointer": "/0", "not_equals": "Störung"});
+        assert_run("http-json", &servers, &config, "passing", "OK");
+    }
+}
+
+#[test]
+fn an_unreadable_body_fails_only_a_check_that_reads_it() {
+    let compressed = gzip(&b"ALARM".repeat(9));
+    let device = start_web_device(&[("a.gz", &compressed), ("a.br", &compressed), ("a.utf8", &compressed)]);
+    let servers = [device.address];
+    assert_script(&servers, "passing(http.get(config.url + '/a.gz').headers['content-encoding'])", "gzip");
+    for url in ["a.br", "a.utf8"].map(|name| format!("http://{}/{name}", device.address)) {
+        assert_run("http-json", &servers, &json!({"url": url}), "passing", "answered 200");
+        assert_script(&servers, &format!("passing(http.get('{url}').status)"), "200");
+        let source = format!("if (!http.get('{url}').text().includes('ALARM')) passing()");
+        assert_run("script", &servers, &json!({"source": source}), "critical", "the response");
+    }
 }
 
 #[test]

@@ -8,17 +8,22 @@ const PRESCAN_BYTES: usize = 4096;
 
 pub(super) fn decode(content_type: &str, body: &[u8]) -> Result<String> {
     if let Some(charset) = text::detect_unicode(body) {
-        return charset.decode(body);
+        return charset.decode_declared(body);
     }
     match (declared(content_type, body), str::from_utf8(body)) {
         (None, _) => text::decode(body),
-        // Servers often label UTF-8 with their default, ISO-8859-1. Text with accents in a single-byte encoding is
-        // almost never valid UTF-8.
-        (Some(Ok(charset)), Ok(text)) if charset.0.is_single_byte() => Ok(text.to_owned()),
+        (Some(Ok(charset)), Ok(text)) if is_mislabeled(text, charset) => Ok(text.to_owned()),
         // Labels such as `utf8mb4` and `none` are harmless. Zero bytes and escapes indicate UTF-32 and ISO 2022.
         (Some(Err(_)), Ok(text)) if !text.contains(['\0', '\x1b', '\x0e']) => Ok(text.to_owned()),
-        (Some(charset), _) => charset?.decode(body),
+        (Some(charset), _) => charset?.decode_declared(body),
     }
+}
+
+/// Whether valid UTF-8 overrides the declared `charset`, which often is only the server's default. Other encodings
+/// almost never yield valid UTF-8, except for short East Asian words that look like two-byte sequences.
+fn is_mislabeled(text: &str, charset: Charset) -> bool {
+    let is_certain = || text.chars().all(|it| it.len_utf8() != 2) || charset.decode(text.as_bytes()).is_err();
+    charset.0.is_single_byte() || text::is_printable(text.as_bytes()) && is_certain()
 }
 
 fn declared(content_type: &str, body: &[u8]) -> Option<Result<Charset>> {
@@ -59,7 +64,13 @@ mod tests {
 
     #[test]
     fn a_body_is_decoded_in_its_own_encoding() {
-        let cases: [(&str, &[u8], &str); 12] = [
+        let cases: [(&str, &[u8], &str); 18] = [
+            ("text/html; charset=utf-8", b"St\xc3\xb6rung 4\xb0C", "Störung 4°C"),
+            ("text/html; charset=utf-8", b"name=\xff state=OK", "state=OK"),
+            ("", b"\xef\xbb\xbfair=4\xb0C", "air=4°C"),
+            ("text/plain; charset=utf-16", b"state=OK", "state=OK"),
+            ("text/plain; charset=gb2312", "故障".as_bytes(), "故障"),
+            ("text/plain; charset=gb2312", b"\xcd\xa3\xd6\xb9", "停止"),
             ("text/plain; Charset=\"ISO-8859-1\"", b"St\xf6rung", "Störung"),
             ("text/plain; charset=iso-8859-1", "Störung".as_bytes(), "Störung"),
             ("text/plain; charset=utf8mb4", "Störung".as_bytes(), "Störung"),
@@ -81,7 +92,10 @@ mod tests {
 
     #[test]
     fn a_body_that_cannot_be_decoded_is_an_error() {
-        let cases: [(&str, &[u8]); 5] = [
+        let cases: [(&str, &[u8]); 8] = [
+            ("text/plain; charset=utf-8", b"alarm=\xe4\xe0"),
+            ("text/plain; charset=utf-8", b"state=\xb9\xca\xd5\xcf"),
+            ("text/plain; charset=utf-8", b"\x1f\x8b\x08\0ab"),
             ("text/plain; charset=utf-8", b"St\xf6rung"),
             ("text/plain; charset=cp437", b"St\x94rung"),
             ("text/plain; charset=utf-32", b"A\0\0\0"),

@@ -5,7 +5,7 @@ use std::io::Read;
 use flate2::bufread::{DeflateDecoder, GzDecoder, ZlibDecoder};
 
 use super::Response;
-use crate::{Context, Result, bail, ensure};
+use crate::{Context, Result, bail, ensure, text};
 
 /// The maximum number of encodings of one body.
 const ENCODINGS_MAX: usize = 3;
@@ -21,10 +21,23 @@ pub(super) fn decompress(response: &mut Response, bytes_max: usize) -> Result<()
     }
     ensure!(encodings.len() <= ENCODINGS_MAX, "the response is compressed more than {ENCODINGS_MAX} times");
     for encoding in encodings {
-        response.body = decode(encoding, &response.body, bytes_max)?;
+        match decode(encoding, &response.body, bytes_max) {
+            Err(_) if is_mislabeled(encoding, &response.body) => {}
+            body => response.body = body?,
+        }
     }
     response.headers.retain(|(name, _)| name != "content-encoding" && name != "content-length");
     Ok(())
+}
+
+/// Whether a body that `encoding` does not decode is plain text. Only gzip has a signature, so other labels need more
+/// evidence.
+fn is_mislabeled(encoding: &str, body: &[u8]) -> bool {
+    match encoding {
+        "base64" => false,
+        "gzip" | "x-gzip" => text::is_printable(body) || text::extends_ascii(body),
+        _ => text::is_printable(body),
+    }
 }
 
 fn decode(encoding: &str, mut input: &[u8], bytes_max: usize) -> Result<Vec<u8>> {
