@@ -8,6 +8,7 @@ use minijinja::machinery::{self, CodeGenerator, Instruction, Instructions};
 use minijinja::{AutoEscape, Environment, Value};
 
 use crate::error::Result;
+use crate::filters::missing;
 use crate::python::containers::MUTATING_METHODS;
 use crate::source::Source;
 
@@ -101,6 +102,7 @@ fn replace<'a>(instruction: Instruction<'a>, position: u32, old: &Instructions, 
         Lte => vec![operator("<=", 2)],
         Gt => vec![operator(">", 2)],
         Gte => vec![operator(">=", 2)],
+        Lookup(name) if missing::needs_definition(old, position, name) => vec![instruction, operator("mandatory", 1)],
         StoreLocal(_) if mutates => vec![operator("=", 1), instruction],
         SetAttr(_) if mutates => vec![Swap, operator("=", 1), Swap, instruction],
         // As in Ansible, `a.b.c | default(1)` works without `a`. Where possible, minijinja still performs the access,

@@ -58,6 +58,21 @@ fn an_undefined_value_is_an_error_that_names_it() {
 }
 
 #[test]
+fn only_the_default_dialect_accepts_missing_entries_and_any_boolean() {
+    for (template, expected) in [
+        ("{{ secret | bool }} {{ pin | bool }} {{ [0] | bool }} {{ 'Off ' | bool }}", "True True True False"),
+        ("{{ rules.gone | tojson }} {{ {'a': [rules[secret], 1 if false]} | tojson }}", r#"null {"a": [null, null]}"#),
+        ("{{ [rules, {}] | map(attribute='all') | join(',') }}", "2,"),
+        ("<{{ rules.gone | join }}{{ rules['gone'] | e }}{{ '%s' | format(rules.gone) }}>", "<>"),
+        ("{% set own = rules.gone %}{{ own | tojson }} {{ gone | default(pin | tojson) }}", "null 4711"),
+        ("{{ none > pin }} {{ pin >= none }}", "False True"),
+    ] {
+        assert_eq!(render("", template), expected);
+        assert_ne!(render(r#""dialect": "jinja2","#, template), expected);
+    }
+}
+
+#[test]
 fn errors_name_the_line_and_no_value() {
     for (template, part) in [
         ("{{ pin / 0 }}", "division by zero"),
@@ -66,7 +81,6 @@ fn errors_name_the_line_and_no_value() {
         ("{{ secret > pin }}", "cannot compare"),
         ("{{ secret % 2 }}", "placeholder"),
         ("{{ secret | int }}", "not a number"),
-        ("{{ secret | bool }}", "not a boolean"),
         ("{{ rules[secret] }}", "undefined"),
         ("{{ [secret, gone] }}", "undefined"),
         ("{{ rules | map(secret) }}", "unknown"),

@@ -4,6 +4,7 @@ use minijinja::value::{Kwargs, Rest, StringInput, ValueOrKwargs};
 use minijinja::{AutoEscape, State, Value, filters};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
+use super::missing;
 use crate::arguments::{Arguments, Function};
 use crate::config::Dialect;
 use crate::error::Result;
@@ -53,8 +54,8 @@ pub fn map(state: &mut State, input: Value, values: Rest<ValueOrKwargs>) -> Resu
 }
 
 /// minijinja's `format` prints undefined arguments as empty strings.
-pub fn format(state: &mut State, values: Rest<ValueOrKwargs>) -> Result {
-    let values = values.into_values();
+pub fn format(state: &mut State, dialect: Dialect, values: &[Value]) -> Result {
+    let values = values.iter().map(|it| missing::fill(dialect, "format", it)).collect::<Result<Vec<_>>>()?;
     values.iter().try_for_each(|value| python::require_defined(state, value))?;
     Value::from_function(filters::format).call(state, &values)
 }

@@ -3,6 +3,7 @@
 mod collections;
 mod jinja;
 mod json;
+pub mod missing;
 mod predicates;
 mod regex;
 mod scalars;
@@ -17,7 +18,8 @@ use crate::config::Dialect;
 pub fn register(environment: &mut Environment, dialect: Dialect) {
     let bind = |function: &'static arguments::Function| {
         move |state: &mut State, input: &Value, values: Rest<ValueOrKwargs>| {
-            arguments::call(function, state, dialect, input, &values.into_values())
+            let input = missing::fill(dialect, function.0, input)?;
+            arguments::call(function, state, dialect, &input, &values.into_values())
         }
     };
     let filters =
@@ -29,5 +31,7 @@ pub fn register(environment: &mut Environment, dialect: Dialect) {
         environment.add_test(test.0, bind(test));
     }
     environment.add_filter("map", jinja::map);
-    environment.add_filter("format", jinja::format);
+    environment.add_filter("format", move |state: &mut State, values: Rest<ValueOrKwargs>| {
+        jinja::format(state, dialect, &values.into_values())
+    });
 }

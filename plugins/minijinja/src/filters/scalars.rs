@@ -40,12 +40,12 @@ pub const FILTERS: &[Function] = &[
 fn boolean(_: &mut State, call: &Arguments) -> Result {
     let word = call.input.as_str().unwrap_or_default().to_ascii_lowercase();
     let is_true = ["yes", "on", "true", "1"].contains(&&*word) || [true.into(), 1.into()].contains(call.input);
-    let is_false = ["no", "off", "false", "0"].contains(&&*word) || !call.input.is_true();
+    let is_false = ["no", "off", "false", "0"].contains(&word.trim()) || !call.input.is_true();
     match call.dialect {
         Dialect::Ansible if call.input.is_none() => Ok(().into()),
-        // Such a value is false in Ansible and true in minijinja.
-        Dialect::Lictor if !is_true && !is_false => Err(call.error("the value is not a boolean: use `is truthy`")),
-        Dialect::Ansible | Dialect::Jinja2 | Dialect::Lictor => Ok(is_true.into()),
+        // Any other value is false in Ansible and true in minijinja.
+        Dialect::Lictor => Ok((!is_false).into()),
+        Dialect::Ansible | Dialect::Jinja2 => Ok(is_true.into()),
     }
 }
 

@@ -20,7 +20,7 @@ pub type Map = IndexMap<Value, Value>;
 const DEPTH_MAX: usize = 128;
 
 pub fn register(environment: &mut Environment, dialect: Dialect) {
-    operators::register(environment);
+    operators::register(environment, dialect);
     environment.set_unknown_method_callback(move |state, input, name, values| {
         call_method(state, dialect, input, name, values)
     });

@@ -8,6 +8,7 @@ use minijinja::value::ValueKind;
 use minijinja::{AutoEscape, Environment, State, Value};
 
 use super::{as_float, containers, is_list, items, print, require_defined};
+use crate::config::Dialect;
 use crate::error::{Result, invalid};
 
 type Operator = fn(&State, &Value, &Value) -> Result;
@@ -21,11 +22,15 @@ const OPERATORS: [(&str, Operator); 6] = [
     (">=", |_, left, right| Ok(compare(left, right)?.is_ge().into())),
 ];
 
-pub fn register(environment: &mut Environment) {
+pub fn register(environment: &mut Environment, dialect: Dialect) {
     for (name, operator) in OPERATORS {
         environment.add_filter(name, move |state: &State, left: &Value, right: &Value| {
             require_defined(state, left)?;
             require_defined(state, right)?;
+            // In minijinja, `none` is less than any other value.
+            if dialect == Dialect::Lictor && name.starts_with(['<', '>']) && left.is_none() != right.is_none() {
+                return operator(state, &right.is_none().into(), &left.is_none().into());
+            }
             operator(state, left, right)
         });
     }
