@@ -1,34 +1,25 @@
-//! Hides the parts of a renderer's error or of a script that may be secret, and keeps the rest readable.
+//! Hides the parts of a renderer's error that may be secret, and keeps the rest readable.
 
 use std::collections::BTreeSet;
 
-use super::{HIDDEN, is_credential_name};
+use super::HIDDEN;
 
 /// Shorter words are ordinary text, unless they are numbers.
 const SECRET_WORD_BYTES_MIN: usize = 4;
-
-/// Words that indicate a credential in addition to those of [`is_credential_name`].
-const CREDENTIAL_WORDS: [&str; 12] =
-    ["accounts", "basic", "bearer", "btoa", "digest", "dsn", "hmac", "login", "pin", "psk", "users", "webhook"];
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|character: char| !character.is_alphanumeric()).filter(|word| !word.is_empty())
 }
 
-/// Whether a name or a line of code has a word that indicates a credential.
-pub fn mentions_credential(text: &str) -> bool {
-    words(text).any(|word| is_credential_name(word) || CREDENTIAL_WORDS.contains(&&*word.to_ascii_lowercase()))
-}
-
 /// Whether the text has a word that looks like a generated key.
-pub fn has_random_word(text: &str) -> bool {
+fn has_random_word(text: &str) -> bool {
     let is_mixed = |word: &str| word.contains(char::is_numeric) && word.contains(char::is_alphabetic);
     words(text).any(|word| word.len() >= 20 || word.len() >= 8 && is_mixed(word))
 }
 
 /// Splits text at its quotation marks, and joins the results of `convert`. The second argument of `convert` says
 /// whether the part is quoted. A quotation that is not closed lasts to the end.
-pub fn map_quoted_parts(text: &str, mut convert: impl FnMut(&str, bool) -> String) -> String {
+fn map_quoted_parts(text: &str, mut convert: impl FnMut(&str, bool) -> String) -> String {
     let (mut result, mut start, mut open, mut previous) = (String::new(), 0, None, ' ');
     for (at, character) in text.char_indices() {
         let is_mark = match open {

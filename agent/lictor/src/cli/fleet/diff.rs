@@ -2,8 +2,6 @@
 //! hold secrets are hidden.
 
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem};
-use agent_core::secret::free_text::{has_random_word, map_quoted_parts, mentions_credential};
-use agent_core::secret::has_credentials;
 use serde_json::Value;
 
 /// The placeholder for a value that is not shown.
@@ -33,8 +31,11 @@ fn plain_line(text: &str) -> DiffLine {
 }
 
 /// Returns the diff between two versions of an item. `None` if either version is not text, or is too long.
-pub fn diff_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
-    let (before, after) = (old.map_or(Some(Vec::new()), |old| item_lines(kind, old))?, item_lines(kind, new)?);
+///
+/// Any value in a plugin's config and any part of a script can be a secret, so they appear only with `shows_config`.
+pub fn diff_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8], shows_config: bool) -> Option<Vec<String>> {
+    let lines = |content| item_lines(kind, content, shows_config);
+    let (before, after) = (old.map_or(Some(Vec::new()), lines)?, lines(new)?);
     if old.is_some() && before == after {
         return Some(vec!["(only the formatting or the final newline differs)".to_owned()]);
     }
@@ -42,7 +43,7 @@ pub fn diff_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<S
         .then(|| changes_with_context(&compute_line_edits(&before, &after)))
 }
 
-fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<DiffLine>> {
+fn item_lines(kind: ItemKind, content: &[u8], shows_config: bool) -> Option<Vec<DiffLine>> {
     let text = std::str::from_utf8(content).ok().filter(|text| !text.contains('\0'))?;
     let mut lines = Vec::new();
     match kind {
@@ -56,7 +57,7 @@ fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<DiffLine>> {
         _ => {
             let Definition { nodes, body, plugin_scopes, config_order } = serde_json::from_str(text).ok()?;
             lines.extend(nodes.iter().map(|(key, pattern)| plain_line(&format!("nodes.{key} = {pattern:?}"))));
-            body.as_object()?.iter().for_each(|(name, value)| flatten(name, value, &mut lines));
+            body.as_object()?.iter().for_each(|(name, value)| flatten(name, value, shows_config, &mut lines));
             lines.extend(
                 plugin_scopes
                     .iter()
@@ -72,69 +73,29 @@ fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<DiffLine>> {
 }
 
 /// Adds a line such as `check.interval = "10s"` for each value.
-fn flatten(path: &str, value: &Value, lines: &mut Vec<DiffLine>) {
+fn flatten(path: &str, value: &Value, shows_config: bool, lines: &mut Vec<DiffLine>) {
     let lowercase = path.to_ascii_lowercase();
     let in_config = lowercase.split_once("config").map(|(_, field)| field);
-    let is_secret =
-        || SECRET_NAME_PARTS.iter().any(|name| lowercase.contains(name)) || in_config.is_some_and(mentions_credential);
+    let is_secret = || SECRET_NAME_PARTS.iter().any(|name| lowercase.contains(name));
     let line = |shown: &str| DiffLine { shown: format!("{path} = {shown}"), concealed: value.to_string() };
     match value {
-        // In `{ name = "DB_PASSWORD", value = "..." }`, one field says what the other is.
-        Value::Object(fields) if in_config.is_some() && fields.iter().any(names_credential) => {
-            lines.push(line(SECRET_PLACEHOLDER))
-        }
         Value::Object(fields) => {
-            fields.iter().for_each(|(name, inner)| flatten(&format!("{path}.{name}"), inner, lines))
+            fields.iter().for_each(|(name, inner)| flatten(&format!("{path}.{name}"), inner, shows_config, lines))
         }
         Value::Array(items) => {
-            items.iter().enumerate().for_each(|(index, inner)| flatten(&format!("{path}[{index}]"), inner, lines));
+            items
+                .iter()
+                .enumerate()
+                .for_each(|(index, inner)| flatten(&format!("{path}[{index}]"), inner, shows_config, lines));
         }
-        _ if is_secret() => lines.push(line(SECRET_PLACEHOLDER)),
-        Value::String(text) if path == "contents" => {
-            lines.push(plain_line("contents:"));
+        _ if is_secret() || in_config.is_some() && !shows_config => lines.push(line(SECRET_PLACEHOLDER)),
+        Value::String(text) if path == "contents" || matches!(in_config, Some(".source" | "[0].source")) => {
+            lines.push(plain_line(&format!("{path}:")));
             lines.extend(text.split_terminator('\n').map(|line| plain_line(&format!("  {line}"))));
         }
-        Value::String(text) if matches!(in_config, Some(".source" | "[0].source")) => {
-            lines.push(plain_line(&format!("{path}:")));
-            lines.extend(script_lines(text));
-        }
-        Value::String(text) if in_config.is_some() => lines.push(line(&format!("{:?}", conceal_if_credential(text)))),
         Value::String(text) => lines.push(line(&format!("{:?}", conceal_url_credentials(text)))),
         _ => lines.push(line(&value.to_string())),
     }
-}
-
-fn names_credential((field, value): (&String, &Value)) -> bool {
-    ["name", "key"].iter().any(|name| field.eq_ignore_ascii_case(name))
-        && value.as_str().is_some_and(mentions_credential)
-}
-
-/// Returns the lines of a script. Conceals the strings in each statement that mentions a credential, and any other text
-/// that looks like one.
-fn script_lines(script: &str) -> impl Iterator<Item = DiffLine> {
-    let mut continues_credential = false;
-    script.split_terminator('\n').map(move |line| {
-        let has_credential = continues_credential || mentions_credential(line);
-        // The line after a password prompt answers it.
-        continues_credential =
-            has_credential && (line.trim_end().ends_with(['=', ':', '(', '[', '+']) || line.contains(".read"));
-        let shown = map_quoted_parts(line, |part, is_quoted| match (is_quoted, part.split_once("//")) {
-            (true, _) if has_credential => SECRET_PLACEHOLDER.to_owned(),
-            (true, _) => conceal_if_credential(part),
-            (false, Some((code, _))) if has_credential => format!("{code}// {SECRET_PLACEHOLDER}"),
-            (false, _) if has_random_word(part) && !part.contains(['(', '=', '.']) => SECRET_PLACEHOLDER.to_owned(),
-            (false, _) => part.to_owned(),
-        });
-        DiffLine { shown: format!("  {shown}"), concealed: line.to_owned() }
-    })
-}
-
-/// Conceals text whose name says nothing about it, if it looks like a credential or contains one.
-fn conceal_if_credential(text: &str) -> String {
-    let shown = conceal_url_credentials(text);
-    let is_credential =
-        has_random_word(&shown) || mentions_credential(&shown) || shown == text && has_credentials(text);
-    if is_credential { SECRET_PLACEHOLDER.to_owned() } else { shown }
 }
 
 /// Conceals the user information and the query of a URL.
@@ -197,9 +158,9 @@ mod tests {
 
     #[test]
     fn a_line_diff_is_produced_for_text_but_not_for_binary_content() {
-        let diff = diff_item(ItemKind::Key, Some(b"1\n2\n3\n4\n5\n6\n"), b"1\n2\n3\n4\nfive\n6\n7\n");
+        let diff = diff_item(ItemKind::Key, Some(b"1\n2\n3\n4\n5\n6\n"), b"1\n2\n3\n4\nfive\n6\n7\n", false);
         assert_eq!(diff.unwrap(), ["  ...", "  3", "  4", "- 5", "+ five", "  6", "+ 7"]);
-        assert_eq!(diff_item(ItemKind::Key, Some(b"a"), b"\xff"), None);
+        assert_eq!(diff_item(ItemKind::Key, Some(b"a"), b"\xff", false), None);
     }
 
     #[test]
@@ -209,30 +170,25 @@ mod tests {
             let check = json!({"HTTP": url, "Header": {"X-Code": [secret]}, "Config": {"dsn": secret}});
             json!({"Body": {"name": "web", "checks": [check]}}).to_string().into_bytes()
         };
-        let diff = diff_item(ItemKind::Service, Some(&service("hunter1")), &service("hunter2")).unwrap().join("\n");
+        let diff =
+            diff_item(ItemKind::Service, Some(&service("hunter1")), &service("hunter2"), false).unwrap().join("\n");
         assert!(!diff.contains("hunter"), "{diff}");
         assert!(diff.contains("+ checks[0].Header.X-Code[0] = (sensitive)"), "{diff}");
         assert!(diff.contains("+ checks[0].HTTP = \"https://(sensitive)@host/health?(sensitive)\""), "{diff}");
     }
 
     #[test]
-    fn a_diff_shows_a_script_and_its_config_without_their_secrets() {
+    fn a_diff_shows_a_script_and_its_config_only_on_request() {
         let check = |limit: u32| {
-            let source = format!(
-                "const password =\n  'sesame';\nlogin('admin', \"sesame\"); // was sesame\n\
-                 c.readUntil('Password:');\nc.write('sesame');\n\
-                 http.get('http://u:sesame@ups/');\nmeasure('volts', {limit});\n"
-            );
-            let config = json!({
-                "source": source, "limit": limit, "community": "sesame", "id": "sesame1234", "db": "u:sesame@db",
-                "env": [{"name": "DB_PASSWORD", "value": "sesame"}], "users": {"bob": "sesame"},
-            });
+            let source = format!("c.write(`\nsesame\n`); // sesame\nunlock(4711);\nmeasure('volts', {limit});\n");
+            let config =
+                json!({"source": source, "limit": limit, "kennwort": ["sesame"], "code": 4711, "token": limit});
             json!({"Body": {"config": config}}).to_string().into_bytes()
         };
-        let added = diff_item(ItemKind::Check, None, &check(1)).unwrap().join("\n");
-        assert!(!added.contains("sesame") && added.contains("http://(sensitive)@ups/"), "{added}");
-        let changed = diff_item(ItemKind::Check, Some(&check(1)), &check(2)).unwrap();
+        let added = diff_item(ItemKind::Check, None, &check(1), false).unwrap();
+        assert!(added.len() == 5 && added.iter().all(|line| line.ends_with(" = (sensitive)")), "{added:?}");
+        let changed = diff_item(ItemKind::Check, Some(&check(1)), &check(2), true).unwrap();
         let new_lines: Vec<_> = changed.iter().filter(|line| line.starts_with('+')).collect();
-        assert_eq!(new_lines, ["+ config.limit = 2", "+   measure('volts', 2);"]);
+        assert_eq!(new_lines, ["+ config.limit = 2", "+   measure('volts', 2);", "+ config.token = (sensitive)"]);
     }
 }

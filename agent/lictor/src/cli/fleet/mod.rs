@@ -37,6 +37,9 @@ const BASE_REVISION: FlagSpec =
 
 const DIFF: FlagSpec = FlagSpec::bool("diff", "Show the changed lines of small text items. The default is true.");
 
+const SHOW_CONFIG: FlagSpec =
+    FlagSpec::bool("show-config", "Show scripts and the values in a plugin's config, which may contain secrets.");
+
 const PLUGIN_DIRECTORY: FlagSpec = FlagSpec::value(
     "plugin-dir",
     "directory",
@@ -77,6 +80,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("detailed-exitcode", "Exit with 2 instead of 0 if there are changes."),
             DIFF,
             PLUGIN_DIRECTORY,
+            SHOW_CONFIG,
             FORMAT,
         ],
         run: Some(apply::plan),
@@ -96,6 +100,7 @@ pub const COMMANDS: &[Command] = &[
             DIFF,
             FlagSpec::value("message", "string", "A description of the change in one line, such as a Git commit."),
             PLUGIN_DIRECTORY,
+            SHOW_CONFIG,
             FlagSpec::bool("store-only", "Store the revision without starting its rollout."),
             rollout::STAGES,
             rollout::STAGE_WAIT_FLAG,

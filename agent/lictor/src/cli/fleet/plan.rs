@@ -51,8 +51,9 @@ impl<'a> PlanPrinter<'a> {
     /// Prints the plan.
     pub fn print(&self, run: &mut Invocation, plan: &Plan) -> Result<(), Failure> {
         let shows_diffs = !run.flags.is_set("diff") || run.flags.bool("diff");
+        let shows_config = run.flags.bool("show-config");
         if run.wants_json()? {
-            return run.print_json(&self.to_json(plan, shows_diffs)?);
+            return run.print_json(&self.to_json(plan, shows_diffs, shows_config)?);
         }
         run.print_line(&format!("Changes from revision {}:\n", self.old.id));
         for pair in changed_assignments(self.old, &self.directory.revision) {
@@ -71,7 +72,7 @@ impl<'a> PlanPrinter<'a> {
                 );
             }
             if shows_diffs {
-                self.change_detail_lines(change, &audience.example)?
+                self.change_detail_lines(change, &audience.example, shows_config)?
                     .iter()
                     .for_each(|line| run.print_line(&printable(&format!("    {line}"))));
             }
@@ -86,10 +87,11 @@ impl<'a> PlanPrinter<'a> {
         Ok(())
     }
 
-    fn to_json(&self, plan: &Plan, shows_diffs: bool) -> Result<JsonPlan, Failure> {
+    fn to_json(&self, plan: &Plan, shows_diffs: bool, shows_config: bool) -> Result<JsonPlan, Failure> {
         let mut changes = Vec::new();
         for (change, audience) in self.changes_to_print(plan) {
-            let diff = shows_diffs.then(|| self.change_detail_lines(change, &audience.example)).transpose()?;
+            let diff =
+                shows_diffs.then(|| self.change_detail_lines(change, &audience.example, shows_config)).transpose()?;
             changes.push(json!({
                 "Action": change_symbol(change), "Kind": change.kind.name(), "Name": change.name,
                 "Sites": audience.count, "Diff": diff,
@@ -133,7 +135,7 @@ impl<'a> PlanPrinter<'a> {
 
     /// Returns the lines that describe the new content of a changed item. Placeholders are expanded for the site named
     /// `example`.
-    fn change_detail_lines(&self, change: &Change, example: &str) -> Result<Vec<String>, Failure> {
+    fn change_detail_lines(&self, change: &Change, example: &str, shows_config: bool) -> Result<Vec<String>, Failure> {
         if change.new.is_none() && release_part_for_bundle_item(change.kind, &change.name).is_some() {
             let warning = "Warning: nodes that have confirmed this release keep it, and report a problem. To keep a release \
                 and add another, list both: release = [\"A\", \"B\"]";
@@ -163,7 +165,7 @@ impl<'a> PlanPrinter<'a> {
             stored => before.or(stored.flatten()),
         };
         let new = after.as_deref().or(self.directory.content(&new));
-        let lines = new.and_then(|new| diff::diff_item(change.kind, old.as_deref(), new));
+        let lines = new.and_then(|new| diff::diff_item(change.kind, old.as_deref(), new, shows_config));
         Ok(lines.map_or(summary, |lines| heading.into_iter().chain(lines).collect()))
     }
 }
