@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
-use agent_core::local::damaged_checks::{UNIDENTIFIED_CHECK_PREFIX, file_name};
+use agent_core::local::damaged_checks::{damaged_file_of, file_name};
 use agent_core::local::{PersistedRecord, PersistedState, TtlCheckUpdate};
 use agent_core::state::tables::{CheckId, UnixMs};
 use agent_raft::disk::open::has_log;
@@ -165,7 +165,7 @@ impl RecordStore {
     /// An I/O error, with the file name.
     pub(crate) fn remove_check_record(&self, id: &str) -> io::Result<()> {
         self.remove_ttl_record(id)?;
-        let name = id.strip_prefix(UNIDENTIFIED_CHECK_PREFIX).filter(|name| is_record_file_name(name));
+        let name = damaged_file_of(id);
         remove_durably(&self.checks_directory().join(name.map_or_else(|| file_name(id), str::to_owned)))?;
         self.remove_tls_check_file(id)
     }

@@ -12,7 +12,7 @@ use crate::health::spec::{CheckKind, CheckOutcome, CheckSpec};
 use crate::state::tables::{CheckId, ServiceId, Status};
 
 /// The ID of a damaged check that is not identified is this prefix and the name of its file.
-pub const UNIDENTIFIED_CHECK_PREFIX: &str = "_damaged_check:";
+const UNIDENTIFIED_CHECK_PREFIX: &str = "_damaged_check:";
 
 /// The highest number that is tried in a default ID of the form `service:ID:NUMBER`.
 const CHECK_NUMBER_MAX: u32 = 16;
@@ -36,6 +36,12 @@ pub fn file_name(id: &str) -> String {
     let prime = 0x0000_0000_0100_0000_0000_0000_0000_013b_u128;
     let hash = id.bytes().fold(basis, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(prime));
     format!("{hash:032x}")
+}
+
+/// Returns the name of the damaged file that `id` stands for. Other IDs with the same prefix are free for users.
+pub fn damaged_file_of(id: &str) -> Option<&str> {
+    let name = id.strip_prefix(UNIDENTIFIED_CHECK_PREFIX)?;
+    (name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(name)
 }
 
 fn unidentified_id(id: &str) -> CheckId {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::damaged_checks::UNIDENTIFIED_CHECK_PREFIX;
+use super::damaged_checks::damaged_file_of;
 use super::input::{Definitions, LogLine, LogSeverity, Output, PersistedRecord, PersistedState, Refusal};
 use super::machine::{CheckTracker, LocalState};
 use super::origin_authorization::ProxyAddresses;
@@ -226,7 +226,7 @@ impl LocalState {
         service: Option<&Service>,
         source: DefinitionSource,
     ) -> Result<(), Refusal> {
-        if spec.id.starts_with(UNIDENTIFIED_CHECK_PREFIX) {
+        if damaged_file_of(&spec.id).is_some() {
             return Err(Refusal::ReservedCheckId(spec.id.clone()));
         }
         self.view.authorize_new_check(spec, service).map_err(|denial| match denial {
@@ -309,7 +309,7 @@ impl LocalState {
         self.remove_unidentified_check(&id, source);
         match source {
             // The damaged file stays, and is found again at the next start.
-            DefinitionSource::Api if id.starts_with(UNIDENTIFIED_CHECK_PREFIX) => {}
+            DefinitionSource::Api if damaged_file_of(&id).is_some() => {}
             DefinitionSource::Api => self.emit(Output::Persist(PersistedRecord::Check(Box::new(spec.clone())))),
             DefinitionSource::Config if previous.as_ref().is_some_and(|p| p.source == DefinitionSource::Api) => {
                 self.emit(Output::ForgetCheck(id.clone()));

@@ -1,16 +1,16 @@
-//! Keeps the backup of a hub or site from being restored under another name, by which its fleet does not know it.
+//! Warns when the backup of a hub or site is restored under another name, by which its fleet does not know it.
 
 use std::io::Read;
 
 use agent_api::snapshot::archive;
 use agent_cluster::ca::creation::datacenter_of_ca;
 use agent_core::ca::enrollment::SIGNING_CA_DOCUMENT_ID;
-use agent_core::state::State;
 use agent_core::state::tables::{Collection, Document};
-use agent_http::message::{ApiError, Request};
-use hyper::StatusCode;
+use agent_http::message::response::Content;
+use agent_http::message::{Request, Response};
 
-use crate::ServerApi;
+use crate::AgentApi;
+use crate::routes::remote_datacenter;
 
 /// Verifies an archive. Returns the number of records, and the name of its datacenter if that is part of a fleet.
 pub(super) fn verify_and_find_origin(from: impl Read) -> Result<(u64, Option<String>), String> {
@@ -25,25 +25,22 @@ pub(super) fn verify_and_find_origin(from: impl Read) -> Result<(u64, Option<Str
     Ok((records, name.filter(|name| is_in_fleet && agent_core::fleet::is_valid_name(name))))
 }
 
-/// Fails if `origin` is another datacenter, unless the request has `?force`.
-pub(super) fn require_same_datacenter(
-    api: &ServerApi,
+/// Adds a warning to the response of a restore if `origin` is another datacenter, unless the request has `?force`.
+pub(super) fn warn_of_other_origin(
+    api: &AgentApi,
     request: &Request,
     origin: Option<&str>,
-) -> Result<(), ApiError> {
-    let own = &api.identity.datacenter;
-    // After a forced restore, the cluster's own backups carry the former name.
-    let adopted = || api.store.read(State::agent_ca).as_ref().and_then(datacenter_of_ca);
-    match origin {
-        Some(origin) if origin != own && adopted().as_deref() != Some(origin) && !request.has_parameter("force") => {
-            Err(ApiError::new(
-                StatusCode::CONFLICT,
-                format!(
-                    "the snapshot is from datacenter {origin}, whose sites or hub would not reconnect to {own}: set up \
-                 this server with -datacenter={origin}, or pass -force (?force) to copy the data anyway"
-                ),
-            ))
-        }
-        _ => Ok(()),
+    mut response: Response,
+) -> Response {
+    let own = remote_datacenter(api, request).unwrap_or(&api.identity.datacenter);
+    if let Some(origin) = origin.filter(|origin| *origin != own && !request.has_parameter("force"))
+        && let Content::Whole(notice) = &mut response.body
+    {
+        let warning = format!(
+            "Warning: the snapshot is from datacenter {origin}, whose sites or hub will not reconnect to {own}. To \
+             recover them, restore it on a server that was set up with -datacenter={origin}.\n"
+        );
+        *notice = [warning.as_bytes(), &notice[..]].concat().into();
     }
+    response
 }

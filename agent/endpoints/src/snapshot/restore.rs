@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::file::ArchiveSpool;
-use super::origin::{require_same_datacenter, verify_and_find_origin};
+use super::origin::{verify_and_find_origin, warn_of_other_origin};
 use super::restore_parts::{self, RESTORE_PART_BYTES, RestorePartPosition};
 use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
@@ -38,7 +38,6 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
     let body = request.body.clone();
     let opened = run_blocking(move || Ok((verify_and_find_origin(&body[..])?, StateReader::open(Cursor::new(body))?)));
     let ((records, origin), mut state) = opened.await?;
-    require_same_datacenter(api, request, origin.as_deref())?;
     let mut position = first_part_position(api, &state, records);
     let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
@@ -47,7 +46,7 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
         response = restore_parts::propose_restore_part(api, request, position, &part).await?;
         position.offset += RESTORE_PART_BYTES;
     }
-    Ok(response)
+    Ok(warn_of_other_origin(api, request, origin.as_deref(), response))
 }
 
 /// Receives the whole archive from `body`, verifies the archive, and then restores it. Works on both servers and client
@@ -60,8 +59,7 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     });
     let ((records, origin), mut state) = opened.await?;
     let mut position = first_part_position(api, &state, records);
-    let origin = origin.map(|name| format!("origin={name}&")).unwrap_or_default();
-    let query = &(origin + request.raw_query.as_deref().unwrap_or_default());
+    let query = request.raw_query.as_deref().unwrap_or_default();
     let cancellation =
         build_request_with_caller_token(request, Method::DELETE, &position.to_request_target(query), Vec::new())?;
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };
@@ -84,7 +82,7 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
         }
     }
     guard.request = None;
-    Ok(response)
+    Ok(warn_of_other_origin(api, request, origin.as_deref(), response))
 }
 
 fn first_part_position(api: &AgentApi, state: &StateReader<impl Read>, records: u64) -> RestorePartPosition {

@@ -21,7 +21,6 @@ use flate2::bufread::GzDecoder;
 use hyper::StatusCode;
 use tokio::time::timeout;
 
-use super::origin::require_same_datacenter;
 use super::run_blocking;
 use crate::ServerApi;
 use crate::fleet::history::record_restore;
@@ -85,7 +84,6 @@ pub(super) fn allocate_part_buffer() -> Vec<u8> {
 
 /// Receives one gzipped part of a snapshot's state from the agent that holds the archive.
 pub(super) async fn receive_part(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    require_same_datacenter(api, request, request.parameter("origin"))?;
     let (position, body) = (RestorePartPosition::from_request(request)?, request.body.clone());
     let mut part = allocate_part_buffer();
     let part =

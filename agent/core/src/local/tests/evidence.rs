@@ -57,3 +57,10 @@ fn an_expired_status_ignores_thresholds_and_does_not_deregister_the_service() {
     world.finish_run(Status::Passing, "");
     assert_eq!(world.catalog_check("tcp").unwrap().0, Status::Passing);
 }
+
+#[test]
+fn an_id_that_only_starts_like_that_of_a_damaged_check_is_not_reserved() {
+    let mut world = load(PersistedState::default());
+    world.add_check(web_check("_damaged_check:disk"));
+    assert!(world.persisted.iter().any(|change| change.contains("_damaged_check:disk")), "{:?}", world.persisted);
+}

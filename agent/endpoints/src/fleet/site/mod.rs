@@ -114,14 +114,7 @@ async fn remove_site(api: &ServerApi, request: &Request) -> Result<Response, Api
     api.server().barrier().await?;
     let is_own_hub = api.store.read(|state| state.hubs().any(|(hub, _)| hub == name));
     if !request.has_parameter("fingerprint") && !is_own_hub && crate::wan::is_federated(api, name) {
-        // Version 0.8 had no other way to remove a datacenter. Only at a hub could the operator mean a site.
-        if api.store.read(State::is_hub) {
-            let why = format!(
-                "{name} is a federated datacenter, not a site: to remove it, run \
-                 `lictor operator datacenter remove {name}`"
-            );
-            return Err(ApiError::new(StatusCode::CONFLICT, why));
-        }
+        // Version 0.8 had no other way to remove a datacenter.
         return crate::wan::remove_datacenter(api, request).await;
     }
     update_documents_and_record_history(api, request, |state| match request.parameter("fingerprint") {

@@ -419,3 +419,13 @@ fn an_override_that_adds_a_check_with_its_own_plugin_block_gets_a_warning() {
     let warnings = format_diagnostics(&root, &load(&root).warnings);
     assert!(warnings[0].contains(r#"also replaces the grants of assignment "camera""#), "{warnings:?}");
 }
+
+#[test]
+fn the_default_interval_of_values_fits_a_small_budget() {
+    for (budget, interval) in [(3, 300), (10, 120)] {
+        let text = format!(r#"assignment "a" {{ values "v" {{ megabytes_per_month = {budget} }} }}"#);
+        let directory = load(&temp_dir_with_files(&[("a.hcl", text.as_bytes())]));
+        let rule = site_item_content(&directory, "shop", ItemKind::Key, "lictor-values/v");
+        assert_eq!(serde_json::from_slice::<Value>(&rule).unwrap()["IntervalSeconds"], interval);
+    }
+}

@@ -8,17 +8,22 @@ use serde_json::Value;
 
 use super::syntax::{Block, LineError, error};
 
+/// The default interval of a block whose budget cannot pay for the usual one.
+const FRUGAL_INTERVAL_SECONDS: u32 = 300;
+
 /// Decodes and validates a `values` block.
 pub(super) fn decode_values_block(mut block: Block) -> Result<ValueRule, LineError> {
     let default = ValueRule::default();
+    let megabytes_per_month = take_field(&mut block, "megabytes_per_month", decode_whole_number, RuleError::Budget)?
+        .unwrap_or(default.megabytes_per_month);
+    let is_affordable = minimum_megabytes_per_month(default.interval_seconds) <= megabytes_per_month.into();
     let rule = ValueRule {
         checks: take_field(&mut block, "checks", decode_patterns, RuleError::Patterns("checks"))?.unwrap_or_default(),
         metrics: take_field(&mut block, "metrics", decode_patterns, RuleError::Patterns("metrics"))?
             .unwrap_or_default(),
         interval_seconds: take_field(&mut block, "interval", decode_whole_seconds, RuleError::Interval)?
-            .unwrap_or(default.interval_seconds),
-        megabytes_per_month: take_field(&mut block, "megabytes_per_month", decode_whole_number, RuleError::Budget)?
-            .unwrap_or(default.megabytes_per_month),
+            .unwrap_or(if is_affordable { default.interval_seconds } else { FRUGAL_INTERVAL_SECONDS }),
+        megabytes_per_month,
     };
     let line = block.line;
     block.reject_remaining_fields("checks, metrics, interval or megabytes_per_month")?;
