@@ -5,6 +5,8 @@
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{CipherSuite, ServerConfig};
 
+use crate::signature_length::KeyLoader;
+
 /// Returns ring's crypto provider, with the fastest cipher suites first.
 pub(super) fn provider() -> CryptoProvider {
     provider_for_cpu(has_aes_instructions())
@@ -18,7 +20,7 @@ pub(super) fn apply_cipher_suite_preference(mut config: ServerConfig) -> ServerC
 }
 
 fn provider_for_cpu(has_aes_instructions: bool) -> CryptoProvider {
-    let mut provider = ring::default_provider();
+    let mut provider = CryptoProvider { key_provider: &KeyLoader, ..ring::default_provider() };
     if !has_aes_instructions {
         provider.cipher_suites.sort_by_key(|suite| !is_chacha(suite.suite()));
     }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use agent_compat::{go, text};
 use agent_core::state::tables::UnixMs;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, Error, InconsistentKeys};
 
 use super::certificate::Certificate;
+use super::signature_length::load_key;
 
 /// The error message for a key type that ring cannot sign with, including the remedy.
 pub(super) const UNSUPPORTED_KEY_MESSAGE: &str =
@@ -86,8 +86,7 @@ impl OwnCertificate {
     /// Converts the certificate and key to a rustls certificate resolver. Unlike rustls' own constructor, this function
     /// accepts X.509 version 1 certificates.
     pub(super) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Error> {
-        let key = ring::sign::any_supported_type(&self.key)
-            .map_err(|_| Error::General(UNSUPPORTED_KEY_MESSAGE.to_owned()))?;
+        let key = load_key(&self.key).map_err(|_| Error::General(UNSUPPORTED_KEY_MESSAGE.to_owned()))?;
         let leaf = self.leaf().ok_or(CertificateError::BadEncoding)?;
         if key.public_key().is_some_and(|public| *public != *leaf.public_key) {
             return Err(InconsistentKeys::KeyMismatch.into());

@@ -25,6 +25,7 @@ use self::der::Tag;
 pub use self::error::{IssuanceError, ParseError};
 use super::certificate::Certificate;
 use super::keys::{PublicKey, parse_key_pair};
+use super::signature_length::Repeatable;
 
 /// A certificate with its key, both as PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,7 +93,7 @@ impl CertificateKeyPair {
     /// # Errors
     /// The system random number generator failed.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, IssuanceError> {
-        self.0.sign(message).map_err(IssuanceError::Rcgen)
+        Repeatable(&self.0).sign(message).map_err(IssuanceError::Rcgen)
     }
 }
 
@@ -125,7 +126,7 @@ pub fn create_ca_with_uri(
         wanted.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
     }
     let key = KeyPair::generate().map_err(IssuanceError::Rcgen)?;
-    let certificate = wanted.self_signed(&key).map_err(IssuanceError::Rcgen)?;
+    let certificate = wanted.self_signed(&Repeatable(&key)).map_err(IssuanceError::Rcgen)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
@@ -295,7 +296,7 @@ fn sign_again_with_issuer_name(draft: &[u8], issuer: &[u8], subject: Option<&[u8
     *draft_issuer = issuer;
     *draft_subject = subject.unwrap_or(*draft_subject);
     let signed = der::encode(Tag::Sequence, &fields.concat());
-    let signature = der::encode(Tag::BitString, &[&[0], &key.sign(&signed).ok()?[..]].concat());
+    let signature = der::encode(Tag::BitString, &[&[0], &Repeatable(key).sign(&signed).ok()?[..]].concat());
     Some(der::encode(Tag::Sequence, &[&signed, algorithm, &signature].concat()))
 }
 

@@ -53,6 +53,7 @@ mod prefixed_stream;
 mod protocols;
 pub mod proxy;
 mod roots;
+pub mod signature_length;
 mod signatures;
 mod signer;
 pub mod sites;

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::certificate::Certificate;
 use crate::issue::der::{self, Tag};
+use crate::signature_length::Repeatable;
 
 /// The identifiers of a certificate, as the API reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +41,7 @@ pub fn create_mesh_root(
     };
     let mut wanted = add_mesh_ca_params(base_certificate_params(name, validity)?, trust_domain)?;
     wanted.serial_number = Some(SerialNumber::from(serial));
-    let certificate = wanted.self_signed(&key).map_err(IssuanceError::Rcgen)?;
+    let certificate = wanted.self_signed(&Repeatable(&key)).map_err(IssuanceError::Rcgen)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 

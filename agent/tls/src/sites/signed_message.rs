@@ -1,13 +1,13 @@
 //! Signs a message (a statement) with a server's WAN key, so that a recipient can verify the message without a
 //! connection to that server.
 
-use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error, SignatureScheme};
 use webpki::EndEntityCert;
 
 use super::{VerifyError, WanTls, verify_ignoring_dates};
 use crate::certificate::Certificate;
+use crate::signature_length::load_key;
 
 /// The signature schemes for signing a message: one for each supported key type.
 const SIGNATURE_SCHEMES: [SignatureScheme; 4] = [
@@ -28,7 +28,7 @@ impl WanTls {
     /// # Errors
     /// The key cannot sign.
     pub fn sign_message(&self, statement: &[u8]) -> Result<Vec<u8>, Error> {
-        let signer = ring::sign::any_supported_type(&self.own.key)?.choose_scheme(&SIGNATURE_SCHEMES);
+        let signer = load_key(&self.own.key)?.choose_scheme(&SIGNATURE_SCHEMES);
         signer.ok_or(CertificateError::BadEncoding)?.sign(statement)
     }
 }

@@ -175,6 +175,7 @@ impl Inner {
 impl Net {
     /// Creates a reliable network with no hosts.
     pub fn new(clock: &Clock, random: &SimRandom, trace: &Trace) -> Self {
+        agent_tls::signature_length::fix_signature_length();
         let inner = Inner {
             weather: NetworkConditions::RELIABLE,
             patience_us: STALL_TIMEOUT_US,

@@ -16,9 +16,6 @@ use tokio::sync::mpsc;
 use super::net::{Datagram, Net};
 
 /// The MTU of the QUIC socket. It is large enough for a whole handshake flight to fit in one datagram.
-///
-/// ECDSA signatures vary in length, and their randomness cannot be seeded. With a smaller MTU, two runs of the same
-/// seed could therefore send different numbers of datagrams.
 const MTU: u16 = 9_000;
 
 /// The time allowed for the first QUIC handshake with an address, in microseconds. It counts from the first datagram
@@ -44,7 +41,7 @@ pub(super) fn new_quic_socket(net: Net, address: SocketAddr, rx: mpsc::Receiver<
 
 impl Net {
     /// Gives new QUIC sockets packets of the usual size. A jumbo frame would occupy a link of 64 kbit/s for a second,
-    /// and a transfer would lose far fewer packets. Two runs of a seed can then differ: see `MTU`.
+    /// and a transfer would lose far fewer packets.
     pub fn disable_jumbo_frames(&self) {
         self.inner().has_jumbo_frames = false;
     }

@@ -13,7 +13,7 @@ pub(super) const SEGMENT_BYTES: usize = 1_448;
 
 const HEADER_BYTES: u64 = 52;
 
-/// Sizes are rounded up to this, so that the varying length of a signature rarely changes a seed's timing.
+/// Sizes are rounded up to this, so that a small change of a message rarely changes a seed's timing.
 const SIZE_STEP_BYTES: u64 = 125;
 
 /// The capacity of a direction's queue. Further datagrams are dropped.
