@@ -98,6 +98,9 @@ pub async fn run_one_interval(
     if tuner.is_below_limit() && probe != Some(NatProbeResult::OnTime) {
         uplink.send_keep_alive();
     }
+    if uplink.has_high_packet_loss() {
+        tuner.record_packet_loss();
+    }
     let is_shortened = tuner.adjust_interval(env.now(), probe, uplink.path_challenges_received() != validations);
     IntervalOutcome { probe, is_shortened }
 }

@@ -26,6 +26,10 @@ const PROBE_REPLY_DELAY_MAX: Duration = Duration::from_secs(300);
 /// device may change networks.
 const FAILURES_BEFORE_SHORTER_INTERVAL: u32 = 3;
 
+/// A lost reply is late too, so a lossy path needs more of them. At 10% loss, three in a row would move one connection
+/// in a thousand to TCP, which is much slower on such a path.
+const LATE_REPLIES_ON_LOSSY_PATH: u32 = 6;
+
 /// To save traffic, a site may try a longer keepalive interval, or switch to TCP. If that does not work, the site waits
 /// this long before it tries the same thing again.
 const TRAFFIC_SAVING_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
@@ -89,6 +93,7 @@ pub struct KeepAliveTuner {
     interval: Duration,
     settled: Duration,
     late_replies: u32,
+    late_replies_max: u32,
     address_changes: u32,
     next_probe: Option<Instant>,
     backoff: Backoff,
@@ -104,6 +109,7 @@ impl KeepAliveTuner {
             interval: limit,
             settled: limit,
             late_replies: 0,
+            late_replies_max: FAILURES_BEFORE_SHORTER_INTERVAL,
             address_changes: 0,
             next_probe: Some(Instant::START),
             backoff: PROBE_BACKOFF,
@@ -132,6 +138,11 @@ impl KeepAliveTuner {
         self.next_shorter_interval().is_some() && self.next_probe.is_some_and(|due| due <= now)
     }
 
+    /// Records that the path loses packets, so that a late reply says less about the current interval.
+    pub fn record_packet_loss(&mut self) {
+        self.late_replies_max = LATE_REPLIES_ON_LOSSY_PATH;
+    }
+
     /// Records what happened since the previous keepalive: the probe's result, if a probe was sent, and whether the hub
     /// saw the site at a new address. Returns true if the keepalive interval was too long, and has been shortened.
     pub fn adjust_interval(&mut self, now: Instant, probe: Option<NatProbeResult>, has_new_address: bool) -> bool {
@@ -148,7 +159,8 @@ impl KeepAliveTuner {
             None => {}
         }
         let is_too_long = (probe == Some(NatProbeResult::Late) && has_new_address)
-            || self.late_replies.max(self.address_changes) >= FAILURES_BEFORE_SHORTER_INTERVAL;
+            || self.late_replies >= self.late_replies_max
+            || self.address_changes >= FAILURES_BEFORE_SHORTER_INTERVAL;
         if let Some(shorter) = self.next_shorter_interval().filter(|_| is_too_long) {
             self.settled = self.settled.min(shorter);
             self.change_interval(now, shorter);
@@ -305,6 +317,14 @@ mod tests {
         for (probe, has_new_address) in [(late, false), (late, false), (on_time, false), (None, true)].repeat(5) {
             assert!(!search.adjust_interval(Instant::START, probe, has_new_address));
         }
+    }
+
+    #[test]
+    fn a_lossy_path_needs_more_late_replies_to_shorten_the_keepalive_interval() {
+        let mut search = KeepAliveTuner::new(Duration::from_secs(25));
+        search.record_packet_loss();
+        let needed = (1..10).find(|_| search.adjust_interval(Instant::START, Some(NatProbeResult::Late), false));
+        assert_eq!(needed, Some(6));
     }
 
     #[test]
