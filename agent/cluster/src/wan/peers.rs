@@ -50,6 +50,13 @@ const PEER_HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 /// How long the redemption of a peering token waits for this server's WAN port to open.
 const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The redemption of a token makes at least this many connection attempts while they time out. On a lossy link,
+/// all packets of one attempt can be lost.
+const REDEMPTION_ATTEMPTS_MIN: usize = 3;
+
+/// An attempt that fails sooner was refused.
+const UNANSWERED_ATTEMPT_TIME_MIN: Duration = Duration::from_secs(5);
+
 /// The limit on concurrent connections to one peer.
 const LINKS_MAX: usize = 64;
 
@@ -514,7 +521,12 @@ impl Wan {
         let dialling = links.peers.dialer_and_tls.borrow().clone();
         let (dialer, tls) = dialling.ok_or(PeeringRedeemError::NoCertificate)?;
         let mut failure = PeeringRedeemError::NoAddress;
-        for address in &token.server_addresses {
+        let (addresses, mut has_timed_out) = (&token.server_addresses, true);
+        for (attempt, address) in addresses.iter().cycle().enumerate() {
+            if attempt >= addresses.len() && (attempt >= REDEMPTION_ATTEMPTS_MIN || !has_timed_out) {
+                break;
+            }
+            let started = Instant::now();
             let target = PeerDialTarget {
                 name: String::new(),
                 peering: PeeringIdentity {
@@ -532,6 +544,7 @@ impl Wan {
                 }
                 Err(cause) => failure = PeeringRedeemError::Handshake { address: address.clone(), cause },
             }
+            has_timed_out = started.elapsed() >= UNANSWERED_ATTEMPT_TIME_MIN;
         }
         Err(failure)
     }
