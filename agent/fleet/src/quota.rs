@@ -40,8 +40,8 @@ const FLEET_BUFFERED_BYTES_MAX: usize = 128 << 20;
 const QUOTA_EXEMPT_MESSAGE_BYTES_MAX: usize = 8 << 10;
 
 /// The minimum transfer rate, in bytes per second. A transfer's timeout is [`TRANSFER_BASE_TIMEOUT`] plus the time that
-/// the transfer would take at this rate.
-const TRANSFER_BYTES_PER_SECOND_MIN: u64 = 2 << 10;
+/// the transfer would take at this rate. It is half of what TCP achieves at the limit of the operating range.
+const TRANSFER_BYTES_PER_SECOND_MIN: u64 = 1 << 10;
 const TRANSFER_BASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A budget of bytes that may be buffered at the same time.
@@ -141,12 +141,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_times_out_after_30_seconds_plus_one_second_per_2_kib() {
+    async fn a_transfer_times_out_after_30_seconds_plus_one_second_per_kib() {
         let taking = async |ms| {
             sleep(Duration::from_millis(ms)).await;
             Ok(())
         };
-        for (bytes, limit_ms) in [(0, 30_000), (1 << 20, 542_000)] {
+        for (bytes, limit_ms) in [(0, 30_000), (1 << 20, 1_054_000)] {
             assert!(with_transfer_timeout(bytes, taking(limit_ms - 1)).await.is_ok());
             assert_eq!(
                 with_transfer_timeout(bytes, taking(limit_ms + 1)).await.unwrap_err().kind(),
