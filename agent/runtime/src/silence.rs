@@ -27,6 +27,9 @@ const ROUND_TRIPS_PER_PAUSE: u32 = 16;
 /// A longer round trip is an outage, and not a property of the path.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
 
+/// The [`ordinary_pause`] at the limit of the operating range. Allow it for a hop that this agent cannot measure.
+pub const UNMEASURED_PAUSE: Duration = Duration::from_secs(2).saturating_mul(ROUND_TRIPS_PER_PAUSE);
+
 /// The longest exchange with a peer that may be slow on purpose.
 pub const UNTRUSTED_TIME_MAX: Duration = Duration::from_secs(120);
 

@@ -108,6 +108,8 @@ impl Pool {
             let question = TunnelRequest { hello: self.hello(), place: place.clone(), proxy: proxy.clone() };
             stream.write_all(&TUNNEL_PREAMBLE).await.map_err(lost)?;
             write_message(&mut *stream, &question).await.map_err(lost)?;
+            // Only the server sees the progress on its WAN link, and limits that part itself.
+            silence::report(Instant::now() + silence::UNMEASURED_PAUSE);
             let answer = read_message(&mut *stream).await.map_err(lost)?;
             match postcard::from_bytes::<TunnelResponse>(&answer) {
                 Ok(Ok(())) => Ok(stream),
