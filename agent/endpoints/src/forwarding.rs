@@ -25,8 +25,10 @@ use hyper::{Method, StatusCode};
 use tokio::time::Instant;
 
 use super::body_cache::cache_key_suffix;
+use super::fleet::release::HUB_CONTACT_PATH;
+use super::mesh::proxy::SILENCE_PATH;
 use super::read::{Consistency, ReadOptions};
-use super::routes::remote_datacenter;
+use super::routes::{named_peer, remote_datacenter};
 use super::{ClientApi, ServerApi, question_of};
 
 /// If a request for a key or session is silent this long, later requests prefer another server. Lock holders such as Patroni
@@ -368,6 +370,11 @@ fn classify_error_response(response: &Response) -> Option<Rejection> {
     (!response.status.is_success()).then(|| Rejection::classify(response.status.as_u16(), response.body_bytes()))
 }
 
+/// Whether the server uses a WAN link to answer a request that names no other datacenter.
+fn waits_for_wan(request: &Request) -> bool {
+    named_peer(request).is_some() || request.path == SILENCE_PATH || request.path.starts_with(HUB_CONTACT_PATH)
+}
+
 /// Returns the retry policy of a request. A query that accepts a cached response does not wait for unreachable servers,
 /// unless it blocks for newer data.
 fn retry_policy_for_request(
@@ -392,7 +399,8 @@ fn retry_policy_for_request(
     let repeatable = matches!(request.method, Method::GET | Method::HEAD);
     // `per_server_timeout` must exceed `hold_time`, which is how long a server may wait for a leader before it
     // responds. Only the server sees the progress of a request to another datacenter, and limits that request itself.
-    let per_server_timeout = (repeatable && waits.is_none() && !is_remote).then(|| hold_time + hold_time / 2);
+    let per_server_timeout =
+        (repeatable && waits.is_none() && !is_remote && !waits_for_wan(request)).then(|| hold_time + hold_time / 2);
     RetryPolicy { until, repeatable, per_server_timeout }
 }
 

@@ -43,9 +43,6 @@ const TUNNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request fails once its connection has acknowledged nothing for this long.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// A mesh tunnel to a site fails once its data has not been acknowledged for this long. It outlasts a radio's stalls.
-pub(super) const TUNNEL_SILENCE_MAX: Duration = Duration::from_secs(15);
-
 fn unreachable_error(cause: impl ToString) -> RemoteError {
     RemoteError::NoResponse(ForwardError::Unreachable(cause.to_string()))
 }
@@ -158,6 +155,10 @@ impl Destination<'_> {
         let mut failure = RemoteError::NoPath;
         for hop in &self.next_hops {
             let is_relayed = hop != self.datacenter;
+            // The hub ends a relayed request if the other site is silent. A caller with a shorter limit than the hub's
+            // has a cached response.
+            let limit = limit
+                .map(|limit| if is_relayed && limit > SILENCE_MAX { limit + silence::UNMEASURED_PAUSE } else { limit });
             match self.fleet.send(hop, &call, body, limit).await {
                 Ok(Reply::Http(response)) if response.status == UNKNOWN_DATACENTER_STATUS => {}
                 // A 502 response means that the hub could not reach the destination site. Report that site as
@@ -255,10 +256,7 @@ impl Fleet {
             let result = match start.await.unwrap_or(Err(silence::SilenceError)) {
                 Ok(Ok((head, stream))) => match (split_message(&head), window) {
                     (Ok((ReplyHeader::Tunnel, trailer)), Some(window)) => Ok(Reply::Tunnel(tunnel::open(
-                        match self.registry.site(hop) {
-                            Some(_) => route.uplink.fail_when_unacknowledged(stream, TUNNEL_SILENCE_MAX),
-                            None => stream,
-                        },
+                        stream,
                         FlowControlOffer::negotiated_framing(&trailer, hop),
                         window,
                     ))),

@@ -57,12 +57,7 @@ async fn open_sibling_stream(sibling: &Uplink, request: SiblingRequest) -> io::R
 ///
 /// First reads the request at the start of the stream. If the request opens a tunnel, marks both streams as tunnel
 /// traffic.
-async fn relay(
-    mut from: Box<dyn Stream>,
-    from_class: TrafficClass,
-    uplink: &Uplink,
-    is_to_site: bool,
-) -> io::Result<()> {
+async fn relay(mut from: Box<dyn Stream>, from_class: TrafficClass, uplink: &Uplink) -> io::Result<()> {
     let length = from.read_u32().await?;
     let start = read_exactly(&mut from, HEAD_BYTES_MAX.min(length as usize)).await?;
     let (mut to, class) = uplink.open_stream_with_class().await.map_err(io::Error::other)?;
@@ -75,12 +70,6 @@ async fn relay(
         class.mark_as_tunnel();
     } else {
         from_class.fail_unless_shut_down();
-    }
-    if is_to_site
-        && let Ok((SiteRequest::Call(RemoteCall { operation: Operation::Tunnel { .. }, .. }), _)) =
-            split_message(&start)
-    {
-        to = uplink.fail_when_unacknowledged(to, crate::outbound::TUNNEL_SILENCE_MAX);
     }
     to.write_all(&[&length.to_be_bytes()[..], &start[..]].concat()).await?;
     drop(start);
@@ -126,9 +115,9 @@ impl Route {
         exchange: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         tokio::select! {
-        biased;
-        result = timeout(self.extend_timeout_for_rtt(limit), exchange) => result?,
-        false = self.uplink.responds_within(limit) => Err(io::ErrorKind::TimedOut.into()),
+            biased;
+            result = timeout(self.extend_timeout_for_rtt(limit), exchange) => result?,
+            false = self.uplink.responds_within(limit) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 }
@@ -246,7 +235,7 @@ impl Fleet {
             }
             SiblingRequest::Relay(name) => {
                 let route = self.connections.local_route(&name).ok_or(io::ErrorKind::NotConnected)?;
-                relay(stream, class, &route.uplink, self.registry.site(&name).is_some()).await
+                relay(stream, class, &route.uplink).await
             }
             SiblingRequest::Challenge(challenge) => {
                 write_message(&mut stream, &self.answer_duplicate_connection_check(&challenge).await, &[]).await

@@ -125,6 +125,10 @@ impl SiteConnections for Fleet {
         )
     }
 
+    fn is_unresponsive_site<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(async move { self.registry.site(name).is_some() && !self.has_responding_leader(name).await })
+    }
+
     fn tunnel<'a>(
         &'a self,
         SiteRoute { datacenter, next_hops }: SiteRoute<'a>,

@@ -50,6 +50,7 @@ use std::time::Duration;
 
 use agent_core::wan::target::RemoteTarget;
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use hyper::header::HeaderName;
 use tokio::io::copy_bidirectional_with_sizes;
 
@@ -75,6 +76,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The default time that a TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The default time for each of a mesh caller's two handshake messages. A tunnel hides the caller's round trip. This is
+/// a total limit, because the caller is not authenticated yet.
+const INBOUND_HANDSHAKE_TIMEOUT: Duration = HANDSHAKE_TIMEOUT.saturating_add(silence::UNMEASURED_PAUSE);
 
 /// The response header that an inbound proxy sets when it could not deliver the request to its service. The header's
 /// value is the service name.

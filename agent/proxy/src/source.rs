@@ -66,6 +66,9 @@ pub trait RemoteDialer: Send + Sync {
     /// Whether the target is remote and a tunnel to it is worth trying.
     fn reaches(&self, target: RemoteTarget<'_>) -> bool;
 
+    /// Pings the target until it responds, or has been silent for long enough to give up a request. False if in doubt.
+    fn is_silent<'a>(&'a self, target: RemoteTarget<'a>) -> BoxFuture<'a, bool>;
+
     /// Opens a tunnel to an instance of a service. TLS runs end to end inside it.
     fn dial<'a>(
         &'a self,

@@ -7,7 +7,6 @@
 //! stall.rs             detects a network path that drops all packets after the handshake
 //! acknowledgments.rs   whether the other side still receives packets
 //! liveness.rs          probes a connection when a request gets no reply
-//! probing_stream.rs    a stream that fails when its writes get no acknowledgment
 //! round_trip.rs        the round-trip time, including a queue that has just filled
 //! retry_limit.rs       stops responding to a connection attempt that the client has abandoned
 //! connection.rs        an open connection
@@ -50,7 +49,6 @@ mod hub_failover;
 mod liveness;
 mod metering;
 mod priority;
-mod probing_stream;
 mod queue_limit;
 mod quic;
 pub mod reset_key;

@@ -88,7 +88,7 @@ pub(super) fn no_route_error(to: RemoteTarget<'_>) -> ForwardError {
 }
 
 /// The working paths to a target: nearest first, and the servers that have failed last.
-fn paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(ServerName, ServerPath)> {
+pub(super) fn paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(ServerName, ServerPath)> {
     let mut paths = match to {
         RemoteTarget::Datacenter(name) => links.paths(name),
         RemoteTarget::Peer(name) => links.peers.paths_to_peer(name),

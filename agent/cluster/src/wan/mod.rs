@@ -57,6 +57,7 @@ mod records;
 mod remote;
 mod serving;
 mod sharing;
+mod silent_target;
 pub mod site_connections;
 mod tcp_port;
 mod transports;

@@ -135,6 +135,15 @@ impl Wan {
         self.send_with_policy(to, request, HttpPolicy { reads, limit, route_wait }).await
     }
 
+    /// Sends a read for which the remote server asks other agents, whose links may be slow.
+    ///
+    /// # Errors
+    /// The same as for [`Wan::send_remote_http`].
+    pub async fn send_relayed_read(&self, to: RemoteTarget<'_>, request: &Request) -> Result<Response, RemoteError> {
+        let limit = Some(READ_TIMEOUT + silence::UNMEASURED_PAUSE);
+        self.send_with_policy(to, request, HttpPolicy { reads: true, limit, route_wait: RouteWait::LONG }).await
+    }
+
     pub(super) async fn send_with_policy(
         &self,
         to: RemoteTarget<'_>,
@@ -277,7 +286,7 @@ impl Wan {
     }
 
     /// Returns the connections to use for a datacenter of the WAN pool or for a cluster peer.
-    fn links_for_target(&self, to: RemoteTarget<'_>) -> Result<Arc<Links>, RemoteError> {
+    pub(super) fn links_for_target(&self, to: RemoteTarget<'_>) -> Result<Arc<Links>, RemoteError> {
         let links = self.links_if_running();
         let is_known = match to {
             RemoteTarget::Datacenter(name) => self.is_in_pool(name),
@@ -347,7 +356,7 @@ fn decode_dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
 }
 
 /// Sends a request and reads the head of its response. The body follows on the stream.
-async fn send_and_read_head(
+pub(super) async fn send_and_read_head(
     path: &ServerPath,
     asks: WanRequest<'_>,
     payload: &[u8],

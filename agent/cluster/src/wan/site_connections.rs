@@ -106,6 +106,9 @@ pub trait SiteConnections: Send + Sync {
         limit: Option<Duration>,
     ) -> BoxFuture<'a, Result<Response, RemoteError>>;
 
+    /// Whether `name` is a site of this hub, and does not answer a ping.
+    fn is_unresponsive_site<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool>;
+
     /// Opens a tunnel to a mesh proxy.
     fn tunnel<'a>(
         &'a self,

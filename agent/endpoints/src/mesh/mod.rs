@@ -37,6 +37,7 @@ pub(super) const ROUTES: &[&[Route]] = &[
     ca::ROUTES,
     leaf::ROUTES,
     peering::ROUTES,
+    proxy::ROUTES,
     replication::ROUTES,
 ];
 

@@ -10,8 +10,8 @@ use agent_core::mesh::chain::Destination;
 use agent_core::peering::PEERING_DISABLED_MESSAGE;
 use agent_core::state::catalog::HealthInstance;
 use agent_core::wan::target::RemoteTarget;
-use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Authorizer, PERMISSION_DENIED_MESSAGE, Resource};
+use agent_http::message::{ApiError, Request, Response};
 use agent_proxy::Endpoint;
 use agent_runtime::dial::connect_unless_forbidden;
 use agent_runtime::env::Stream;
@@ -19,7 +19,16 @@ use agent_runtime::env::Stream;
 use super::source::queries::{instance_endpoint, read_instances};
 use crate::ServerApi;
 use crate::read::{Consistency, ReadOptions, barrier};
+use crate::routes::{Route, ServingLocation, route};
 use crate::token_resolution::resolve_authorizer;
+
+// No token is needed, as for reading another datacenter's CA roots, which reveals and costs more.
+pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/internal/connect/silent" => check_silence)
+    .allow_without_token()
+    .with_serving_location(ServingLocation::Ours)];
+
+/// Where a client agent asks whether a datacenter or peer is silent. A server of version 0.9 responds with 404.
+pub(crate) const SILENCE_PATH: &str = "/v1/internal/connect/silent";
 
 /// How long a proxy may take to accept a connection.
 const PROXY_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -103,4 +112,12 @@ pub async fn open_outbound_tunnel(
         proxy.token = Cow::Borrowed("");
     }
     api.wan.open_proxy_tunnel(to, &proxy).await.map_err(|error| error.to_string())
+}
+
+async fn check_silence(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let target = match request.parameter("peer-name") {
+        Some(name) => RemoteTarget::Peer(name),
+        None => RemoteTarget::Datacenter(request.parameter("datacenter").unwrap_or_default()),
+    };
+    Ok(Response::json(request, false, &api.wan.is_silent(target).await))
 }

@@ -28,7 +28,7 @@ use crate::inbound::{InboundProxy, enable_keepalive_probes};
 use crate::listener::{self, Caller, DRAIN_TIMEOUT, Shutdown, ShutdownGuard};
 use crate::node_failure::NodeFailureSignal;
 use crate::source::{latest_value, next_value};
-use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
+use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT, INBOUND_HANDSHAKE_TIMEOUT};
 
 /// How many instances are tried for one connection.
 const INSTANCE_ATTEMPTS_MAX: usize = 3;
@@ -150,7 +150,7 @@ impl LinkedServices {
 
     async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller) {
         // Do not log a failure to read the `ClientHello`, because health checks connect without sending anything.
-        let hello = timeout(HANDSHAKE_TIMEOUT, LazyConfigAcceptor::new(Acceptor::default(), stream));
+        let hello = timeout(INBOUND_HANDSHAKE_TIMEOUT, LazyConfigAcceptor::new(Acceptor::default(), stream));
         let Ok(Ok(start)) = Box::pin(hello).await else { return };
         let server_name = start.client_hello().server_name().map(str::to_ascii_lowercase);
         let Some((proxy, unlinked)) = self.find(server_name.as_deref()) else {

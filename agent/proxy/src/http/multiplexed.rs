@@ -3,8 +3,10 @@
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use hyper::client::conn::http2;
 use hyper::rt::Executor;
 use hyper_util::rt::TokioIo;
@@ -27,7 +29,7 @@ impl Http2Connection {
     /// Starts a connection on `stream`, and waits until the server announces its limit on concurrent streams. A request
     /// beyond that limit would have to wait for another request to end, and that other request may be an endless
     /// stream.
-    pub async fn open(stream: Box<dyn Stream>) -> Result<Http2Connection, String> {
+    pub async fn open(stream: Box<dyn Stream>, round_trip: Duration) -> Result<Http2Connection, String> {
         let executor = NotifyingExecutor::default();
         let mut builder = http2::Builder::new(executor.clone());
         builder
@@ -40,7 +42,8 @@ impl Http2Connection {
         let connection = Arc::new(Mutex::new(connection));
         let opened = Http2Connection { sender, connection: Arc::downgrade(&connection) };
         executor.execute(async move { poll_fn(move |cx| Pin::new(&mut *connection.lock()).poll(cx)).await });
-        let ready = timeout(HANDSHAKE_TIMEOUT, opened.until_server_accepts_requests(&executor.0)).await;
+        let limit = HANDSHAKE_TIMEOUT + silence::ordinary_pause(round_trip);
+        let ready = timeout(limit, opened.until_server_accepts_requests(&executor.0)).await;
         ready.map_err(|_| "the HTTP/2 handshake timed out")??;
         Ok(opened)
     }

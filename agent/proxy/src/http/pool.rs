@@ -110,6 +110,11 @@ impl OutgoingRequest {
         self.body.as_ref().is_some_and(RecordedBody::has_failed)
     }
 
+    /// Whether part of the body has yet to be read from the client.
+    pub(crate) fn is_uploading(&self) -> bool {
+        self.body.as_ref().is_some_and(|body| !body.has_ended())
+    }
+
     fn is_idempotent(&self) -> bool {
         is_idempotent(self.head.method.as_str())
     }
@@ -158,6 +163,12 @@ pub(crate) struct AttemptFailure {
 impl AttemptFailure {
     pub fn unreachable(error: String) -> AttemptFailure {
         AttemptFailure { outcome: AttemptOutcome::ConnectFailure, error }
+    }
+
+    /// The service may have received the request, so only an idempotent one may fail over.
+    pub fn silent_link(outgoing: &OutgoingRequest) -> AttemptFailure {
+        let outcome = if outgoing.is_idempotent() { AttemptOutcome::ConnectFailure } else { AttemptOutcome::Reset };
+        AttemptFailure { outcome, error: "the service's datacenter has stopped responding".to_owned() }
     }
 
     /// Logs the failure and converts it to a response. The response omits the details, because a gateway's clients must
@@ -456,7 +467,9 @@ impl Pool {
                 Some(limit) => Some(self.limiter.wait_in_queue(self.limiter.acquire_slot_with_eviction(limit)).await?),
                 None => self.limiter.open.try_acquire_slot(None),
             };
-            Ok::<_, String>((Arc::new(Http2Connection::open(to.connect(limits.connect_timeout).await?).await?), slot))
+            let started = Instant::now();
+            let stream = to.connect(limits.connect_timeout).await?;
+            Ok::<_, String>((Arc::new(Http2Connection::open(stream, started.elapsed()).await?), slot))
         };
         let (opened, slot) = opened.await.inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?;
         let mut connections = self.connections.lock();

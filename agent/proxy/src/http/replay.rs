@@ -69,6 +69,11 @@ impl RecordedBody {
         self.0.lock().frames.is_some()
     }
 
+    pub fn has_ended(&self) -> bool {
+        let state = self.0.lock();
+        state.has_ended || state.source.is_end_stream()
+    }
+
     /// Whether the client aborted the body or sent a malformed one.
     pub fn has_failed(&self) -> bool {
         self.0.lock().has_failed

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use agent_core::mesh::access::ConnectionAccess;
 use agent_core::mesh::routing::{InboundSettings, Protocol};
 use agent_runtime::env::Stream;
+use agent_runtime::silence;
 use parking_lot::Mutex;
 use rustls::server::Acceptor;
 use tokio::time::timeout;
@@ -27,7 +28,7 @@ use crate::counter::ConcurrencyCounter;
 use crate::http::{self, Connect};
 use crate::listener::{Caller, DRAIN_TIMEOUT, Shutdown};
 use crate::rare_event::rare_event;
-use crate::{Context, HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT, copy_both_ways};
+use crate::{Context, HANDSHAKE_TIMEOUT, INBOUND_HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT, copy_both_ways};
 
 /// Forwards traffic from other services to one service. Dropping it stops its queries.
 pub(crate) struct InboundProxy {
@@ -67,7 +68,7 @@ impl InboundProxy {
         let limit = settings
             .effective_inbound_settings(self.local_service().config)
             .handshake_timeout
-            .unwrap_or(HANDSHAKE_TIMEOUT);
+            .unwrap_or(INBOUND_HANDSHAKE_TIMEOUT);
         let hello = Box::pin(timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)));
         // Do not log a failure to read the `ClientHello`, because health checks connect without sending anything.
         let Some(start) = hello.await.ok().and_then(Result::ok).map(Box::new) else { return };
@@ -121,8 +122,9 @@ impl InboundProxy {
             return Ok(());
         };
         let is_http = settings.protocol.unwrap_or_default() != Protocol::Tcp;
-        let handshake =
-            timeout(settings.handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT), self.authenticate(start, is_http));
+        // The caller's stream reports no progress, so only fetching the CA roots of its datacenter extends the limit.
+        let limit = settings.handshake_timeout.unwrap_or(INBOUND_HANDSHAKE_TIMEOUT);
+        let handshake = silence::timeout(limit, self.authenticate(start, is_http));
         let (stream, client) = Box::pin(handshake).await.map_err(|_| "the TLS handshake timed out")??;
         let (access, revision) = self.authorizer.access_for_client(&client).await?;
         let denial = match &access {

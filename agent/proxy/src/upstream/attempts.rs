@@ -11,7 +11,7 @@ use agent_runtime::dial::join_host_port;
 
 use super::destinations::{Instance, InstanceGroup, RoutingSnapshot};
 use super::dial::MeshDialer;
-use crate::http::{PerClientPools, PoolLimits};
+use crate::http::{OutgoingRequest, PerClientPools, PoolLimits};
 use crate::{CONNECT_TIMEOUT, Context};
 
 /// Selects the instances to try for one request or connection, and records which ones were tried.
@@ -88,6 +88,26 @@ impl<'a> InstanceSelector<'a> {
             removals: &attempt.group.removals,
             node_failure: &attempt.active.0.node_failure,
             direct_failure: &attempt.active.0.direct_failure,
+            direct_connections: &attempt.active.0.direct_connections,
+        }
+    }
+
+    /// Resolves if the attempt waits for a response through a tunnel whose other end has gone silent.
+    pub async fn until_link_is_silent(&self, attempt: &Attempt<'_>, outgoing: &OutgoingRequest) {
+        let InstanceGroup { destination, silence, .. } = attempt.group;
+        let target = crate::remote_target(&destination.datacenter, &destination.peer);
+        let Some(dialer) = self.context.host.dialer.as_deref().filter(|dialer| dialer.reaches(target)) else {
+            return std::future::pending().await;
+        };
+        // A direct connection works without the servers.
+        let depends_on_link = || !outgoing.is_uploading() && attempt.active.0.direct_connections.count() == 0;
+        Box::pin(silence.until_silent(dialer, target, depends_on_link)).await;
+    }
+
+    /// Excludes all instances of the attempt's destination.
+    pub fn exclude_destination(&mut self, attempt: &Attempt<'_>) {
+        for instance in attempt.group.cached_instances().iter() {
+            self.history.exclude(InstanceKey { id: instance.id, ..attempt.key() });
         }
     }
 

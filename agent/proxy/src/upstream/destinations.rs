@@ -13,7 +13,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::dial::DirectRouteFailure;
+use super::silent_link::SilenceChecks;
 use crate::Upstream;
+use crate::counter::ConcurrencyCounter;
 use crate::http::Pool;
 use crate::node_failure::NodeFailureSignal;
 use crate::source::{Endpoint, ProxySource, is_site_offline, latest_value, log_failure, next_value};
@@ -34,6 +36,7 @@ pub(super) struct InstanceGroup {
     pub turn: AtomicU64,
     /// Signals that the destination's datacenter no longer exists, as after `site remove`.
     pub removals: watch::Sender<()>,
+    pub silence: SilenceChecks,
     instances: watch::Receiver<Option<Instances>>,
     task: JoinSet<()>,
 }
@@ -49,6 +52,8 @@ pub(super) struct Instance {
     pub pool: Pool,
     pub node_failure: NodeFailureSignal,
     pub direct_failure: DirectRouteFailure,
+    /// The open connections that use no tunnel.
+    pub direct_connections: Arc<ConcurrencyCounter>,
 }
 
 /// Publishes the list of healthy instances of one destination.
@@ -65,7 +70,7 @@ impl InstanceGroup {
     fn new(destination: &Destination, instances: watch::Receiver<Option<Instances>>) -> InstanceGroup {
         let (destination, turn, removals, task) =
             (destination.clone(), AtomicU64::new(0), Default::default(), JoinSet::new());
-        InstanceGroup { destination, turn, removals, instances, task }
+        InstanceGroup { destination, turn, removals, silence: SilenceChecks::default(), instances, task }
     }
 
     fn watch(source: &Arc<dyn ProxySource>, destination: &Destination) -> Arc<InstanceGroup> {
@@ -138,6 +143,7 @@ impl InstancePublisher {
                 health: Mutex::default(),
                 pool: Pool::default(),
                 direct_failure: DirectRouteFailure::default(),
+                direct_connections: Arc::default(),
                 node_failure: NodeFailureSignal::default(),
             }),
         };

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 
+use crate::counter::ConcurrencyCounter;
 use crate::http::Connect;
 use crate::node_failure::NodeFailureSignal;
 use crate::revocable_stream::RevocableStream;
@@ -61,6 +62,7 @@ pub(super) struct MeshDialer<'a> {
     pub removals: &'a watch::Sender<()>,
     pub node_failure: &'a NodeFailureSignal,
     pub direct_failure: &'a DirectRouteFailure,
+    pub direct_connections: &'a Arc<ConcurrencyCounter>,
 }
 
 impl Connect for MeshDialer<'_> {
@@ -111,9 +113,11 @@ impl MeshDialer<'_> {
         let mut removals = self.removals.subscribe();
         let direct = |timeout: Duration| async move {
             let stream = connect(&host.env, address, timeout).await?;
+            let slot = self.direct_connections.try_acquire_slot(None);
             // Close the direct connection when the datacenter is removed. A tunnel does not need this, because it ends
             // with its WAN connection.
             let removed = async move {
+                let _held = slot;
                 if removals.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }

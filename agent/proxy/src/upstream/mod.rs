@@ -5,6 +5,7 @@ mod destinations;
 mod dial;
 mod limits;
 mod request;
+mod silent_link;
 
 use std::sync::Arc;
 

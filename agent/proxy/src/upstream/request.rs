@@ -124,7 +124,14 @@ impl UpstreamClient {
         loop {
             let attempt = attempts.next().await;
             let result = match &attempt {
-                Some(attempt) => self.send_to_instance(&attempts, attempt, outgoing).await,
+                Some(attempt) => tokio::select! {
+                    biased;
+                    result = self.send_to_instance(&attempts, attempt, outgoing) => result,
+                    () = attempts.until_link_is_silent(attempt, outgoing) => {
+                        attempts.exclude_destination(attempt);
+                        Err(AttemptFailure::silent_link(outgoing))
+                    }
+                },
                 None => Err(last_failure
                     .take()
                     .unwrap_or_else(|| AttemptFailure::unreachable(NO_INSTANCE_MESSAGE.to_owned()))),

@@ -23,6 +23,8 @@ pub use node::{DownloadError, contact_hub, download};
 
 use crate::routes::{Route, ServingLocation, route};
 
+pub(crate) const HUB_CONTACT_PATH: &str = "/v1/internal/hub-contact/";
+
 pub(crate) const ROUTES: &[Route] = &[
     route!(PUT "/v1/fleet/release-file/" => upload::upload)
         .with_permission(Access::Write, Resource::Fleet)

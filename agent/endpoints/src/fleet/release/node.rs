@@ -15,11 +15,12 @@ use agent_runtime::silence;
 use hyper::StatusCode;
 use tokio::time::sleep;
 
-use super::CHUNK_PATH;
+use super::{CHUNK_PATH, HUB_CONTACT_PATH};
 use crate::Api;
 use crate::in_process_api::InProcessApi;
 
-const HUB_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client agent waits for its server, which gives up sooner if its link to the hub is fast.
+const HUB_CONTACT_TIMEOUT: Duration = Duration::from_secs(10).saturating_add(silence::UNMEASURED_PAUSE);
 
 /// The delay before a client agent asks again for a file that its server is still getting.
 const DOWNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -81,7 +82,7 @@ pub async fn contact_hub(
     if let Api::Server(server) = &**api {
         return server.fleet.releases.contact_hub(revision, opens_connection).await;
     }
-    let path = format!("/v1/internal/hub-contact/{}?revision={revision}", escape_path(&api.identity.node_name));
+    let path = format!("{HUB_CONTACT_PATH}{}?revision={revision}", escape_path(&api.identity.node_name));
     let own_api = InProcessApi::new(Arc::clone(api));
     let response = silence::timeout(HUB_CONTACT_TIMEOUT, own_api.get_as_agent(&path)).await.ok()?.ok()?;
     if response.status != StatusCode::OK {

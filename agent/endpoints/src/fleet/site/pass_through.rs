@@ -47,11 +47,15 @@ pub(super) async fn forward_to_site(
     query.retain(|(name, _)| FORWARDED_PARAMETERS.contains(&name.as_str()));
     let wants_prometheus = endpoint == "metrics" && request.wants_prometheus();
     query.extend(wants_prometheus.then(|| ("format".to_owned(), "prometheus".to_owned())));
+    query.extend(is_diagnostic.then(|| (diagnostics::SLOW_NODES_PARAMETER.to_owned(), String::new())));
     let prefix = if is_diagnostic { diagnostics::SITE_PATH_PREFIX } else { AGENT_API_PREFIX };
     let target = format!("{prefix}{endpoint}?{}", encode_query(&query));
     let forwarded =
         crate::in_process_api::build_request(Method::GET, &target, request.authorizer.token(), Bytes::new())?;
-    let mut response = api.wan.send_remote_http(RemoteTarget::Datacenter(site), &forwarded, false).await;
+    let mut response = match is_diagnostic {
+        true => api.wan.send_relayed_read(RemoteTarget::Datacenter(site), &forwarded).await,
+        false => api.wan.send_remote_http(RemoteTarget::Datacenter(site), &forwarded, false).await,
+    };
     if is_diagnostic
         && let Some(all) =
             Box::pin(diagnostics::broken::add_broken_servers(api, &forwarded, site, response.as_ref().ok())).await?

@@ -12,7 +12,7 @@ mod saved_queries;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::{BlockingQuery, Error, Response};
+use agent_api::{BlockingQuery, Call, Error, Response};
 use agent_cluster::acl::TokenPurpose;
 use agent_cluster::mesh::LeafCertificates;
 use agent_cluster::rpc::frame::ProxyAddress;
@@ -32,6 +32,7 @@ use agent_runtime::env::{BoxFuture, Stream};
 
 use self::queries::{ChainQuery, ConfigEntryQuery, InboundPolicyQuery, InstancesQuery, IntentionsQuery, Query};
 use super::ca::read_ca;
+use super::proxy::SILENCE_PATH;
 use super::settings::connection_policy;
 use super::{issuer, require};
 use crate::in_process_api::InProcessApi;
@@ -287,6 +288,15 @@ impl RemoteDialer for AgentProxySource {
             }
             RemoteTarget::Peer(_) => true,
         }
+    }
+
+    fn is_silent<'a>(&'a self, target: RemoteTarget<'a>) -> BoxFuture<'a, bool> {
+        let call = match (&*self.api, target) {
+            (Api::Server(server), _) => return Box::pin(server.wan.is_silent(target)),
+            (Api::Client(_), RemoteTarget::Datacenter(name)) => Call::get(SILENCE_PATH).with("datacenter", name),
+            (Api::Client(_), RemoteTarget::Peer(name)) => Call::get(SILENCE_PATH).with("peer-name", name),
+        };
+        Box::pin(async move { self.forwarded.0.send(call).await.and_then(|raw| raw.json()).unwrap_or(false) })
     }
 
     fn dial<'a>(

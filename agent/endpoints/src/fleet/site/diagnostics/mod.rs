@@ -10,6 +10,7 @@ mod queue;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_core::fleet::diagnostics::{
     DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, QUERIED_NODES_MAX, RESPONSE_BYTES_MAX,
@@ -21,6 +22,7 @@ use agent_core::state::tables::fold_case;
 use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::silence;
 use futures_util::future::join_all;
 use hyper::StatusCode;
 
@@ -35,6 +37,9 @@ pub(super) const ENDPOINTS: [&str; 2] = ["logs", "doctor"];
 /// The path prefix of the diagnostics endpoints on a site connection. No HTTP route has this prefix, so only a hub can
 /// reach these endpoints.
 pub(super) const SITE_PATH_PREFIX: &str = "/v1/internal/site/diagnostics/";
+
+/// Tells the site that the hub waits for nodes behind slow links. A hub of version 0.9 gives up after 10 seconds.
+pub(super) const SLOW_NODES_PARAMETER: &str = "slow-nodes";
 
 const DEFAULT_LOG_MAX_AGE: &str = "1h";
 
@@ -136,7 +141,7 @@ async fn diagnose_node(
     // Query even a failed member, because the problem may be only with its gossip.
     let reply = match name == api.identity.node_name {
         true => Ok(Box::pin(node::answer_query(&Api::Server(Arc::clone(api)), query)).await),
-        false => api.diagnostics.query_node(&name, query).await,
+        false => api.diagnostics.query_node(&name, query, extra_time(api, request, member.as_ref()).await).await,
     };
     let reply =
         reply.unwrap_or_else(|error| NodeDiagnostics::from_error(explain_missing_reply(api, member.as_ref(), error)));
@@ -144,6 +149,14 @@ async fn diagnose_node(
     let mut diagnostics = NodeDiagnostics { node: name, version: tag("lictor"), release: tag("release"), ..reply };
     diagnostics.shrink_to(bytes_max);
     diagnostics
+}
+
+/// The time that retransmissions may take between this server and a live node, according to their network coordinates.
+async fn extra_time(api: &ServerApi, request: &Request, member: Option<&Member>) -> Duration {
+    let member = member.filter(|member| member.status == Status::Alive && request.has_parameter(SLOW_NODES_PARAMETER));
+    let Some(name) = member.map(|member| Arc::clone(&member.profile.name)) else { return Duration::ZERO };
+    let round_trip = api.gossip.inspect(move |gossip| Some(gossip.coordinate_of(&name)?.distance(gossip.coordinate())));
+    silence::ordinary_pause(round_trip.await.ok().flatten().unwrap_or_default()).min(silence::UNMEASURED_PAUSE)
 }
 
 /// Returns the error for a node that sent no reply: the cause if gossip shows one, or else `error`.

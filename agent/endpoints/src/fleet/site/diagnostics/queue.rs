@@ -62,12 +62,17 @@ impl DiagnosticsState {
         self.is_allowed.send_if_modified(|current| std::mem::replace(current, is_allowed) != is_allowed);
     }
 
-    /// Offers a query to a node, and waits for the reply.
-    pub(super) async fn query_node(&self, node: &str, query: DiagnosticsQuery) -> Result<NodeDiagnostics, NodeError> {
+    /// Offers a query to a node, and waits for the reply. A slow link to the node gets `extra_time`.
+    pub(super) async fn query_node(
+        &self,
+        node: &str,
+        query: DiagnosticsQuery,
+        extra_time: Duration,
+    ) -> Result<NodeDiagnostics, NodeError> {
         let (reply, mut rx) = oneshot::channel();
         self.lock_pending().push(PendingQuery { node: node.to_owned(), query, is_delivered: false, reply });
         self.added.send_replace(());
-        if let Ok(Ok(reply)) = timeout(QUERY_PICKUP_TIMEOUT, &mut rx).await {
+        if let Ok(Ok(reply)) = timeout(QUERY_PICKUP_TIMEOUT + extra_time, &mut rx).await {
             return Ok(reply);
         }
         // Keep waiting if any query was delivered to the node, because the node may be busy with another caller's
@@ -127,13 +132,13 @@ mod tests {
     async fn only_the_queried_node_can_reply_to_a_diagnostic_query() {
         let leader = &DiagnosticsState::new(false);
         let query = DiagnosticsQuery { id: 7, subject: DiagnosticsKind::Doctor, limits: Vec::new(), bytes_max: 0 };
-        assert_eq!(leader.query_node("till", query.clone()).await, Err(NodeError::NotListening));
+        assert_eq!(leader.query_node("till", query.clone(), Duration::ZERO).await, Err(NodeError::NotListening));
         for (sender, expected) in [("other", Err(NodeError::TimedOut)), ("till", Ok(NodeDiagnostics::default()))] {
             let reply = async {
                 let id = leader.next_query("till").await.id;
                 leader.accept_reply(sender, id, NodeDiagnostics::default());
             };
-            assert_eq!(tokio::join!(leader.query_node("till", query.clone()), reply).0, expected);
+            assert_eq!(tokio::join!(leader.query_node("till", query.clone(), Duration::ZERO), reply).0, expected);
         }
     }
 }
