@@ -15,6 +15,7 @@ use crate::federation::api::Api;
 use crate::federation::checks::check_equal;
 use crate::federation::driver::SimulationDriver;
 use crate::federation::host::HostId;
+use crate::federation::mesh_traffic::{ERROR_TIME_MAX, Exchange, MeshTraffic};
 use crate::federation::uplink_range::{ProgressChecks, UplinkConditions};
 use crate::world::Report;
 
@@ -74,6 +75,15 @@ pub fn run_federation(seed: u64) -> Report {
 
 /// Peers two clusters under conditions from the operating range, and looks up a service. Call outside a runtime.
 pub fn run_peering(seed: u64) -> Report {
+    peer_after_outage(seed, Duration::ZERO)
+}
+
+/// Like [`run_peering`], but all packets of the first connection attempt are lost.
+pub fn run_peering_after_lost_packets(seed: u64) -> Report {
+    peer_after_outage(seed, Duration::from_secs(13))
+}
+
+fn peer_after_outage(seed: u64, outage: Duration) -> Report {
     simulate(seed, plan([1, 1], Connectivity::Full), |world| {
         let conditions = UplinkConditions::from_seed(seed);
         conditions.connect(&world.ground, &addresses(0), &addresses(1));
@@ -87,6 +97,12 @@ pub fn run_peering(seed: u64) -> Report {
         world.call(REMOTE, "PUT config", &json!({ "Kind": "exported-services", "Services": services }))?;
         world.hosts.iter().for_each(|host| host.disks.set_flush_latency(conditions.flush));
         let peering = json!({ "PeerName": "far", "PeeringToken": token });
+        let net = world.ground.net.clone();
+        net.set_partitions(&[LOCAL.ip(), REMOTE.ip()], |_, _| true);
+        world.users.spawn(async move {
+            sleep(outage).await;
+            net.heal();
+        });
         world.succeeds(LOCAL, "POST peering/establish", peering.to_string())?;
         world.eventually_succeeds(LOCAL, "GET health/service/in-dc0?peer=far")?;
         world.resolves(LOCAL, "in-dc0.service.far.peer.consul", REMOTE_INSTANCE)
@@ -144,6 +160,26 @@ pub fn run_short_outages(seed: u64) -> Report {
         world.set_up()?;
         world.run_for(SURPLUS_CONNECTION_LIFETIME)?;
         (0..3).try_for_each(|_| world.survive_short_outage())
+    })
+}
+
+/// A federated datacenter loses power after it has received a request through the mesh. Call outside a runtime.
+pub fn run_mesh_request_to_dead_datacenter(seed: u64) -> Report {
+    simulate(seed, plan([1, 1], Connectivity::Full), |world| {
+        let mut config = json!({ "bootstrap_expect": 1, "connect": { "sidecars": true } });
+        world.start(REMOTE, config.clone())?;
+        let invitation = world.call(REMOTE, "PUT operator/invitation", &json!({ "Wan": true }))?;
+        config["retry_join_wan"] = json!([invitation["Invitation"]]);
+        world.start(LOCAL, config)?;
+        let (caller, called) = if seed.is_multiple_of(2) { (LOCAL, REMOTE) } else { (REMOTE, LOCAL) };
+        world.start_services(called)?;
+        world.start_upstreams(caller, &format!("dc{}", called.datacenter))?;
+        world.run_for(Duration::from_secs(30))?;
+        world.calls_succeed(&[caller], &[Exchange::LateResponse])?;
+        let calls = world.start_calls(&[caller], &[Exchange::LateResponse], ERROR_TIME_MAX);
+        world.run_for(Duration::from_secs(2))?;
+        world.cut_power(|server| server == called);
+        world.finish_calls(calls, &[503])
     })
 }
 

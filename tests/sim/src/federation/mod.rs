@@ -9,6 +9,7 @@ pub(crate) mod checks;
 pub(crate) mod driver;
 mod faults;
 pub(crate) mod host;
+pub(crate) mod mesh_traffic;
 mod plan;
 mod setup;
 pub(crate) mod uplink_range;

@@ -17,6 +17,7 @@ mod plan;
 pub mod reports;
 pub mod rollout;
 mod setup;
+pub mod slow_mesh;
 pub mod slow_uplink;
 pub mod stranding;
 pub mod values;

@@ -10,6 +10,7 @@ use super::model::{Node, site_name};
 use super::{Fleet, Plan, simulate};
 use crate::agents::clients::request_with_timeout;
 use crate::agents::shared_client_state::CLIENT_IP;
+use crate::agents::slow_links::LinkConditions;
 use crate::agents::sockets::HostNetwork;
 use crate::client::Client;
 use crate::federation::checks::check_equal;
@@ -18,8 +19,9 @@ use crate::federation::host::HostId;
 use crate::federation::uplink_range::{ProgressChecks, UplinkConditions};
 use crate::world::Report;
 
-const HUB: Node = Node::Hub { subnet: 0, number: 0 };
-const SITE: Node = Node::Site { site: 0, device: 0, number: 0 };
+pub(super) const HUB: Node = Node::Hub { subnet: 0, number: 0 };
+pub(super) const SITE: Node = Node::Site { site: 0, device: 0, number: 0 };
+const SITE_CLIENT: Node = Node::Site { site: 0, device: 0, number: 3 };
 
 const GATEWAY_PORT: u16 = 8080;
 const GATEWAY_RESPONSE_TIME_MAX: Duration = Duration::from_secs(25);
@@ -63,12 +65,66 @@ pub fn run_gateway_to_dead_site(seed: u64) -> Report {
     })
 }
 
+/// Transfers the largest value over TCP, which is slowest at the limit of the operating range. Call outside a runtime.
+pub fn run_largest_value_over_tcp(seed: u64) -> Report {
+    let mut plan = Plan::default();
+    plan.sites[0].blocks_udp = true;
+    simulate(seed, plan, |fleet| {
+        UplinkConditions::from_seed(0).connect(&fleet.ground, &[HUB.ip()], &[SITE.ip()]);
+        fleet.install_hub_and_one_site()?;
+        fleet.eventually_succeeds(HUB, &format!("GET kv/device?dc={}", site_name(0)))?;
+        fleet.transfers_largest_value(HUB, "largest", &site_name(0))
+    })
+}
+
+/// A client agent with a fast link to its server contacts a hub behind the worst link. Call outside a runtime.
+pub fn run_hub_contact_of_client(seed: u64) -> Report {
+    simulate(seed, Plan::default(), |fleet| {
+        UplinkConditions::from_seed(0).connect(&fleet.ground, &[HUB.ip()], &[SITE.ip()]);
+        fleet.install_hub_and_one_site()?;
+        fleet.install_client(SITE_CLIENT, SITE)?;
+        fleet.eventually_succeeds(HUB, &format!("GET kv/device?dc={}", site_name(0)))?;
+        let request = format!("GET internal/hub-contact/{}", SITE_CLIENT.name());
+        (0..100).try_for_each(|_| fleet.succeeds(SITE_CLIENT, &request, "").map(drop))
+    })
+}
+
+/// A hub collects the diagnostics of a client agent that has the worst link to its server. Call outside a runtime.
+pub fn run_diagnostics_of_slow_client(seed: u64) -> Report {
+    simulate(seed, Plan::default(), |fleet| {
+        fleet.install_hub_and_one_site()?;
+        fleet.install_client(SITE_CLIENT, SITE)?;
+        fleet.ground.net.set_link(&[SITE.ip()], &[SITE_CLIENT.ip()], LinkConditions::WORST_UPLINK);
+        fleet.run_for(Duration::from_secs(120))?;
+        let request = format!("GET site/{}/agent/doctor?node={}", site_name(0), SITE_CLIENT.name());
+        (0..5).try_for_each(|_| {
+            let nodes = fleet.succeeds(HUB, &request, "")?.json();
+            check_equal(SITE_CLIENT, "error", &nodes[0]["Error"].as_str().unwrap_or_default(), &"")
+        })
+    })
+}
+
 impl Fleet {
-    fn install_hub_and_one_site(&mut self) -> Result<(), String> {
+    pub(super) fn install_client(&mut self, client: Node, server: Node) -> Result<(), String> {
+        let invitation = self.request(server, "", "PUT operator/invitation", "{}")?.json();
+        let mut host = self.new_host(client);
+        let config = host.config.as_object_mut().expect("an object");
+        config
+            .retain(|key, _| !["server", "bootstrap", "retry_join_wan", "advertise_addr_wan"].contains(&key.as_str()));
+        host.config["retry_join"] = json!([invitation["Invitation"]]);
+        host.config["fleet"]["allow_diagnostics"] = json!(client.site().is_some());
+        self.start(host)
+    }
+
+    pub(super) fn install_hub_and_one_site(&mut self) -> Result<(), String> {
         self.install_hub()?;
+        self.install_site(0)
+    }
+
+    pub(super) fn install_site(&mut self, site: usize) -> Result<(), String> {
         let image = json!({ "Site": true }).to_string();
         self.invitation = self.send_management_request("PUT operator/invitation", image)?.json()["Invitation"].take();
-        self.install_device(0).map(drop)
+        self.install_device(site).map(drop)
     }
 
     fn publish_site_api_through_gateways(&mut self) -> Result<(), String> {
