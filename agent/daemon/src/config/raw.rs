@@ -10,7 +10,8 @@ use serde_json::{Map, Value};
 
 use super::ConfigError;
 use super::schema::{self, Key, KeySupport, ValueKind};
-use super::unknown_keys::{SourceText, UnknownKey};
+use super::unknown_keys::{SourceText, UnknownKey, dotted_name_hint};
+use super::unsupported::may_restrict;
 
 /// A type-checked tree of known keys. Names are lowercase, and nulls are omitted.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -22,6 +23,8 @@ pub(super) struct ConfigDocument {
     /// Such a block is decoded only after all files are merged, when file names and line numbers are no longer known.
     /// Its unknown keys are therefore recorded earlier, while each file is parsed.
     unknown_keys: Vec<UnknownKey>,
+    /// The settings that are ignored because their names contain a dot.
+    dotted_keys: Vec<String>,
 }
 
 /// The errors in one document.
@@ -31,6 +34,8 @@ struct DecodeErrors {
     type_errors: Vec<String>,
     /// Unknown keys.
     unknown: Vec<String>,
+    /// Harmless keys with a dot in their name.
+    dotted: Vec<String>,
     /// Advice on how to fix the type errors.
     hints: Vec<String>,
 }
@@ -50,7 +55,7 @@ impl ConfigDocument {
         let Value::Object(members) = value else { return ConfigDocument::default() };
         ConfigDocument {
             members: type_check_object("", members, &mut DecodeErrors::default()),
-            unknown_keys: Vec::new(),
+            ..ConfigDocument::default()
         }
     }
 
@@ -71,8 +76,9 @@ impl ConfigDocument {
         move_definitions_to_plural_key(&mut members, "discover", "discover");
         move_definitions_to_plural_key(&mut members, "template", "templates");
         move_definitions_to_plural_key(&mut members, "replicate", "replicate");
+        let dotted_keys = std::mem::take(&mut mistakes.dotted);
         mistakes.into_result(source)?;
-        Ok(ConfigDocument { members, unknown_keys: source.unknown_keys_in_blocks() })
+        Ok(ConfigDocument { members, unknown_keys: source.unknown_keys_in_blocks(), dotted_keys })
     }
 
     /// Sets a value, such as from a flag. The path must be in the schema.
@@ -97,6 +103,7 @@ impl ConfigDocument {
     pub(super) fn merge(&mut self, later: ConfigDocument) {
         merge_objects(&mut self.members, later.members);
         self.unknown_keys.extend(later.unknown_keys);
+        self.dotted_keys.extend(later.dotted_keys);
     }
 
     /// Adds a hint to `error` for each unknown key that may have caused the error. A key qualifies if it appears in the
@@ -111,7 +118,8 @@ impl ConfigDocument {
     /// Returns warnings about keys that are probably misspelled. A valid document can contain such keys, because some
     /// blocks ignore unknown keys.
     pub(super) fn spelling_warnings(&self) -> impl Iterator<Item = String> {
-        self.unknown_keys.iter().filter(|key| key.closest.is_some()).map(UnknownKey::to_string)
+        let dotted = self.dotted_keys.iter().map(|path| format!("key {path:?} is ignored: {}", dotted_name_hint(path)));
+        self.unknown_keys.iter().filter(|key| key.closest.is_some()).map(UnknownKey::to_string).chain(dotted)
     }
 
     /// Whether a key is set, whatever its type.
@@ -266,6 +274,10 @@ fn type_check_object(path: &str, members: Map<String, Value>, mistakes: &mut Dec
             if let Some(inner_members) = unwrap_object(&inner, value, mistakes) {
                 known.insert(name_known, Value::Object(type_check_object(&inner, inner_members, mistakes)));
             }
+        } else if (schema::find_key(&inner).is_some() || schema::has_nested_keys(&inner))
+            && !may_restrict(&inner, &value)
+        {
+            mistakes.dotted.push(inner);
         } else {
             mistakes.unknown.push(if path.is_empty() { name } else { format!("{path}.{name}") });
         }

@@ -383,8 +383,37 @@ fn harmless_settings_that_consul_starts_with_are_accepted() {
 }
 
 #[test]
-fn a_dotted_name_is_rejected_instead_of_being_ignored() {
-    for hcl in ["acl.enabled = true", "tls.defaults { verify_incoming = true }"] {
+fn a_harmless_dotted_name_is_ignored_with_a_warning() {
+    let hcl = "-hcl=ports.http = 1 ui_config.enabled = true acl.enabled = false dns_config { soa.retry = 1 }";
+    let LoadedConfig { config, warnings, .. } = load_with_flags(&["-dev", hcl]).unwrap();
+    assert_eq!(config.network.ports.http, Some(8500));
+    assert!(warnings.concat().contains("write `dns_config { soa { retry = ... } }`"), "{warnings:?}");
+}
+
+#[test]
+fn a_wan_address_without_certificates_is_a_warning() {
+    let warnings = load_with_flags(&["-dev", "-retry-join-wan=127.0.0.2"]).unwrap().warnings;
+    assert!(warnings.concat().contains("cannot join other datacenters"), "{warnings:?}");
+}
+
+#[test]
+fn a_dotted_restriction_is_rejected_instead_of_being_ignored() {
+    for hcl in [
+        "acl.enabled = true",
+        "tls.defaults { verify_incoming = true }",
+        "ports.http = -1",
+        "ui_config.enabled = false",
+        "limits.rpc_rate = 1",
+        "telemetry.unknown = 1",
+    ] {
         assert!(rejection_message(hcl).contains("invalid config key"), "{hcl}");
+    }
+}
+
+#[test]
+fn a_tls_handshake_for_rpc_may_take_30_seconds_unless_a_limit_is_set() {
+    for (limits, seconds) in [("", 30), ("rpc_handshake_timeout = \"5s\"", 5)] {
+        let loaded = load_with_flags(&["-dev", &format!("-hcl=limits {{ {limits} }}")]).unwrap();
+        assert_eq!(loaded.config.agent_tls.limits.tls_timeout().as_secs(), seconds);
     }
 }

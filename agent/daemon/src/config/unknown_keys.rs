@@ -40,6 +40,12 @@ impl fmt::Display for UnknownKey {
     }
 }
 
+/// Says how to write a setting that was given by its dotted path.
+pub(super) fn dotted_name_hint(path: &str) -> String {
+    let (opening, closing) = (path.replace('.', " { "), " }".repeat(path.matches('.').count()));
+    format!("a name cannot contain a dot, so write `{opening} = ...{closing}`")
+}
+
 /// A configuration file or `-hcl` fragment.
 #[derive(Clone, Copy)]
 pub(super) struct SourceText<'a> {
@@ -51,6 +57,9 @@ impl SourceText<'_> {
     /// Returns a hint for each unknown setting, given by its dotted path.
     pub(super) fn hints_for_settings(self, paths: &[String]) -> Vec<String> {
         let hint = |path: &String| {
+            if schema::find_key(path).is_some() || schema::has_nested_keys(path) {
+                return format!("{}: {}.", self.name, dotted_name_hint(path));
+            }
             let (group, name) = path.rsplit_once('.').unwrap_or(("", path));
             let prefix = if group.is_empty() { String::new() } else { format!("{group}.") };
             let siblings = schema::all().filter_map(|(known, _)| known.strip_prefix(&prefix)?.split('.').next());

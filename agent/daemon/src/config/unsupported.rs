@@ -64,5 +64,21 @@ pub(super) fn reject_unenforced_restrictions(document: &ConfigDocument, config: 
     if errors.is_empty() { Ok(()) } else { Err(ConfigError::new(error_list(&errors))) }
 }
 
+/// Whether a setting inside a block may restrict access, and so must not be ignored. In doubt, it does.
+pub(super) fn may_restrict(path: &str, value: &Value) -> bool {
+    match path.split_once('.').unwrap_or_default() {
+        ("telemetry", "prefix_filter" | "filter_default") => true,
+        ("dns_config", "enable_additional_node_meta_txt") | ("connect" | "peering" | "ui_config", "enabled") => {
+            *value != true
+        }
+        ("acl" | "audit" | "auto_config" | "auto_encrypt" | "tls", _) => *value != false,
+        ("ports", _) => value.as_i64().is_none_or(|port| port <= 0),
+        ("autopilot" | "backup" | "cache" | "dns_config" | "gossip_lan" | "gossip_wan" | "locality", _)
+        | ("performance" | "raft_boltdb" | "raft_logstore" | "rpc" | "telemetry" | "xds", _)
+        | ("wan", "addresses" | "extra_tcp_port" | "keep_alive") => false,
+        _ => true,
+    }
+}
+
 #[cfg(test)]
 mod tests;

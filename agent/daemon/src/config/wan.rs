@@ -17,7 +17,23 @@ use super::build::SettingsReader;
 use super::fallback::AddressFallbacks;
 use super::gossip::{allowed_cidrs, expanded_join_addresses, read_single_local_address};
 use super::raw::ConfigDocument;
-use super::validated_config::WanConfig;
+use super::validated_config::{Config, WanConfig};
+
+/// Warns about a server that joins the WAN by address, although no other datacenter can verify it. An address is enough
+/// once the datacenter has redeemed an invitation, which leaves a certificate in the data directory.
+pub(super) fn missing_credential_warning(config: &Config) -> Option<String> {
+    let may_have_certificate =
+        config.data_dir.as_ref().is_some_and(|data_dir| data_dir.join("tls").try_exists().unwrap_or(true));
+    let has_invitation = config.gossip.invitation.is_some()
+        || config.wan.join.iter().any(|entry| invitation::looks_like_invitation(entry));
+    let has_credential = may_have_certificate || has_invitation || !config.agent_tls.cert_file.is_empty();
+    (config.server.enabled && !config.wan.join.is_empty() && !has_credential).then(|| {
+        "retry_join_wan: this server will run, but cannot join other datacenters, because WAN federation always uses \
+         mutual TLS: set ca_file, cert_file and key_file from a CA that all datacenters share, or use an invitation \
+         from `lictor invite -wan`"
+            .to_owned()
+    })
+}
 
 /// Reads the WAN settings. Errors are collected in `reader`.
 pub(super) fn read_wan_settings(reader: &mut SettingsReader<'_>, host: &[Interface]) -> WanConfig {

@@ -8,7 +8,6 @@ use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use agent_cli::options::RequestScope;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
-use agent_core::ca::invitation::looks_like_invitation;
 use agent_daemon::agent;
 use agent_daemon::config::{self, Config, Format};
 
@@ -86,7 +85,6 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let mut errors =
         super::plugin::config_validation::plugin_config_errors(&config, &definitions, &templates, &mut warnings);
     errors.extend(config.shared.secret_reference_errors(&definitions));
-    errors.extend(missing_wan_credential_error(&config));
     for warning in warnings {
         invocation.eprint_line(&warning);
     }
@@ -97,21 +95,6 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         invocation.print_line("Configuration is valid!");
     }
     Ok(())
-}
-
-/// Reports a server that joins the WAN by address, although no other datacenter can verify it. An address is enough
-/// once the datacenter has redeemed an invitation, which leaves a certificate in the data directory.
-fn missing_wan_credential_error(config: &Config) -> Option<String> {
-    let may_have_certificate =
-        config.data_dir.as_ref().is_some_and(|data_dir| data_dir.join("tls").try_exists().unwrap_or(true));
-    let has_invitation =
-        config.gossip.invitation.is_some() || config.wan.join.iter().any(|entry| looks_like_invitation(entry));
-    let has_credential = may_have_certificate || has_invitation || !config.agent_tls.cert_file.is_empty();
-    (config.server.enabled && !config.wan.join.is_empty() && !has_credential).then(|| {
-        "retry_join_wan: WAN federation always uses mutual TLS, so an address alone cannot connect: set ca_file, \
-         cert_file and key_file from a CA that all datacenters share, or use an invitation from `lictor invite -wan`"
-            .to_owned()
-    })
 }
 
 /// Warns about certificate files that cannot be opened, and about a TLS port without a certificate.

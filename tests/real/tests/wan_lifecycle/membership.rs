@@ -57,8 +57,12 @@ fn sites_and_federated_datacenters_are_never_confused() {
     wait_until_reachable(&hub, "shop");
 
     assert_fails(&hosts[3].start(&[]), &["join", "-wan", &east.invite(&["-wan"])], "a site of datacenter hub");
-    assert_fails(&hub, &["site", "remove", "east"], "lictor operator datacenter remove east");
     assert_fails(&hub, &["operator", "datacenter", "remove", "shop"], "no federated datacenter");
+
+    // Version 0.8 had only this command, also at a hub.
+    hub.run_cli_ok(&["site", "remove", "east"]);
+    wait_for_status(&hub, "east", "removed");
+    wait_until_reachable(&hub, "shop");
 }
 
 #[test]
@@ -76,7 +80,7 @@ fn a_peering_survives_the_rotation_of_both_cas() {
 }
 
 #[test]
-fn validate_rejects_a_federation_without_certificates() {
+fn validate_warns_of_a_federation_without_certificates() {
     let host = Host::new("east");
     let file = host.directory.path().join("wan.hcl");
     fs::write(
@@ -88,10 +92,11 @@ fn validate_rejects_a_federation_without_certificates() {
     )
     .unwrap();
     let validate = || Command::new(Binary::Lictor.path()).arg("validate").arg(&file).output().unwrap();
+    let warns = || String::from_utf8_lossy(&validate().stderr).contains("lictor invite -wan");
 
-    assert!(!validate().status.success() && String::from_utf8_lossy(&validate().stderr).contains("lictor invite -wan"));
+    assert!(validate().status.success() && warns());
     let _agent = host.join(&Host::new("hub").start(&[]));
-    poll_until(AGENT_TIMEOUT, "a valid configuration", || validate().status.success().then_some(()));
+    poll_until(AGENT_TIMEOUT, "the end of the warning", || (!warns()).then_some(()));
 }
 
 #[test]
