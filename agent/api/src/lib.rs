@@ -36,6 +36,13 @@
 //!
 //! The agent and the CLI also share [`definition`] (services and checks), [`watch`] (watches and their handlers) and
 //! [`snapshot`] (the archive format).
+//!
+//! # Compatibility
+//!
+//! A program whose only lictor dependency is this crate keeps compiling with later versions. From 0.9 on, that includes
+//! the public methods of every type that it can get from this crate, even those that another crate defines, such as
+//! `State` and `ApiError`. The other `agent-*` crates are internal: a type that this crate does not export by name may
+//! gain fields and variants. Items marked `#[doc(hidden)]` are internal too.
 
 mod blocking;
 pub mod ca;

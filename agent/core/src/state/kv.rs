@@ -61,6 +61,11 @@ impl State {
         }
     }
 
+    /// Whether any key has an active lock delay. Only programs that use `agent-api` call this.
+    pub fn has_any_lock_delay(&self, now_ms: u64) -> bool {
+        self.lock_delays.values().any(|until_ms| is_lock_delay_active(*until_ms, now_ms))
+    }
+
     /// Returns the entries that were written and the keys that were deleted under `prefix` after the index `since`.
     /// Returns `None` if the changes cannot be computed, because `since` is too old or is greater than the state's
     /// index. Topic: `KvPrefix`.
