@@ -54,7 +54,7 @@ pub const COMMANDS: &[Command] = &[
             A restored hub changes no site until you run `lictor fleet apply` or `lictor rollout confirm`.",
         examples: &["snapshot restore backup.snap"],
         http: RequestScope::Servers,
-        flags: &[FlagSpec::bool("force", "Do not warn if the snapshot is from a hub or site with another name.")],
+        flags: &[FlagSpec::bool("force", "Restore the snapshot of a hub or site under another datacenter name.")],
         run: Some(restore),
         ..COMMAND_DEFAULTS
     },

@@ -1,16 +1,18 @@
-//! Warns when the backup of a hub or site is restored under another name, by which its fleet does not know it.
+//! Guards the restore of a hub or site under another name, by which its fleet does not know it.
 
 use std::io::Read;
 
 use agent_api::snapshot::archive;
 use agent_cluster::ca::creation::datacenter_of_ca;
 use agent_core::ca::enrollment::SIGNING_CA_DOCUMENT_ID;
+use agent_core::state::State;
 use agent_core::state::tables::{Collection, Document};
 use agent_http::message::response::Content;
-use agent_http::message::{Request, Response};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
 
-use crate::AgentApi;
 use crate::routes::remote_datacenter;
+use crate::{AgentApi, ServerApi};
 
 /// Verifies an archive. Returns the number of records, and the name of its datacenter if that is part of a fleet.
 pub(super) fn verify_and_find_origin(from: impl Read) -> Result<(u64, Option<String>), String> {
@@ -23,6 +25,22 @@ pub(super) fn verify_and_find_origin(from: impl Read) -> Result<(u64, Option<Str
         _ => {}
     })?;
     Ok((records, name.filter(|name| is_in_fleet && agent_core::fleet::is_valid_name(name))))
+}
+
+/// Fails if the backup of `origin` would cut this hub or site off from its own fleet, unless the request has `?force`.
+pub(super) fn protect_own_fleet(api: &ServerApi, request: &Request, origin: Option<&str>) -> Result<(), ApiError> {
+    let own = &api.identity.datacenter;
+    let Some(origin) = origin.filter(|origin| origin != own && !request.has_parameter("force")) else { return Ok(()) };
+    let is_in_fleet = api.store.read(|state| state.is_hub() || state.hubs().next().is_some());
+    let is_copy = api.store.read(State::agent_ca).as_ref().and_then(datacenter_of_ca).as_deref() == Some(origin);
+    if !is_in_fleet || is_copy {
+        return Ok(());
+    }
+    let why = format!(
+        "the snapshot is from datacenter {origin}, and would cut {own} off from its own sites or hub: restore it on a \
+         server that was set up with -datacenter={origin}, or pass -force (?force) to copy the data anyway"
+    );
+    Err(ApiError::new(StatusCode::CONFLICT, why))
 }
 
 /// Adds a warning to the response of a restore if `origin` is another datacenter, unless the request has `?force`.

@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::file::ArchiveSpool;
-use super::origin::{verify_and_find_origin, warn_of_other_origin};
+use super::origin::{protect_own_fleet, verify_and_find_origin, warn_of_other_origin};
 use super::restore_parts::{self, RESTORE_PART_BYTES, RestorePartPosition};
 use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
@@ -38,6 +38,7 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
     let body = request.body.clone();
     let opened = run_blocking(move || Ok((verify_and_find_origin(&body[..])?, StateReader::open(Cursor::new(body))?)));
     let ((records, origin), mut state) = opened.await?;
+    protect_own_fleet(api, request, origin.as_deref())?;
     let mut position = first_part_position(api, &state, records);
     let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
@@ -59,7 +60,8 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     });
     let ((records, origin), mut state) = opened.await?;
     let mut position = first_part_position(api, &state, records);
-    let query = request.raw_query.as_deref().unwrap_or_default();
+    let origin_parameter = origin.as_ref().map(|name| format!("origin={name}&")).unwrap_or_default();
+    let query = &(origin_parameter + request.raw_query.as_deref().unwrap_or_default());
     let cancellation =
         build_request_with_caller_token(request, Method::DELETE, &position.to_request_target(query), Vec::new())?;
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };

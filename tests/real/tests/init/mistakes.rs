@@ -35,6 +35,19 @@ fn an_invitation_takes_a_name_only_from_a_stopped_agent_and_is_recorded() {
 }
 
 #[test]
+fn the_backup_of_a_hub_needs_force_to_overwrite_another_hub() {
+    let (_internet, hub, [other]) = start_hub_beside(["other"]);
+    let save = format!("lictor snapshot save {:?}", other.home().join("backup.snap"));
+    other.run_ok(&format!("lictor init -start; {SET_TOKEN_ENV_COMMAND}"));
+    other.run_ok("lictor invite -site");
+    for change in ["lictor invite -site", "for n in 1 2 3; do head -c 500000 /dev/urandom | lictor kv put $n -; done"] {
+        hub.run_ok(&format!("{change}; {save}"));
+        assert_fails_with(&other, "lictor snapshot restore backup.snap", "-datacenter=hub");
+    }
+    other.run_ok("lictor snapshot restore -force backup.snap");
+}
+
+#[test]
 fn the_backup_of_a_hub_is_restored_with_a_warning_under_another_datacenter_name() {
     let (_internet, hub, [other]) = start_hub_beside(["other"]);
     let save = format!("lictor snapshot save {:?}", other.home().join("backup.snap"));
