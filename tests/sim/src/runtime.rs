@@ -33,5 +33,5 @@ fn seed_scheduler(builder: &mut Builder, seed: u64) {
 #[cfg(not(tokio_unstable))]
 fn seed_scheduler(_: &mut Builder, _: u64) {
     static WARN_ONCE: std::sync::Once = std::sync::Once::new();
-    WARNING.call_once(|| eprintln!("seeds may not repeat: add `--cfg tokio_unstable` to RUSTFLAGS"));
+    WARN_ONCE.call_once(|| eprintln!("seeds may not repeat: add `--cfg tokio_unstable` to RUSTFLAGS"));
 }
