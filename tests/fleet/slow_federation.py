@@ -109,7 +109,7 @@ class Application(Client):
     def run_locked(self, command: str) -> subprocess.Popen[bytes]:
         with self.agent.host.entered(), open(self.agent.log.with_suffix(".lock.log"), "a") as log:
             words = [self.agent.binary, "lock", "load/job", command]
-            return subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+            return subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def hand_over_lock(self) -> None:
         successor = self.run_locked("true")

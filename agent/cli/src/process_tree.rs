@@ -9,7 +9,8 @@
 
 use std::fs;
 
-use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process, kill_process_group};
+use nix::unistd::{self, getpgid, getpgrp};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
 /// Makes `program` start in its own process group, unless this process is in the foreground of a terminal.
@@ -38,8 +39,9 @@ impl ProcessTree {
     /// Returns the tree of a running child, or `None` if it has exited.
     pub fn of(program: &Child) -> Option<ProcessTree> {
         let pid = Pid::from_raw(i32::try_from(program.id()?).ok()?)?;
-        match getpgid(Some(pid)) {
-            Ok(group) if group != getpgrp() => Some(ProcessTree::Group(group)),
+        // A group outside this PID namespace has the ID 0, which rustix cannot represent.
+        match getpgid(Some(unistd::Pid::from_raw(pid.as_raw_nonzero().get()))) {
+            Ok(group) if group != getpgrp() => Pid::from_raw(group.as_raw()).map(ProcessTree::Group),
             _ => Some(ProcessTree::Descendants(vec![pid])),
         }
     }
