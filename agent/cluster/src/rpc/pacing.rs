@@ -16,7 +16,7 @@ const WINDOW_BYTES_MIN: usize = 2 * BULK_FRAME_BYTES_MIN;
 /// The delay that bulk data may add to any link.
 const QUEUE_TIME: Duration = Duration::from_millis(250);
 
-const HORIZON_MAX: Duration = Duration::from_secs(4);
+const HORIZON_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct SendWindow {
     /// Whether the peer confirms bulk frames. Version 0.9 does not, and gets them without a limit.
@@ -112,7 +112,7 @@ mod tests {
             (1, 12_500_000, 300),
             (40, 125_000, 600),
             (300, 1_250_000, 600),
-            (300, 8_000, 3_000),
+            (300, 8_000, 3_500),
             (2_000, 8_000, 5_000),
         ] {
             let (used, waited) = transfer(round_trip_ms, rate);
