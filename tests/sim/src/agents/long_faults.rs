@@ -233,8 +233,8 @@ impl World {
     fn has_recovered(&self) -> bool {
         let state = self.newest_state();
         self.hosts.iter().all(|host| self.is_healthy_member(&state, host))
-            && self
-                .servers()
-                .all(|host| host.life.as_ref().and_then(|life| life.consensus()).is_some_and(|raft| raft.has_leader()))
+            && self.servers().all(|host| {
+                host.life.as_ref().and_then(|life| life.inspect_consensus(|raft| raft.has_leader())) == Some(true)
+            })
     }
 }

@@ -39,7 +39,8 @@ impl WeekSimulation {
             if all_there && let Some(what) = self.describe_wrong_raft_members(consensus.servers()) {
                 return Some(format!("Raft on {name}: {what}"));
             }
-            let Some(known) = consensus.known_leader() else { return Some(format!("{name} knows no leader")) };
+            let known = server.life.as_ref().and_then(|life| life.inspect_consensus(|raft| raft.known_leader())?);
+            let Some(known) = known else { return Some(format!("{name} knows no leader")) };
             let leader = leader.get_or_insert_with(|| known.clone());
             if leader.id != known.id {
                 return Some(format!("{name} takes {} for the leader, another server {}", known.node, leader.node));

@@ -179,8 +179,8 @@ impl Story<'_> {
     }
 
     fn is_leader(&self, node: Node) -> bool {
-        let consensus = self.fleet.host(node).life.as_ref().and_then(|life| life.consensus());
-        consensus.is_some_and(|raft| raft.leader_term().is_some())
+        let life = self.fleet.host(node).life.as_ref();
+        life.and_then(|life| life.inspect_consensus(|raft| raft.leader_term().is_some())) == Some(true)
     }
 
     /// Restores the uplinks, but cuts off the third server of the site until shortly after one of `servers` leads.
