@@ -81,6 +81,10 @@ pub fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> String
 fn build_guests() -> PathBuf {
     let target = target_dir().join("guests");
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../guests/Cargo.toml");
+    if !target.join("wasm32-wasip2/release/trivial.wasm").exists() {
+        // Without rustup, the build below says what is missing.
+        Command::new("rustup").args(["--quiet", "target", "add", "wasm32-wasip2"]).status().ok();
+    }
     let built = Command::new(env!("CARGO"))
         .args(["build", "--quiet", "--locked", "--release", "--target", "wasm32-wasip2", "--manifest-path"])
         .arg(manifest)

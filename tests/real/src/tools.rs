@@ -50,6 +50,22 @@ pub fn expect_success(done: Output) -> String {
     said
 }
 
+/// Runs the current test again in a new process, because `cargo test` runs tests as threads. Returns false if the test
+/// already has a process of its own, and must do its work.
+///
+/// # Panics
+/// If the test fails in the new process.
+pub fn passed_in_own_process() -> bool {
+    if env::var_os("NEXTEST").or_else(|| env::var_os("LICTOR_TEST_IS_ALONE")).is_some() {
+        return false;
+    }
+    let mut test = Command::new(env::current_exe().expect("a running program has a path"));
+    test.args(["--include-ignored", "--exact", std::thread::current().name().expect("the thread has the test's name")]);
+    let output = expect_success(test.env("LICTOR_TEST_IS_ALONE", "1").output().expect("the test can be started"));
+    assert!(output.contains(" 1 passed"), "{output}");
+    true
+}
+
 /// Returns the directory of this build's binaries, including the agent: `<target>/<profile>`.
 pub fn binaries_dir() -> PathBuf {
     let program = env::current_exe().expect("a running program has a path");

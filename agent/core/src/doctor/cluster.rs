@@ -117,7 +117,11 @@ pub(super) fn check_rpc(facts: &Facts, findings: &mut Findings<'_>) {
                  TLS settings and correct clocks.",
                 address.port()
             );
-            findings.add(Warning, format!("Server {address} does not respond to RPC: {cause}{}", fault.unwrap_or_default()), remedy);
+            findings.add(
+                Warning,
+                format!("Server {address} does not respond to RPC: {cause}{}", fault.unwrap_or_default()),
+                remedy,
+            );
         }
     }
 }

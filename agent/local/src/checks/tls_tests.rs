@@ -105,6 +105,7 @@ fn generate_self_signed_certificate(key: &str) -> tempfile::TempDir {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn any_certificate_passes_with_skip_verify() {
     let (old, _) = generate_v1_certificate();
     let (small, large) = (
@@ -178,6 +179,7 @@ async fn serve_passing_response(mut stream: tokio_rustls::server::TlsStream<toki
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn all_check_types_accept_a_v1_certificate_with_skip_verify() {
     let (folder, certificate) = generate_v1_certificate();
     let key = PrivateKeyDer::from_pem_file(folder.path().join("server.key")).unwrap();
@@ -228,6 +230,7 @@ async fn a_trusted_self_signed_certificate_is_rejected_if_it_has_expired_or_has_
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn errors_explain_why_a_certificate_cannot_be_verified() {
     let (old, certificate) = generate_v1_certificate();
     let small = generate_self_signed_certificate("rsa:1024");
@@ -251,6 +254,7 @@ async fn errors_explain_why_a_certificate_cannot_be_verified() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn the_check_output_explains_that_a_tls_version_or_cipher_suite_is_unsupported() {
     let folder = generate_self_signed_certificate("rsa:2048");
     let versions = "remote error: tls: protocol version not supported: the server supports neither TLS 1.2 nor TLS 1.3";

@@ -3,6 +3,7 @@
 
 use crate::fixture::{CheckReport, Fixture, assert_report_contains, network_grants};
 use agent_wasm::{DirectoryGrant, GrantedHosts, Grants, Limits, Plugin};
+use real::tools::passed_in_own_process;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,7 +21,7 @@ fn generous_limits() -> Limits {
     Limits { cpu: Duration::from_secs(5), wall: Duration::from_secs(60), ..Limits::default() }
 }
 
-/// Counts this process's open file descriptors. This requires one process per test, as under nextest.
+/// Counts this process's open file descriptors. The test must have a process of its own.
 fn count_open_descriptors() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
@@ -77,7 +78,11 @@ fn icmp_grants(hosts: &str) -> Grants {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn icmp_reaches_only_granted_hosts() {
+    if passed_in_own_process() {
+        return;
+    }
     let devices = DevicePluginFixture::new().await;
     let denied = ["Critical", "add \"127.0.0.1\" to allow.icmp"];
     devices.assert_capability_output(&Grants::default(), "icmp", "127.0.0.1", &denied).await;
@@ -143,7 +148,11 @@ fn serial_grants(path: &str) -> Grants {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn only_granted_serial_ports_are_opened() {
+    if passed_in_own_process() {
+        return;
+    }
     let devices = DevicePluginFixture::new().await;
     let (port, neighbor) = (UppercaseEchoTerminal::new(), UppercaseEchoTerminal::new());
     let denied = format!("add {:?} to allow.serial", port.path);
@@ -168,6 +177,7 @@ async fn only_granted_serial_ports_are_opened() {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn a_serial_port_has_only_one_user_at_a_time() {
     let devices = DevicePluginFixture::new().await;
     let port = UppercaseEchoTerminal::new();
@@ -219,6 +229,9 @@ async fn start_uppercase_echo_server() -> SocketAddr {
 
 #[tokio::test]
 async fn connecting_to_an_exclusive_tcp_device_requires_a_network_grant() {
+    if passed_in_own_process() {
+        return;
+    }
     let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_echo_server().await);
     let (with, granted) = (address.to_string(), network_grants(&["127.0.0.1:*"]));
     let denied = format!("add {with:?} to allow.network");
@@ -260,6 +273,9 @@ async fn the_cpu_limit_ends_an_endless_key_derivation() {
 
 #[tokio::test]
 async fn a_plugin_connects_only_to_granted_unix_sockets() {
+    if passed_in_own_process() {
+        return;
+    }
     let devices = DevicePluginFixture::new().await;
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
@@ -293,6 +309,9 @@ fn answer_datagrams(socket: UdpSocket) {
 
 #[tokio::test]
 async fn udp_reaches_only_granted_ports_and_has_a_timeout() {
+    if passed_in_own_process() {
+        return;
+    }
     let devices = DevicePluginFixture::new().await;
     let (server, silent) =
         (UdpSocket::bind("127.0.0.1:0").await.unwrap(), UdpSocket::bind("127.0.0.1:0").await.unwrap());
@@ -310,6 +329,9 @@ async fn udp_reaches_only_granted_ports_and_has_a_timeout() {
 /// Checks multicast grants. All datagrams of this test stay on the loopback interface.
 #[tokio::test]
 async fn multicast_reaches_only_granted_groups() {
+    if passed_in_own_process() {
+        return;
+    }
     let devices = DevicePluginFixture::new().await;
     let ip = Ipv4Addr::new(239, 255, 77, 1);
     let server = UdpSocket::bind((ip, 0)).await.unwrap();
@@ -334,6 +356,9 @@ async fn multicast_reaches_only_granted_groups() {
 
 #[tokio::test]
 async fn a_host_name_grant_covers_only_that_name_and_port() {
+    if passed_in_own_process() {
+        return;
+    }
     let devices = DevicePluginFixture::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -367,6 +392,9 @@ async fn a_host_name_grant_covers_only_that_name_and_port() {
 
 #[tokio::test]
 async fn a_sysfs_class_grant_allows_only_the_devices_of_that_class() {
+    if passed_in_own_process() {
+        return;
+    }
     let devices = DevicePluginFixture::new().await;
     let directory = |path| Grants { directories: vec![DirectoryGrant::parse(path).unwrap()], ..Grants::default() };
     let (class, device, file) =
@@ -428,6 +456,9 @@ async fn each_check_has_its_own_saved_state_and_keeps_it_after_a_hang() {
 
 #[tokio::test]
 async fn reading_system_or_disk_statistics_requires_the_matching_grant() {
+    if passed_in_own_process() {
+        return;
+    }
     let devices = DevicePluginFixture::new().await;
     let system = Grants { system: true, ..Grants::default() };
     let disk = Grants { disks: vec!["/".into()], ..Grants::default() };
