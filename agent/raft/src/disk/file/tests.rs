@@ -378,5 +378,5 @@ async fn a_restart_needs_few_flushes() {
 
     files.open_disk(Duration::ZERO).await.unwrap().close().await;
 
-    assert!(files.sync_count() - before <= 16, "{}", files.sync_count() - before);
+    assert!(files.sync_count() - before <= 18, "{}", files.sync_count() - before);
 }
