@@ -61,6 +61,7 @@ pub mod network;
 mod patience;
 mod proposals;
 mod reads;
+mod recheck;
 mod record;
 pub mod recover;
 mod request_batcher;

@@ -62,6 +62,9 @@ impl Inner {
         trace::log_write_start(&proposed.0);
         let mut hold = LeaderWaitBackoff::new(self.hold_time());
         while term.is_none_or(LeaderTerm::is_current) {
+            if self.must_recheck_condition() {
+                Box::pin(self.recheck_condition()).await?;
+            }
             if let ProposalOutcome::Applied(index, reply) = self.propose(&proposed, term).await? {
                 return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
             }
@@ -89,6 +92,9 @@ impl Inner {
             };
         }
         match self.leader() {
+            LeaderLocation::Local | LeaderLocation::Remote(..) if self.must_recheck_condition() => {
+                Ok(ProposalOutcome::NotProposed)
+            }
             LeaderLocation::Local => self.propose_to_quorum(proposed, term).await,
             LeaderLocation::Remote(..) if term.is_some() => Ok(ProposalOutcome::NotProposed),
             // Reject the write instead of forwarding it. With a disk fault, this server may have checked the write's

@@ -24,6 +24,11 @@ fn locks_tokens_and_health_survive_long_faults() {
 }
 
 #[test]
+fn a_leader_whose_clock_stood_still_forwards_no_write_with_a_deleted_token() {
+    long_faults::run(153).assert_passed();
+}
+
+#[test]
 fn one_server_survives_disk_outages() {
     Seeds { ci: 8, all: 500 }.assert_all_pass(|seed| outages::run(seed, 1));
 }

@@ -4,6 +4,7 @@ use agent_cluster::acl::{TokenPurpose, is_delegated_token};
 use agent_http::message::authorize::Resource;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response, path};
+use agent_raft::Consensus;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 
@@ -224,6 +225,7 @@ async fn dispatch_server_route(
     if let Some(answered) = forward_if_lagging(api, request, route).await {
         return answered;
     }
+    let term = (!token_resolution::is_read(route)).then(|| api.consensus.current_term());
     if token_resolution::must_catch_up_first(api, request, route)
         && let Some(answered) = catch_up_or_forward(api, request, route).await
     {
@@ -231,6 +233,12 @@ async fn dispatch_server_route(
     }
     let index = api.store.read(|state| state.index);
     resolve_token_on_server(api, request, route).await?;
+    if let Some(term) = term
+        && let Some(is_permitted) = token_resolution::permissions_check(api, request)
+    {
+        let write = Box::pin(serve_with_resolved_token(api, request, route, handler));
+        return Consensus::with_write_condition(term, is_permitted, write).await;
+    }
     loop {
         let result = serve_with_resolved_token(api, request, route, handler).await;
         // A new server learns of a pending import only when the read makes it catch up.

@@ -77,6 +77,19 @@ async fn a_write_ends_with_an_unknown_outcome_if_only_heartbeats_get_through() {
     assert_eq!(links.filter(|link| link.error.is_some() && link.pending.unwrap().waited.as_secs() >= 29).count(), 2);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_condition_of_a_write_is_checked_again_only_after_an_election() {
+    let (_wires, servers) = start_with_delay(0).await;
+    let term = servers[0].current_term();
+    let write = |holds| Consensus::with_write_condition(term, move || holds, servers[0].write(put_command("k", 1)));
+    write(false).await.unwrap();
+
+    servers[0].step_down().await.unwrap();
+
+    assert_eq!(write(false).await.unwrap_err(), WriteError::NoLeader);
+    write(true).await.unwrap();
+}
+
 /// Starts three servers, and lets them adapt to the delay. The leader is returned first.
 async fn start_with_delay(ms: u64) -> (Arc<TestNetwork>, Vec<Consensus>) {
     let wires = Arc::<TestNetwork>::default();
