@@ -264,6 +264,15 @@ async fn a_query_returns_servfail_if_all_recursors_fail() {
 }
 
 #[tokio::test]
+async fn nxdomain_from_a_recursor_is_final() {
+    let mut world = TestCatalog::default();
+    world.config.recursors = vec![start_mock_recursor(3).await, start_mock_recursor(0).await];
+    let server = world.start().await;
+    let reply = format_reply(&query_udp(server.addresses()[0], &encode_question("example.org A")).await, false);
+    assert!(reply[0].starts_with("NXDOMAIN"), "{reply:?}");
+}
+
+#[tokio::test]
 async fn a_dns_config_change_applies_immediately() {
     let mut world = TestCatalog::default();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
