@@ -90,7 +90,7 @@ fn is_control(byte: &u8) -> bool {
 }
 
 /// Whether each invalid sequence stands alone, and cannot be a letter of a word in another encoding.
-fn has_only_stray_bytes(bytes: &[u8]) -> bool {
+pub(crate) fn has_only_stray_bytes(bytes: &[u8]) -> bool {
     let may_be_letter = |character: char| character.is_alphabetic() || !character.is_ascii();
     let following = bytes.utf8_chunks().skip(1).map(|chunk| chunk.valid()).chain([" "]);
     extends_ascii(bytes)
@@ -103,7 +103,7 @@ fn has_only_stray_bytes(bytes: &[u8]) -> bool {
 }
 
 /// Decodes UTF-8, and any other bytes as Windows-1252.
-fn decode_mixed(bytes: &[u8]) -> String {
+pub(crate) fn decode_mixed(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());

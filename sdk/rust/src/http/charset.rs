@@ -1,7 +1,9 @@
 //! Finds the encoding of a response body: in its byte order mark, in `Content-Type`, or in the document itself.
 
-use crate::Result;
+use encoding_rs::{UTF_16BE, UTF_16LE, WINDOWS_1252};
+
 use crate::text::{self, Charset};
+use crate::{Result, bail};
 
 /// The length of the prefix of a document that is searched for a declaration.
 const PRESCAN_BYTES: usize = 4096;
@@ -12,6 +14,8 @@ pub(super) fn decode(content_type: &str, body: &[u8]) -> Result<String> {
     }
     match (declared(content_type, body), str::from_utf8(body)) {
         (None, _) => text::decode(body),
+        _ if is_compressed(body) => bail!("the body is compressed, but the response has no Content-Encoding"),
+        (Some(Ok(charset)), Err(_)) if is_mostly_utf8(body, charset) => Ok(text::decode_mixed(body)),
         (Some(Ok(charset)), Ok(text)) if is_mislabeled(text, charset) => Ok(text.to_owned()),
         // Labels such as `utf8mb4` and `none` are harmless. Zero bytes and escapes indicate UTF-32 and ISO 2022.
         (Some(Err(_)), Ok(text)) if !text.contains(['\0', '\x1b', '\x0e']) => Ok(text.to_owned()),
@@ -24,6 +28,22 @@ pub(super) fn decode(content_type: &str, body: &[u8]) -> Result<String> {
 fn is_mislabeled(text: &str, charset: Charset) -> bool {
     let is_certain = || text.chars().all(|it| it.len_utf8() != 2) || charset.decode(text.as_bytes()).is_err();
     charset.0.is_single_byte() || text::is_printable(text.as_bytes()) && is_certain()
+}
+
+/// The same as [`is_mislabeled`], for UTF-8 with stray bytes.
+fn is_mostly_utf8(body: &[u8], charset: Charset) -> bool {
+    // A Latin-1 letter with punctuation after it can be valid UTF-8 by chance, but only for one character of another script.
+    let is_evidence = |run: &str| run.chars().count() > 1 || run.starts_with(|it| it <= 'ÿ');
+    let mut runs = body.utf8_chunks().flat_map(|chunk| chunk.valid().split(|it: char| it.is_ascii()));
+    charset.0 == WINDOWS_1252 && runs.any(is_evidence)
+        || [UTF_16LE, UTF_16BE].contains(&charset.0) && text::has_only_stray_bytes(body)
+}
+
+/// Recognizes gzip and zlib data, which a single-byte charset would decode without an error.
+fn is_compressed(body: &[u8]) -> bool {
+    matches!(body, [0x1f, 0x8b, ..] | [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..])
+        && !text::extends_ascii(body)
+        && !body.is_ascii()
 }
 
 fn declared(content_type: &str, body: &[u8]) -> Option<Result<Charset>> {
@@ -64,7 +84,10 @@ mod tests {
 
     #[test]
     fn a_body_is_decoded_in_its_own_encoding() {
-        let cases: [(&str, &[u8], &str); 18] = [
+        let cases: [(&str, &[u8], &str); 21] = [
+            ("text/html; charset=iso-8859-1", b"St\xc3\xb6rung 4\xb0C", "Störung 4°C"),
+            ("text/html; charset=iso-8859-1", b"\xabgro\xdf\xbb", "«groß»"),
+            ("text/html; charset=utf-16", b"ALARM 4\xb0C ", "ALARM 4°C "),
             ("text/html; charset=utf-8", b"St\xc3\xb6rung 4\xb0C", "Störung 4°C"),
             ("text/html; charset=utf-8", b"name=\xff state=OK", "state=OK"),
             ("", b"\xef\xbb\xbfair=4\xb0C", "air=4°C"),
@@ -92,7 +115,9 @@ mod tests {
 
     #[test]
     fn a_body_that_cannot_be_decoded_is_an_error() {
-        let cases: [(&str, &[u8]); 8] = [
+        let cases: [(&str, &[u8]); 10] = [
+            ("text/plain; charset=iso-8859-1", b"\x1f\x8b\x08\0ab"),
+            ("text/plain; charset=iso-8859-1", b"x\x9cs\xf4q\x0c\xf2\x05\0\x04.\x01n"),
             ("text/plain; charset=utf-8", b"alarm=\xe4\xe0"),
             ("text/plain; charset=utf-8", b"state=\xb9\xca\xd5\xcf"),
             ("text/plain; charset=utf-8", b"\x1f\x8b\x08\0ab"),

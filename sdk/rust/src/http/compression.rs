@@ -35,8 +35,9 @@ pub(super) fn decompress(response: &mut Response, bytes_max: usize) -> Result<()
 fn is_mislabeled(encoding: &str, body: &[u8]) -> bool {
     match encoding {
         "base64" => false,
-        "gzip" | "x-gzip" => text::is_printable(body) || text::extends_ascii(body),
-        _ => text::is_printable(body),
+        _ if text::Charset::from_label(encoding).is_ok() => true,
+        "gzip" | "x-gzip" | "binary" | "8bit" => text::is_printable(body) || text::extends_ascii(body),
+        _ => text::is_printable(body) || text::has_only_stray_bytes(body),
     }
 }
 
@@ -70,6 +71,13 @@ mod tests {
     use flate2::bufread::{DeflateEncoder, GzEncoder, ZlibEncoder};
 
     use super::*;
+
+    #[test]
+    fn text_with_a_stray_byte_is_read_under_any_label() {
+        for label in ["windows-1252", "binary", "deflate", "br"] {
+            assert!(is_mislabeled(label, b"air=4\xb0C"), "{label}");
+        }
+    }
 
     #[test]
     fn only_complete_data_within_the_limit_is_accepted() -> Result<()> {
