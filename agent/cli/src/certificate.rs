@@ -1,6 +1,6 @@
 //! `tls ca create` and `tls cert create`: write certificates to the current directory, with Consul's file names.
 
-use std::fs::{self, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
@@ -13,6 +13,7 @@ use agent_tls::issue::{self, CertificateNames, CertificateWithKey, IssuanceError
 
 use super::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use super::options::RequestScope;
+use crate::input;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -157,7 +158,7 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     let (ca, ca_key) =
         (text("ca", &format!("{domain}-agent-ca.pem")), text("key", &format!("{domain}-agent-ca-key.pem")));
     let read = |what: &str, file: &str| {
-        fs::read(file).map_err(|error| {
+        input::read_file(file, input::TEXT_BYTES_MAX).map_err(|error| {
             Failure::new(format!("Error reading {what}: open {file}: {}", go::format_io_error(&error)))
         })
     };

@@ -24,6 +24,7 @@ pub mod fleet;
 mod force_leave;
 mod import_consul;
 mod info;
+mod input;
 mod invite;
 mod join;
 mod keygen;

@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 use super::flag_value_or_empty;
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use crate::input;
 use crate::options::RequestScope;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -48,8 +49,8 @@ fn login(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("Missing required '-{name}' flag")));
     }
     let file = flag_value_or_empty(run, "bearer-token-file");
-    let proof =
-        std::fs::read(file).map_err(|error| Failure::new(format!("open {file}: {}", format_io_error(&error))))?;
+    let proof = input::read_file(file, input::TEXT_BYTES_MAX)
+        .map_err(|error| Failure::new(format!("open {file}: {}", format_io_error(&error))))?;
     let proof = agent_compat::text::decode(&proof).map_err(|error| Failure::new(format!("{file}: {error}")))?;
     if proof.trim().is_empty() {
         return Err(Failure::new(format!("No bearer token found in {file}")));

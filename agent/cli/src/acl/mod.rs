@@ -21,6 +21,7 @@ use serde_json::{Map, Value, json};
 use super::client::{Call, Client};
 use super::command::{COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
 use super::kv::load_argument_data;
+use crate::input;
 use show::RecordKind;
 
 /// This module's entries in the command table.
@@ -135,7 +136,7 @@ fn load_flag_value(run: &Invocation, name: &str) -> Result<String, Failure> {
 /// Returns an argument's value as text. Reads the value from a file for `@FILE`, or from standard input for `-`. `what`
 /// is the argument's name in error messages.
 pub(crate) fn load_argument_text(argument: &str, what: &str) -> Result<String, Failure> {
-    let data = load_argument_data(argument)?;
+    let data = load_argument_data(argument, input::TEXT_BYTES_MAX)?;
     let text = agent_compat::text::decode(&data).map_err(|error| Failure::new(format!("{what}: {error}")))?;
     Ok(text.into_owned())
 }

@@ -6,8 +6,6 @@ mod get;
 mod put;
 mod tree;
 
-use std::io::Read;
-
 use agent_api::Request;
 use agent_api::kv::Kv;
 use agent_compat::go;
@@ -15,6 +13,7 @@ use agent_compat::goflag::FlagSpec;
 
 use super::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation};
 use super::options::RequestScope;
+use crate::input;
 use delete::delete;
 use get::get;
 use put::put;
@@ -147,18 +146,15 @@ fn write(run: &Invocation, request: impl FnOnce(Kv) -> Request<bool>) -> Result<
 }
 
 /// Returns an argument's data: a file's contents for `@file`, standard input for `-`, or else the argument itself.
-pub(super) fn load_argument_data(argument: &str) -> Result<Vec<u8>, Failure> {
-    let mut data = Vec::new();
+pub(super) fn load_argument_data(argument: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
     match argument.strip_prefix('@') {
         Some(path) => {
             let failed = |error| format!("Error! Failed to read file: open {path}: {}", go::format_io_error(&error));
-            data = std::fs::read(path).map_err(|error| Failure::new(failed(error)))?;
+            input::read_file(path, bytes_max).map_err(|error| Failure::new(failed(error)))
         }
         _ if argument == "-" => {
-            let read = std::io::stdin().read_to_end(&mut data);
-            read.map_err(|error| Failure::new(format!("Error! Failed to read stdin: {error}")))?;
+            input::read_stdin(bytes_max).map_err(|error| Failure::new(format!("Error! Failed to read stdin: {error}")))
         }
-        _ => data = argument.as_bytes().to_vec(),
+        _ => Ok(argument.as_bytes().to_vec()),
     }
-    Ok(data)
 }

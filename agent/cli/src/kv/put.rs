@@ -5,13 +5,14 @@ use agent_compat::go::base64;
 
 use super::{load_argument_data, write};
 use crate::command::{Failure, Invocation};
+use crate::input;
 
 /// Runs `kv put`.
 pub fn put(run: &mut Invocation) -> Result<(), Failure> {
     let (key, data) = match run.args() {
         [] => return Err(Failure::new("Error! Missing KEY argument")),
         [key] => (key.clone(), Vec::new()),
-        [key, data] => (key.clone(), load_argument_data(data)?),
+        [key, data] => (key.clone(), load_argument_data(data, input::VALUE_BYTES_MAX)?),
         more => return Err(Failure::new(format!("Error! Too many arguments (expected 1 or 2, got {})", more.len()))),
     };
     let flags = &run.flags;

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::{load_argument_data, read, write};
 use crate::command::{Failure, Invocation, too_many_arguments_error};
+use crate::input;
 
 /// Runs `kv export`.
 pub fn export(run: &mut Invocation) -> Result<(), Failure> {
@@ -47,7 +48,7 @@ pub fn import(run: &mut Invocation) -> Result<(), Failure> {
     let data = match run.args() {
         [] => return Err(Failure::new("Error! Missing DATA argument")),
         [data] if data.is_empty() => return Err(Failure::new("Error! Empty DATA argument")),
-        [data] => load_argument_data(data)?,
+        [data] => load_argument_data(data, input::EXPORT_BYTES_MAX)?,
         more => return Err(Failure::new(format!("Error! Too many arguments (expected 1, got {})", more.len()))),
     };
     let prefix = run.flags.last("prefix").unwrap_or_default().trim_matches('/').to_owned();

@@ -15,6 +15,7 @@ use crate::client::Call;
 use crate::command::{
     COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text,
 };
+use crate::input;
 use crate::kv::load_argument_data;
 use crate::options::RequestScope;
 use crate::ordered_json::OrderedJson;
@@ -112,7 +113,7 @@ fn read_entry_file(file: &str) -> Result<(Value, Entry), Failure> {
     let unread = |error: Failure| Failure::new(format!("Failed to load data: Failed to read file: {}", error.message));
     let written = match file {
         "-" => {
-            let data = load_argument_data("-")?;
+            let data = load_argument_data("-", input::TEXT_BYTES_MAX)?;
             agent_compat::text::decode(&data)
                 .map_err(|error| Failure::new(format!("standard input: {error}")))?
                 .into_owned()
