@@ -17,6 +17,7 @@ mod per_client_pools;
 mod pool;
 #[cfg(test)]
 mod pool_tests;
+mod read_turns;
 mod replay;
 mod server;
 mod upload;

@@ -34,6 +34,8 @@ impl Http2Connection {
         let mut builder = http2::Builder::new(executor.clone());
         builder
             .initial_max_send_streams(0)
+            // Each late response to a canceled request counts as an error, for the connection's whole life.
+            .max_local_error_reset_streams(None)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_send_buf_size(HEAD_BYTES_MAX)

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use agent_runtime::env::{BoxFuture, Stream};
@@ -25,6 +26,7 @@ use tokio::time::{sleep, timeout};
 use super::client_stream::ClientStream;
 use super::message::sanitize_request_head;
 use super::per_client_pools::{PerClientPools, uses_connection_based_auth};
+use super::read_turns::{CANCELED_PER_TURN_MAX, TurnStream, read_in_turns};
 use super::{
     Body, BoxError, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, http2_exchange, is_upgrade,
     text_response, with_connection_close,
@@ -58,6 +60,12 @@ pub(crate) trait Handler: Send + Sync {
     /// service for each request.
     fn service(&self) -> Option<String> {
         None
+    }
+
+    /// Whether the client is an authenticated proxy, whose HTTP/2 connection carries the requests of many callers. Any
+    /// other client loses its connection if it cancels or breaks many requests.
+    fn serves_proxy(&self) -> bool {
+        false
     }
 }
 
@@ -94,7 +102,7 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
     });
     // Box both futures, so that a connection reserves no memory for the HTTP version that it does not use.
     let served = match stream.first.starts_with(b"PRI ") {
-        true => Box::pin(connection.serve_http2(stream)).await.map_err(BoxError::from),
+        true => Box::pin(read_in_turns(stream, |stream| connection.serve_http2(stream))).await.map_err(BoxError::from),
         false => Box::pin(connection.serve_http1(stream)).await.map_err(BoxError::from),
     };
     if let Err(error) = served {
@@ -164,10 +172,14 @@ impl Connection {
 
     async fn accept_streams(
         self: &Arc<Self>,
-        connection: &mut h2::server::Connection<PrefixedStream, Bytes>,
+        connection: &mut h2::server::Connection<TurnStream, Bytes>,
         in_flight: &Arc<ConcurrencyCounter>,
     ) -> Result<(), h2::Error> {
-        while let Some((request, responder)) = connection.accept().await.transpose()? {
+        while let Some((request, mut responder)) = connection.accept().await.transpose()? {
+            // A burst of canceled requests must not reach the service, which may close its connection too.
+            if responder.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
+                continue;
+            }
             let (shared, slot) = (Arc::clone(self), in_flight.try_acquire_slot(None));
             tokio::spawn(async move {
                 if let Err(error) =
@@ -181,9 +193,13 @@ impl Connection {
         Ok(())
     }
 
-    async fn serve_http2(self: Arc<Self>, stream: PrefixedStream) -> Result<(), h2::Error> {
+    async fn serve_http2(self: Arc<Self>, stream: TurnStream) -> Result<(), h2::Error> {
         let in_flight = Arc::<ConcurrencyCounter>::default();
-        let handshake = h2::server::Builder::new()
+        let mut builder = h2::server::Builder::new();
+        if self.handler.serves_proxy() {
+            builder.max_pending_accept_reset_streams(CANCELED_PER_TURN_MAX).max_local_error_reset_streams(None);
+        }
+        let handshake = builder
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_send_buffer_size(HEAD_BYTES_MAX)
@@ -321,6 +337,39 @@ mod tests {
                 sleep(Duration::from_secs(3600)).await;
                 text_response(StatusCode::OK, "done")
             })
+        }
+    }
+
+    /// Counts its requests.
+    struct CountingHandler(bool, AtomicU64);
+
+    impl Handler for CountingHandler {
+        fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
+            self.1.fetch_add(1, Ordering::Relaxed);
+            Arc::new(SlowHandler).handle(request, caller)
+        }
+
+        fn serves_proxy(&self) -> bool {
+            self.0
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_of_canceled_requests_closes_only_the_connection_of_a_visitor() {
+        let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+        for id in (1..=40_001_u32).step_by(2) {
+            sent.extend([&b"\0\0\x06\x01\x05"[..], &id.to_be_bytes(), b"\x82\x86\x84\x01\x01a"].concat());
+            if id < 40_001 {
+                sent.extend([&b"\0\0\x04\x03\0"[..], &id.to_be_bytes(), b"\0\0\0\x08"].concat());
+            }
+        }
+        for is_proxy in [true, false] {
+            let ((mut client, server), (_guard, shutdown)) = (duplex(sent.len()), Shutdown::channel());
+            client.write_all(&sent).await.unwrap();
+            let handler = Arc::new(CountingHandler(is_proxy, AtomicU64::new(0)));
+            let served = serve(Box::new(server), Caller::default(), handler.clone(), shutdown);
+            assert_eq!(timeout(Duration::from_secs(60), served).await.is_err(), is_proxy);
+            assert!((u64::from(is_proxy)..20).contains(&handler.1.load(Ordering::Relaxed)));
         }
     }
 

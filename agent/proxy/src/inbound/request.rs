@@ -29,6 +29,10 @@ pub(super) struct InboundRequestHandler {
 }
 
 impl Handler for InboundRequestHandler {
+    fn serves_proxy(&self) -> bool {
+        true
+    }
+
     fn service(&self) -> Option<String> {
         Some(self.proxy.context.service.clone())
     }
