@@ -11,10 +11,13 @@ use std::process::Command;
 ///
 /// `MIMALLOC_GENERIC_COLLECT` is the number of allocations between a thread's cleanups (default 10000). It matters when
 /// one thread allocates memory and another frees it: that memory is reclaimed in the allocating thread's next cleanup.
-const ALLOCATOR_ENV_VARS: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
+///
+/// `MIMALLOC_PAGE_COMMIT_ON_DEMAND=2` commits only the used part of each page of 512 KiB, under strict overcommit.
+const ALLOCATOR_ENV_VARS: [(&str, &str); 3] =
+    [("MIMALLOC_PAGE_COMMIT_ON_DEMAND", "2"), ("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
 
 /// Re-executes this binary with allocator settings that return freed memory to the OS immediately. Does nothing if
-/// `MIMALLOC_PURGE_DELAY` or `MIMALLOC_GENERIC_COLLECT` is already set.
+/// one of their variables is already set.
 ///
 /// By default, memory is released only when the thread that freed it allocates again, so an idle agent keeps its peak
 /// usage. This function returns only if there is nothing to do or the exec fails.

@@ -26,6 +26,9 @@ const GUEST_STACK_BYTES: usize = 1 << 20;
 /// The additional stack space for host functions, which run on the guest's stack.
 const HOST_STACK_BYTES: usize = 512 << 10;
 
+/// The stack that is mapped for each run.
+pub(crate) const RUN_STACK_BYTES: usize = GUEST_STACK_BYTES + HOST_STACK_BYTES;
+
 /// The compilation target for portable plugins: Pulley, the bytecode of wasmtime's interpreter.
 const PORTABLE_TARGET: &str = "pulley64";
 
@@ -45,7 +48,7 @@ pub(crate) fn config(target: Option<&str>) -> wasmtime::Result<Config> {
         .guard_before_linear_memory(false)
         .memory_init_cow(true)
         .max_wasm_stack(GUEST_STACK_BYTES)
-        .async_stack_size(GUEST_STACK_BYTES + HOST_STACK_BYTES)
+        .async_stack_size(RUN_STACK_BYTES)
         .wasm_backtrace_max_frames(None)
         .native_unwind_info(false)
         .generate_address_map(false);

@@ -111,7 +111,7 @@ impl Host {
         let mut tls = (*settings.http_tls).clone();
         tls.alpn_protocols.clear();
         let shared = HostState {
-            budget: MemoryBudget::new(settings.memory_bytes_max),
+            budget: MemoryBudget::new(settings.memory_bytes_max, agent_runtime::host_memory::read().commit_limit),
             ticker,
             tls: Arc::new(tls),
             proxy: Arc::new(ProxySettings::from_env()),

@@ -4,6 +4,7 @@
 //! the run is expected to need. The memory returns to the budget when the run's wasmtime `Store` is dropped, even on
 //! cancellation. `run.rs` enforces the time limits.
 
+use crate::engine::RUN_STACK_BYTES;
 use crate::failure::Denials;
 use agent_runtime::fair_queue::{FairQueue, GrowPermitError, Permit};
 use std::sync::Arc;
@@ -79,13 +80,18 @@ impl Limits {
 pub(crate) struct MemoryBudget {
     max: u64,
     used: AtomicU64,
+    /// The least that a run reserves, which limits the number of concurrent runs.
+    run_bytes_min: u64,
     /// The queue in which runs wait for memory. Its amounts are in KiB.
     pub(crate) queue: Arc<FairQueue>,
 }
 
 impl MemoryBudget {
-    pub(crate) fn new(max: u64) -> Arc<MemoryBudget> {
-        Arc::new(MemoryBudget { max, used: AtomicU64::new(0), queue: FairQueue::new(bytes_to_kib(max)) })
+    /// Under strict overcommit, the kernel charges the whole stack of each run. The stacks may then take a fifth of
+    /// `commit_limit`.
+    pub(crate) fn new(max: u64, commit_limit: Option<u64>) -> Arc<MemoryBudget> {
+        let run_bytes_min = commit_limit.map_or(0, |limit| max / (limit / 5 / RUN_STACK_BYTES as u64).max(1));
+        Arc::new(MemoryBudget { max, used: AtomicU64::new(0), run_bytes_min, queue: FairQueue::new(bytes_to_kib(max)) })
     }
 
     pub(crate) fn used(&self) -> u64 {
@@ -125,7 +131,7 @@ impl MemoryMeter {
         expected: u64,
         max: u64,
     ) -> MemoryMeter {
-        let permit = budget.queue.acquire(job, bytes_to_kib(expected.min(max))).await;
+        let permit = budget.queue.acquire(job, bytes_to_kib(expected.min(max).max(budget.run_bytes_min))).await;
         MemoryMeter { budget, permit, denials, max, used: 0, table_elements: 0 }
     }
 
@@ -196,5 +202,25 @@ impl ResourceLimiter for MemoryMeter {
 
     fn memories(&self) -> usize {
         MODULE_INSTANCES_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn under_strict_overcommit_the_stacks_of_runs_take_a_fifth_of_the_commit_limit() {
+        for (commit_limit, expected) in [(None, 40), (Some(120 << 20), 16), (Some(1 << 20), 1)] {
+            let (budget, mut running) = (MemoryBudget::new(64 << 20, commit_limit), Vec::new());
+            for job in 0..40 {
+                tokio::select! {
+                    biased;
+                    run = MemoryMeter::acquire(budget.clone(), Arc::default(), job.to_string(), 1, 1) => running.push(run),
+                    () = async {} => {}
+                }
+            }
+            assert_eq!(running.len(), expected);
+        }
     }
 }
