@@ -223,6 +223,12 @@ fn an_excessively_nested_value_is_rejected() {
     }
 }
 
+pub fn render_without_dependencies(source: &str) -> Vec<u8> {
+    let template = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate).unwrap();
+    let rendered = render(&template, None, &DependencyValues::new(), &NullHost, &RenderOptions::default());
+    rendered.map_err(|(error, _)| error.to_string()).unwrap().printed
+}
+
 #[test]
 fn rendering_fails_if_it_exceeds_the_memory_limit() {
     let run = |source: &str| {

@@ -176,7 +176,7 @@ fn evaluate_list_membership(given: &Arguments<'_>, decide: fn(usize, usize) -> b
 /// empty, or if `overrides` is set and the new value is not empty.
 pub fn merge_maps(into: &Value, from: &Map, overrides: bool) -> Value {
     let Value::Map(known) = into else { return Value::Map(std::sync::Arc::new(from.clone())) };
-    let mut entries = known.entries.clone();
+    let mut entries = BTreeMap::from_iter(known.entries.clone());
     for (key, value) in &from.entries {
         let merged = match (entries.get(key), value) {
             (Some(known @ Value::Map(_)), Value::Map(value)) => merge_maps(known, value, overrides),

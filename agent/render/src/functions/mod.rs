@@ -373,6 +373,10 @@ impl Functions for RenderScope<'_> {
         name.strip_prefix("sprig_").is_some_and(|name| sprig::MAP_MODIFYING_FUNCTIONS.contains(&name))
     }
 
+    fn is_shallow(&self, name: &str) -> bool {
+        name.strip_prefix("sprig_").is_some_and(|name| sprig::SHALLOW_FUNCTIONS.contains(&name))
+    }
+
     fn holds_secrets(&self) -> bool {
         self.holds_secrets
     }

@@ -47,6 +47,8 @@ impl ModifiedMaps {
 
     fn apply_edits_recursively(&self, value: &Value, depth: usize, visits: &mut usize) -> Result<Value, String> {
         *visits += 1;
+        #[cfg(test)]
+        tests::VISITS.set(tests::VISITS.get() + 1);
         if depth > DEPTH_MAX {
             return Err(nesting_limit_message());
         }
@@ -70,5 +72,39 @@ impl ModifiedMaps {
             }
             other => other,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::language::Key;
+
+    thread_local! {
+        pub static VISITS: Cell<usize> = const { Cell::new(0) };
+    }
+
+    #[test]
+    fn filling_a_map_visits_each_entry_a_few_times() {
+        let printed = crate::tests::render_without_dependencies(concat!(
+            "{{ $m := sprig_dict }}{{ range $i := loop 500 }}{{ $k := print $i }}",
+            "{{ if not (sprig_hasKey $m $k) }}{{ $_ := sprig_set $m $k (sprig_dict) }}{{ end }}",
+            r#"{{ $_ := sprig_set (sprig_get $m $k) "n" (len $m) }}{{ $_ := index $m $k "n" }}{{ end }}"#,
+            r#"{{ index $m "41" "n" }} {{ sprig_pick $m "7" | toJSON }}"#,
+        ));
+        assert_eq!(printed, br#"42 {"7":{"n":8}}"#);
+        assert!(VISITS.get() < 5 * 500, "{}", VISITS.get());
+    }
+
+    #[test]
+    fn a_modified_copy_shares_most_entries_with_the_original() {
+        let Value::List(list) = Value::list([]) else { unreachable!() };
+        let entries = (0..5000).map(|key| (Key::Int(key), Value::List(Arc::clone(&list))));
+        let Value::Map(original) = Value::map(entries.collect()) else { unreachable!() };
+        let mut copy = (*original).clone();
+        copy.insert(Key::Int(7), Value::Nil).unwrap();
+        assert!(Arc::strong_count(&list) < 5100);
     }
 }

@@ -104,6 +104,11 @@ pub trait Functions {
         false
     }
 
+    /// Whether the function `name` ignores the contents of nested maps, which then need not be brought up to date.
+    fn is_shallow(&self, _name: &str) -> bool {
+        false
+    }
+
     /// Whether the template may have read a secret. If so, errors must not quote values.
     fn holds_secrets(&self) -> bool {
         false

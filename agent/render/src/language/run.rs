@@ -470,8 +470,17 @@ impl<'t> Evaluator<'t, '_> {
         [name_at, at]: [Span; 2],
         arguments: &[Value],
     ) -> Result<Value, TemplateError> {
-        let current: Result<Vec<Value>, String> =
-            arguments.iter().map(|value| self.edits.apply_edits_deep(value)).collect();
+        if let ("index", [container, keys @ ..]) = (full_name, arguments)
+            && keys.len() > 1
+        {
+            let look_up = |found, key: &Value| self.call(full_name, name, [name_at, at], &[found, key.clone()]);
+            return keys.iter().try_fold(container.clone(), look_up);
+        }
+        let is_shallow = matches!(full_name, "len" | "index") || self.functions.is_shallow(full_name);
+        let current: Result<Vec<Value>, String> = match is_shallow {
+            true => Ok(arguments.iter().map(|value| self.edits.apply_edits_shallow(value.clone())).collect()),
+            false => arguments.iter().map(|value| self.edits.apply_edits_deep(value)).collect(),
+        };
         if let (Ok(arguments), false) = (&current, matches!(full_name, "len" | "index")) {
             self.check_printed_size(at, arguments)?;
         }

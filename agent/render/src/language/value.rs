@@ -7,6 +7,8 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use imbl::OrdMap;
+
 use super::memory::{self, MemoryCharge};
 
 /// The memory overhead of a string, in bytes.
@@ -158,8 +160,8 @@ impl Deref for List {
 /// A map. Its entries are sorted by key, which is also how Go prints a map.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Map {
-    /// The entries.
-    pub entries: BTreeMap<Key, Value>,
+    /// The entries. A modified copy shares most of them with the original.
+    pub entries: OrdMap<Key, Value>,
     /// The value that a lookup yields for a missing key. This is the zero value of the Go map's element type.
     pub absent: Value,
     depth: usize,
@@ -319,6 +321,7 @@ impl Value {
         let key_bytes = entries.keys().map(|key| key.value().estimated_printed_bytes());
         let printed_bytes = key_bytes.fold(sum_printed_bytes(entries.values()), usize::saturating_add);
         let charge = MemoryCharge::new(size_of::<Map>() + entries.len().next_multiple_of(8) * MAP_ENTRY_OVERHEAD_BYTES);
+        let entries = entries.into_iter().collect();
         Value::Map(Arc::new(Map { entries, absent, depth, printed_bytes, charge, identity: MapIdentity::new() }))
     }
 

@@ -3,7 +3,7 @@
 //! Template values are immutable, so the [`MAP_MODIFYING_FUNCTIONS`] return a modified copy of the map. The evaluator
 //! then uses that copy in place of the original.
 
-use std::collections::BTreeMap;
+use imbl::OrdMap;
 
 use super::super::group::{map_argument, merge_maps};
 use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic_function};
@@ -12,6 +12,9 @@ use crate::language::{Key, Value, format_value};
 /// The functions that modify their first argument.
 pub const MAP_MODIFYING_FUNCTIONS: &[&str] =
     &["merge", "mergeOverwrite", "mustMerge", "mustMergeOverwrite", "set", "unset"];
+
+/// The functions that do not look into the values of a map.
+pub const SHALLOW_FUNCTIONS: &[&str] = &["get", "hasKey", "keys", "set", "unset"];
 
 pub const FUNCTIONS: &[Function] = &[
     function("deepCopy", 1, |_, given| Ok(deep_copy(given.value(0)))),
@@ -97,6 +100,6 @@ fn deep_copy(value: &Value) -> Value {
     }
 }
 
-fn filter_by_key(entries: &BTreeMap<Key, Value>, keeps: impl Fn(&Key) -> bool) -> Value {
+fn filter_by_key(entries: &OrdMap<Key, Value>, keeps: impl Fn(&Key) -> bool) -> Value {
     Value::map(entries.iter().filter(|(key, _)| keeps(key)).map(|(key, value)| (key.clone(), value.clone())).collect())
 }

@@ -18,7 +18,7 @@ mod url;
 mod version;
 
 use super::Function;
-pub use dict::MAP_MODIFYING_FUNCTIONS;
+pub use dict::{MAP_MODIFYING_FUNCTIONS, SHALLOW_FUNCTIONS};
 
 /// The function table of each submodule. The tables use Sprig's own names, without the prefix `sprig_`.
 pub const FUNCTION_TABLES: &[&[Function]] = &[

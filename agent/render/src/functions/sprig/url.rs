@@ -1,9 +1,9 @@
 //! Sprig's functions for parsing and joining URLs.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use agent_compat::go;
+use imbl::OrdMap;
 
 use super::super::arguments::wrong_type;
 use super::super::group::map_argument;
@@ -83,7 +83,7 @@ fn checked_userinfo(userinfo: &str) -> Result<&str, &'static str> {
 }
 
 /// Builds a URL from its parts. The host may also be given as `hostname` and `port`.
-fn join_url(parts: &BTreeMap<Key, Value>) -> Result<String, FunctionError> {
+fn join_url(parts: &OrdMap<Key, Value>) -> Result<String, FunctionError> {
     let part = |name: &str| match parts.get(&Key::from(name)) {
         None | Some(Value::Nil | Value::Absent) => Ok(Cow::Borrowed("")),
         Some(Value::Text(text)) => Ok(text.chars()),
