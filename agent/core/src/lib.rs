@@ -57,6 +57,7 @@ pub mod discovery;
 pub mod disk_space;
 pub mod dns;
 pub mod doctor;
+pub mod eviction;
 pub mod filter;
 pub mod fleet;
 pub mod health;

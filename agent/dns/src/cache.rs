@@ -26,6 +26,7 @@ use agent_core::dns::{
     Answer, AnswerInputs, CacheableAnswer, DnsConfig, InstanceRecords, RecordData, ResponseCode, UncacheableAnswer,
     try_build_cacheable_answer,
 };
+use agent_core::eviction::evict_neighbor;
 use agent_core::split_mix::SplitMix64;
 use agent_core::state::State;
 use agent_core::state::tables::{Index, ServiceName};
@@ -132,16 +133,17 @@ impl Cache {
         written
     }
 
-    /// Inserts an entry under `self.key`, the key of the request being answered. A full cache is cleared first;
-    /// frequent questions soon refill it.
+    /// Inserts an entry under `self.key`, the key of the request being answered.
     fn insert_entry(&mut self, kept: Entry) {
         let size_bytes = kept.size_bytes() + self.key.len();
         let before = self.kept.remove(&self.key).map_or(0, |kept| kept.size_bytes() + self.key.len());
         self.size_bytes -= before;
-        if self.size_bytes + size_bytes > CACHE_BYTES_MAX {
-            self.evict_all();
-        }
         if size_bytes <= CACHE_BYTES_MAX {
+            while self.size_bytes + size_bytes > CACHE_BYTES_MAX
+                && let Some((key, evicted)) = evict_neighbor(&mut self.kept, &self.key)
+            {
+                self.size_bytes -= evicted.size_bytes() + key.len();
+            }
             self.size_bytes += size_bytes;
             self.kept.insert(self.key.clone(), kept);
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::Error;
+use agent_core::eviction::insert_bounded;
 use agent_core::mesh::authority::SpiffeId;
 use agent_tls::mesh::MeshRoots;
 use parking_lot::Mutex;
@@ -57,11 +58,7 @@ impl RemoteRootsCache {
                     .ok_or_else(|| format!("could not fetch the CA roots of {}: {error}", claimed.trust_domain));
             }
         };
-        let mut cache = self.cache.lock();
-        if cache.len() >= MESHES_MAX {
-            cache.clear();
-        }
-        cache.insert(key, Arc::clone(&mesh));
+        insert_bounded(&mut self.cache.lock(), MESHES_MAX, key, Arc::clone(&mesh));
         Ok(mesh)
     }
 

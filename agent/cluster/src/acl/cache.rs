@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::acl::ResolvedToken;
+use agent_core::acl::{ResolvedToken, RulePool};
+use agent_core::eviction::evict_neighbor;
 use agent_core::state::tables::Index;
 
 /// The approximate size of an entry without its secret and permissions, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
 
-/// A cache of resolved tokens by secret. The cache is cleared when it is full.
+/// A cache of resolved tokens by secret. Their rules are shared, and may take as much memory again.
 pub(super) struct ResolvedTokens {
     bytes_max: usize,
     bytes: usize,
@@ -17,9 +18,11 @@ pub(super) struct ResolvedTokens {
     version: Index,
     /// The entries, keyed by the first 8 bytes of the secret, because integers compare quickly.
     found: BTreeMap<u64, Vec<Entry>>,
+    rules: RulePool,
 }
 
-type Entry = (Box<str>, Arc<ResolvedToken>);
+/// A secret, its token and their size.
+type Entry = (Box<str>, Arc<ResolvedToken>, usize);
 
 fn cache_key(secret: &str) -> u64 {
     secret.as_bytes().first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
@@ -38,41 +41,43 @@ fn secrets_are_equal(one: &str, other: &str) -> bool {
 
 impl ResolvedTokens {
     pub(super) fn new(bytes_max: usize) -> ResolvedTokens {
-        ResolvedTokens { bytes_max, bytes: 0, version: 0, found: BTreeMap::new() }
+        ResolvedTokens { bytes_max, bytes: 0, version: 0, found: BTreeMap::new(), rules: RulePool::new(bytes_max) }
     }
 
     pub(super) fn find(&self, secret: &str, version: Index) -> Option<Arc<ResolvedToken>> {
-        (self.version == version).then(|| self.entry(secret).map(|(_, resolved)| Arc::clone(resolved)))?
+        (self.version == version).then(|| self.entry(secret).map(|(_, resolved, _)| Arc::clone(resolved)))?
     }
 
-    pub(super) fn insert(&mut self, secret: &str, version: Index, resolved: Arc<ResolvedToken>) {
+    pub(super) fn insert(&mut self, secret: &str, version: Index, mut resolved: ResolvedToken) -> Arc<ResolvedToken> {
         self.evict(secret);
-        let bytes = entry_size_bytes(secret, &resolved);
-        if self.version != version || self.bytes + bytes > self.bytes_max {
+        if self.version != version {
             *self = ResolvedTokens { version, ..ResolvedTokens::new(self.bytes_max) };
         }
+        let bytes = ENTRY_OVERHEAD_BYTES + secret.len() + resolved.rights.share_rules(&mut self.rules);
+        let (resolved, key) = (Arc::new(resolved), cache_key(secret));
         if bytes <= self.bytes_max {
+            while self.bytes + bytes > self.bytes_max
+                && let Some((_, evicted)) = evict_neighbor(&mut self.found, &key)
+            {
+                self.bytes -= evicted.iter().map(|(.., bytes)| bytes).sum::<usize>();
+            }
             self.bytes += bytes;
-            self.found.entry(cache_key(secret)).or_default().push((secret.into(), resolved));
+            self.found.entry(key).or_default().push((secret.into(), Arc::clone(&resolved), bytes));
         }
+        resolved
     }
 
     fn evict(&mut self, secret: &str) {
         if let Some(entries) = self.found.get_mut(&cache_key(secret))
             && let Some(place) = entries.iter().position(|(known, ..)| **known == *secret)
         {
-            let (_, resolved) = entries.swap_remove(place);
-            self.bytes -= entry_size_bytes(secret, &resolved);
+            self.bytes -= entries.swap_remove(place).2;
         }
     }
 
     fn entry(&self, secret: &str) -> Option<&Entry> {
         self.found.get(&cache_key(secret))?.iter().find(|(known, ..)| secrets_are_equal(known, secret))
     }
-}
-
-fn entry_size_bytes(secret: &str, resolved: &ResolvedToken) -> usize {
-    ENTRY_OVERHEAD_BYTES + secret.len() + resolved.rights.size_bytes()
 }
 
 #[cfg(test)]
@@ -88,12 +93,22 @@ mod tests {
         for number in 0..10_000 {
             let rules = vec![Rule::exact(ResourceKind::Key, &format!("app/{number}"), Grant::Write)];
             let secret = format!("{number:036}");
-            kept.insert(&secret, 1, Arc::new(ResolvedToken::new(rules, DefaultPolicy::Deny, "a")));
+            kept.insert(&secret, 1, ResolvedToken::new(rules, DefaultPolicy::Deny, "a"));
             assert!(kept.bytes <= 1 << 20 && kept.find(&secret, 1).is_some());
         }
-        let really =
-            kept.found.values().flatten().map(|(secret, resolved)| entry_size_bytes(secret, resolved)).sum::<usize>();
+        let really = kept.found.values().flatten().map(|(.., bytes)| bytes).sum::<usize>();
         assert_eq!(kept.bytes, really);
         assert!(kept.find(&format!("{:036}", 9_999), 2).is_none(), "something has changed");
+    }
+
+    #[test]
+    fn tokens_with_a_large_common_policy_and_identities_of_their_own_all_stay_cached() {
+        let (mut kept, secret) = (ResolvedTokens::new(512 << 10), |number: usize| format!("{number:08}-secret"));
+        let rule = |name: String| Rule::exact(ResourceKind::Service, &name, Grant::Write);
+        for number in 0..200 {
+            let rules = (0..500).map(|n| rule(format!("service-{n}"))).chain([rule(format!("service-{number}-till"))]);
+            kept.insert(&secret(number), 1, ResolvedToken::new(rules.collect(), DefaultPolicy::Deny, "a"));
+        }
+        assert_eq!((0..200).filter_map(|number| kept.find(&secret(number), 1)).count(), 200);
     }
 }

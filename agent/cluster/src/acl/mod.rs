@@ -372,9 +372,8 @@ impl AccessControl {
             return Ok(Some(resolved));
         }
         let now_ms = self.env.clock.wall_ms();
-        let resolved = Arc::new(store.read(|state| resolve(state, secret, now_ms, &self.place)).ok_or(UnknownToken)?);
-        self.resolved_tokens().insert(secret, version, Arc::clone(&resolved));
-        Ok(Some(resolved))
+        let resolved = store.read(|state| resolve(state, secret, now_ms, &self.place)).ok_or(UnknownToken)?;
+        Ok(Some(self.resolved_tokens().insert(secret, version, resolved)))
     }
 
     /// The permissions for a DNS query, on a server. An unknown token is treated as the anonymous token.

@@ -154,11 +154,6 @@ fn validate_discovery_chains(
     changed: &Entry,
     replacement: Option<&Entry>,
 ) -> Result<(), EntryError> {
-    if !chain::CHAIN_ENTRY_KINDS.contains(&changed.kind) {
-        return Ok(());
-    }
-    let before = server.read(|state| Entry::list(state, None));
-    let is_other = |entry: &&Entry| entry.kind != changed.kind || !entry.name.eq_ignore_ascii_case(&changed.name);
-    let after: Vec<Entry> = before.iter().filter(is_other).chain(replacement).cloned().collect();
-    chain::check_chains_after_change(&before, &after, &changed.name, server.datacenter).map_err(EntryError::BrokenChain)
+    let checked = server.read(|state| chain::check_chains_after_change(state, changed, replacement, server.datacenter));
+    checked.map_err(EntryError::BrokenChain)
 }

@@ -17,6 +17,7 @@ pub mod node_token;
 pub mod record;
 pub mod resolve;
 pub mod rights;
+mod rule_runs;
 mod rule_table;
 pub mod rules;
 pub mod secondary_tokens;
@@ -26,6 +27,7 @@ pub mod token_cache;
 
 pub use resolve::ResolvedToken;
 pub use rights::{DefaultPolicy, Permissions};
+pub use rule_runs::RulePool;
 use rules::ResourceKind;
 
 /// The permissions of a request. Code that filters results by permission uses this trait.

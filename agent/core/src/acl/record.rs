@@ -272,14 +272,15 @@ impl Record {
     /// Returns all records of a collection, sorted by ID.
     #[must_use]
     pub fn all(state: &State, collection: Collection) -> Vec<Record> {
-        let mut all: Vec<Record> =
-            state.document_list(collection).value.iter().map(|document| Record::from_document(document)).collect();
-        for built_in in BuiltInRecord::all_in_collection(collection) {
-            if let Err(place) = all.binary_search_by(|record| record.id.as_str().cmp(built_in.id)) {
-                all.insert(place, built_in.record());
-            }
-        }
-        all
+        Record::iter(state, collection).collect()
+    }
+
+    /// Decodes the records of [`Record::all`] one at a time.
+    pub fn iter(state: &State, collection: Collection) -> impl Iterator<Item = Record> {
+        let stored = state.documents_with_id_prefix(collection, "").map(|(id, _)| id);
+        let built_in = BuiltInRecord::all_in_collection(collection).map(|record| record.id);
+        let ids: std::collections::BTreeSet<&str> = stored.chain(built_in).collect();
+        ids.into_iter().filter_map(move |id| Record::by_id(state, collection, id))
     }
 
     /// Whether the record has not expired at `now_ms`.

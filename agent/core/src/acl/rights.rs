@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rule_table::RuleTable;
 use super::rules::{Grant, ResourceKind, Rule};
-use super::{Access, Resource};
+use super::{Access, Resource, RulePool};
 use crate::state::tables::fold_case;
 
 /// The default policy, which applies when no rule matches.
@@ -147,10 +147,16 @@ impl Permissions {
         self.written.rules()
     }
 
-    /// Approximate memory use in bytes.
+    /// Approximate memory use in bytes, including the rules that other tokens share.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        self.written.size_bytes() + self.folded.as_ref().map_or(0, |folded| folded.size_bytes())
+        self.clone().share_rules(&mut RulePool::new(0))
+    }
+
+    /// Shares the rules with the other tokens of a cache. Returns the approximate memory use outside the pool, in bytes.
+    #[doc(hidden)]
+    pub fn share_rules(&mut self, pool: &mut RulePool) -> usize {
+        self.written.share_rules(pool) + self.folded.as_mut().map_or(0, |folded| folded.share_rules(pool))
     }
 }
 

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::rule_runs::{Entry, RulePool, RuleRuns};
 use super::rules::{Grant, ResourceKind, Rule};
 use super::{Access, DefaultPolicy};
 
@@ -11,12 +12,10 @@ use super::{Access, DefaultPolicy};
 pub(super) struct RuleTable {
     pub(super) default: DefaultPolicy,
     /// The exact-match rules, sorted by kind and name.
-    exact: Vec<Entry>,
+    exact: RuleRuns,
     /// The prefix rules, sorted by kind and prefix.
-    prefixes: Vec<Entry>,
+    prefixes: RuleRuns,
 }
-
-type Entry = (ResourceKind, Box<str>, Grant);
 
 impl RuleTable {
     /// Builds the table. `merge` combines the grants of rules for the same name.
@@ -39,9 +38,8 @@ impl RuleTable {
                 }
                 is_repeat
             });
-            table.shrink_to_fit();
         }
-        RuleTable { default, exact, prefixes }
+        RuleTable { default, exact: exact.into(), prefixes: prefixes.into() }
     }
 
     pub(super) fn allows(&self, access: Access, kind: ResourceKind, name: &str) -> bool {
@@ -94,12 +92,10 @@ impl RuleTable {
             Some(grant) => grant == Grant::Write,
             None => self.default == DefaultPolicy::Allow,
         };
-        let below = |table: &[Entry]| {
-            let from = table.partition_point(|(kind, name, _)| (*kind, &**name) < (ResourceKind::Key, prefix));
-            let entries = table[from..]
-                .iter()
-                .take_while(|(kind, name, _)| *kind == ResourceKind::Key && name.starts_with(prefix));
-            entries.into_iter().all(|(_, _, grant)| *grant == Grant::Write)
+        let below = |table: &RuleRuns| {
+            let mut rules =
+                table.iter().filter(|(kind, name, _)| *kind == ResourceKind::Key && name.starts_with(prefix));
+            rules.all(|(_, _, grant)| *grant == Grant::Write)
         };
         above && below(&self.exact) && below(&self.prefixes)
     }
@@ -116,8 +112,7 @@ impl RuleTable {
     fn longest_prefix(&self, kind: ResourceKind, name: &str) -> Option<(&str, Grant)> {
         let mut longest = name.as_bytes();
         loop {
-            let end = self.prefixes.partition_point(|(of, known, _)| (*of, known.as_bytes()) <= (kind, longest));
-            let (of, found, grant) = self.prefixes.get(end.checked_sub(1)?)?;
+            let (of, found, grant) = self.prefixes.last_up_to(kind, longest)?;
             if *of != kind {
                 return None;
             }
@@ -142,23 +137,23 @@ impl RuleTable {
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.exact.iter().chain(&self.prefixes)
+        self.exact.iter().chain(self.prefixes.iter())
     }
 
-    /// Approximate memory use in bytes.
-    pub(super) fn size_bytes(&self) -> usize {
-        size_of::<Self>() + self.entries().map(|(_, name, _)| size_of::<Entry>() + name.len()).sum::<usize>()
+    /// See [`RulePool::share`].
+    pub(super) fn share_rules(&mut self, pool: &mut RulePool) -> usize {
+        size_of::<Self>() + pool.share(&mut self.exact) + pool.share(&mut self.prefixes)
     }
 }
 
-fn find_grant(table: &[Entry], kind: ResourceKind, name: &str) -> Option<Grant> {
-    let position = table.binary_search_by(|(of, known, _)| (*of, &**known).cmp(&(kind, name)));
-    position.ok().map(|position| table[position].2)
+fn find_grant(table: &RuleRuns, kind: ResourceKind, name: &str) -> Option<Grant> {
+    let (of, known, grant) = table.last_up_to(kind, name.as_bytes())?;
+    ((*of, &**known) == (kind, name)).then_some(*grant)
 }
 
 /// Returns the grant in the `intentions` field of a service rule. Without that field, the intentions are readable if
 /// the service is readable.
-fn intention_grant(table: &[Entry], name: &str) -> Option<Grant> {
+fn intention_grant(table: &RuleRuns, name: &str) -> Option<Grant> {
     find_grant(table, ResourceKind::Intention, name)
         .or_else(|| Some(find_grant(table, ResourceKind::Service, name)?.stricter(Grant::Read)))
 }

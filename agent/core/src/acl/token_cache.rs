@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{DefaultPolicy, ResolvedToken};
+use super::{DefaultPolicy, ResolvedToken, RulePool};
 use crate::Instant;
 use crate::client::last_seen::StaleResponseCache;
 use crate::state::tables::UnixMs;
@@ -42,6 +42,7 @@ pub struct TokenCache {
     ttl: Duration,
     down_policy: DownPolicy,
     found: StaleResponseCache<TokenLookupOutcome>,
+    rules: RulePool,
     /// The unsuccessful lookups. They are cached separately, so that invalid secrets cannot evict valid tokens during
     /// an outage.
     failed: StaleResponseCache<TokenLookupOutcome>,
@@ -55,6 +56,7 @@ impl TokenCache {
             ttl,
             down_policy,
             found: StaleResponseCache::new(bytes_max),
+            rules: RulePool::new(bytes_max),
             failed: StaleResponseCache::new(bytes_max / 8),
         }
     }
@@ -75,8 +77,11 @@ impl TokenCache {
         }
         self.found.evict(key);
         self.failed.evict(key);
-        match &lookup {
-            TokenLookupOutcome::Found(token) => self.found.insert(now, key, lookup.clone(), token.rights.size_bytes()),
+        match &mut lookup {
+            TokenLookupOutcome::Found(token) => {
+                let bytes = Arc::make_mut(token).rights.share_rules(&mut self.rules);
+                self.found.insert(now, key, lookup.clone(), bytes)
+            }
             TokenLookupOutcome::Unknown | TokenLookupOutcome::Unreachable => {
                 self.failed.insert(now, key, lookup.clone(), 0)
             }

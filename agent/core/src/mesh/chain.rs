@@ -3,6 +3,7 @@
 //! A router leads to splitters, a splitter to resolvers, and a resolver to a target: the instances of a service in one
 //! datacenter or peer. Nodes and targets have Consul's names and format.
 
+mod change;
 mod destination;
 mod error;
 mod graph;
@@ -21,6 +22,7 @@ use super::typed_views::Field;
 use crate::state::tables::Collection;
 use crate::state::{QueryResult, State};
 
+pub use change::check_chains_after_change;
 pub use destination::Destination;
 pub use error::ChainError;
 pub use graph::{Chain, Failover, MeshGateway, Node, Resolver, Route, Split, Subset, Target};
@@ -429,37 +431,6 @@ fn merge_split_header_changes(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>
         (!changes.is_null()).then(|| (field.to_owned(), changes))
     });
     Some(combined.collect::<serde_json::Map<_, _>>()).filter(|fields| !fields.is_empty()).into()
-}
-
-/// Verifies that a change does not break any chain that compiled before the change.
-///
-/// # Errors
-/// The change breaks a chain that compiled successfully before. Returns the compilation error of the first such chain.
-pub fn check_chains_after_change(
-    before: &[Entry],
-    after: &[Entry],
-    changed: &str,
-    datacenter: &str,
-) -> Result<(), ChainError> {
-    fn entries_by_id(entries: &[Entry]) -> BTreeMap<(Kind, String), &Entry> {
-        entries.iter().map(|entry| ((entry.kind, entry.name.to_lowercase()), entry)).collect()
-    }
-    let (before, after) = (entries_by_id(before), entries_by_id(after));
-    let holds = |book: &BTreeMap<(Kind, String), &Entry>, service: &str| {
-        let find = |kind: Kind, name: &str| book.get(&(kind, name.to_lowercase())).map(|entry| (*entry).clone());
-        compile(&find, &ChainRequest { service, datacenter, here: datacenter, ..ChainRequest::default() })
-    };
-    let services = after.iter().chain(&before).filter(|((kind, _), _)| *kind != Kind::ProxyDefaults);
-    let services: std::collections::BTreeSet<&str> = services.map(|(_, entry)| entry.name.as_str()).collect();
-    // Check the changed service first, so that the error names that service if its own chain is broken.
-    for service in [changed].into_iter().filter(|changed| services.contains(changed)).chain(services.iter().copied()) {
-        if let Err(why) = holds(&after, service)
-            && holds(&before, service).is_ok()
-        {
-            return Err(why);
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

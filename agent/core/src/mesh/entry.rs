@@ -1,5 +1,7 @@
 //! Config entries: central configuration for services and their proxies.
 
+use std::sync::Arc;
+
 use serde_json::{Map, Value};
 
 use super::kinds::Mesh;
@@ -137,6 +139,8 @@ impl Entry {
     /// Decodes a stored entry; `None` if this version does not know its kind.
     #[must_use]
     pub fn from_document(document: &Document) -> Option<Entry> {
+        #[cfg(test)]
+        crate::state::document::decode_count::record();
         let (kind, _) = document.id.split_once('/')?;
         let mut members: Map<String, Value> = serde_json::from_str(&document.text).ok()?;
         let Some(Value::String(name)) = members.remove("Name") else { return None };
@@ -182,9 +186,18 @@ impl Entry {
     /// Lists the entries of one kind, or of all kinds, sorted by kind and name.
     #[must_use]
     pub fn list(state: &State, kind: Option<Kind>) -> Vec<Entry> {
-        let all = state.document_list(Collection::ConfigEntry).value;
-        let entries = all.iter().filter_map(|document| Entry::from_document(document));
-        entries.filter(|entry| kind.is_none_or(|kind| entry.kind == kind)).collect()
+        Entry::iter(state, kind).collect()
+    }
+
+    /// Decodes the entries of [`Entry::list`] one at a time.
+    pub fn iter(state: &State, kind: Option<Kind>) -> impl Iterator<Item = Entry> {
+        Entry::documents(state, kind).filter_map(|document| Entry::from_document(document))
+    }
+
+    /// Returns the documents of the entries of [`Entry::list`].
+    pub fn documents(state: &State, kind: Option<Kind>) -> impl Iterator<Item = &Arc<Document>> {
+        let prefix = kind.map(|kind| format!("{kind}/")).unwrap_or_default();
+        state.documents_with_id_prefix(Collection::ConfigEntry, prefix).map(|(_, document)| document)
     }
 
     /// Returns the feature level that the datacenter must have for this entry. At that level, every agent understands

@@ -4,6 +4,7 @@
 //! intention applies: an exact destination wins over a wildcard, then an exact source over a wildcard.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use agent_compat::go::error_list;
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ use super::unsupported;
 use super::validation::{ValidationError, invalid};
 use crate::filter;
 use crate::state::State;
-use crate::state::tables::{DocumentOp, Index};
+use crate::state::tables::{Collection, Document, DocumentOp, Index};
 
 /// The wildcard that matches every service.
 pub const SERVICE_WILDCARD: &str = "*";
@@ -183,8 +184,14 @@ impl Intention {
     /// Lists all intentions, highest precedence first.
     #[must_use]
     pub fn all(state: &State) -> Vec<Intention> {
-        let mut all: Vec<Intention> =
-            Entry::list(state, Some(Kind::ServiceIntentions)).iter().flat_map(Intention::intentions_in_entry).collect();
+        Intention::in_documents(Entry::documents(state, Some(Kind::ServiceIntentions)))
+    }
+
+    fn in_documents<'a>(documents: impl Iterator<Item = &'a Arc<Document>>) -> Vec<Intention> {
+        let mut all = Vec::new();
+        for entry in documents.filter_map(|document| Entry::from_document(document)) {
+            all.extend(Intention::intentions_in_entry(&entry));
+        }
         all.sort_by_cached_key(|one| {
             (std::cmp::Reverse(one.precedence()), one.source.clone(), one.destination.clone())
         });
@@ -194,7 +201,10 @@ impl Intention {
     /// Looks up an intention by ID.
     #[must_use]
     pub fn by_id(state: &State, id: &str) -> Option<Intention> {
-        Intention::all(state).into_iter().find(|one| one.id == id)
+        let documents = Entry::documents(state, Some(Kind::ServiceIntentions));
+        Intention::in_documents(documents.filter(|document| document.may_contain(id)))
+            .into_iter()
+            .find(|one| one.id == id)
     }
 
     /// Looks up the intention with exactly this source and destination.
@@ -220,10 +230,26 @@ impl Intention {
             .find(|one| one.source.eq_ignore_case(source) && is_same_ignoring_case(&one.peer, peer))
     }
 
+    /// Returns the documents that may hold [`Intention::intentions_matching_service`].
+    #[must_use]
+    pub fn documents_matching_service(state: &State, service: &NamespacedName, by_source: bool) -> Vec<Arc<Document>> {
+        let kind = Kind::ServiceIntentions;
+        let mut found: Vec<_> = if by_source {
+            let sources = [service.name.as_str(), SERVICE_WILDCARD].into_iter();
+            sources.flat_map(|source| state.entries_referring_to(kind, source)).cloned().collect()
+        } else {
+            let ids = entry_names_for_destination(service).map(|name| Entry::id(kind, &name));
+            ids.iter().filter_map(|id| state.document(Collection::ConfigEntry, id).value).collect()
+        };
+        found.sort_by(|one, other| one.id.cmp(&other.id));
+        found.dedup_by(|one, other| one.id == other.id);
+        found
+    }
+
     /// Lists the intentions that match a service as source or destination, highest precedence first.
     #[must_use]
     pub fn intentions_matching_service(state: &State, service: &NamespacedName, by_source: bool) -> Vec<Intention> {
-        let mut all = Intention::all(state);
+        let mut all = Intention::in_documents(Intention::documents_matching_service(state, service, by_source).iter());
         all.retain(|one| if by_source { &one.source } else { &one.destination }.covers(service));
         all
     }

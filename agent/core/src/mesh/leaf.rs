@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::authority::{MeshCaRecord, Root, SpiffeId};
 use super::rotation::RootCertError;
+use crate::eviction::insert_bounded;
 use crate::state::tables::{Index, UnixMs};
 
 /// How far a leaf certificate is backdated, for hosts whose clock is behind.
@@ -124,13 +125,10 @@ impl LeafCache {
         roots_index: Index,
         now_ms: UnixMs,
     ) -> Arc<Leaf> {
-        if self.0.len() >= CACHED_LEAVES_MAX && !self.0.contains_key(service) {
-            self.0.clear();
-        }
         let index = self.0.get(service).map_or(0, |previous| previous.index + 1).max(signed.signed_ms);
         let fresh_ms = now_ms..leaf_renewal_due_ms(signed.signed_ms, signed.until_ms, now_ms);
         let leaf = Arc::new(Leaf { signed, key, index, fresh_ms, roots_index });
-        self.0.insert(service.to_owned(), Arc::clone(&leaf));
+        insert_bounded(&mut self.0, CACHED_LEAVES_MAX, service.to_owned(), Arc::clone(&leaf));
         leaf
     }
 

@@ -32,6 +32,7 @@ pub mod normalization;
 mod overrides;
 pub mod permission;
 pub mod proxy_policy;
+pub(crate) mod references;
 pub mod report;
 pub mod rotation;
 pub mod routing;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::State;
 use crate::state::catalog::HealthInstance;
+use crate::state::document::NAME_BYTES_MAX;
 use crate::state::tables::{Collection, Document, Index, Status};
 pub use template::TemplateError;
 
@@ -146,6 +147,8 @@ pub enum QueryError {
 impl Query {
     /// Decodes a document. Returns `None` if this version cannot parse it.
     fn decode_document(document: &Document) -> Option<Query> {
+        #[cfg(test)]
+        crate::state::document::decode_count::record();
         serde_json::from_str(&document.text).ok()
     }
 
@@ -193,20 +196,17 @@ impl Query {
                 false => Ok(Some(query)),
             };
         }
-        let named = state.document_by_name(Collection::Query, &asked.to_ascii_lowercase()).value;
-        let named = named
-            .and_then(|document| Query::decode_unless_session_ended(state, &document))
-            .filter(|query| !query.is_template());
-        if named.is_some() {
-            return Ok(named);
-        }
-        let begins = |query: &&Query| {
-            let begin = asked.get(..query.name.len());
-            query.is_template() && begin.is_some_and(|begin| begin.eq_ignore_ascii_case(&query.name))
+        let by_name = |name: &str| {
+            Query::decode_unless_session_ended(state, &*state.document_by_name(Collection::Query, name).value?)
         };
-        let all = Query::all(state);
-        let longest = all.iter().filter(begins).max_by_key(|query| query.name.len());
-        Ok(longest.map(|template| template::render_template(template, asked)))
+        let name = asked.to_ascii_lowercase();
+        if let Some(named) = by_name(&name).filter(|query| !query.is_template()) {
+            return Ok(Some(named));
+        }
+        let prefixes = (1..=name.len().min(NAME_BYTES_MAX)).rev().filter_map(|length| name.get(..length));
+        let is_match = |query: &Query| query.is_template() && name.starts_with(&query.name.to_ascii_lowercase());
+        let longest = prefixes.chain([CATCH_ALL_TEMPLATE_KEY]).filter_map(by_name).find(is_match);
+        Ok(longest.map(|template| template::render_template(&template, asked)))
     }
 
     /// Whether the query is a template.
@@ -301,7 +301,10 @@ impl Query {
 pub(crate) fn query_ids_for_session(state: &State, session: &str) -> Vec<String> {
     let all = state.document_list(Collection::Query).value;
     let is_its = |document: &Document| Query::decode_document(document).is_some_and(|query| query.session == session);
-    all.iter().filter(|document| is_its(document)).map(|document| document.id.clone()).collect()
+    all.iter()
+        .filter(|document| document.may_contain(session) && is_its(document))
+        .map(|document| document.id.clone())
+        .collect()
 }
 
 #[cfg(test)]

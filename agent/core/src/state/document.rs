@@ -7,6 +7,8 @@
 //! because an expired document stays visible until the leader's [`crate::leader::document_timer`] deletes it.
 
 mod content;
+#[cfg(test)]
+pub(crate) mod decode_count;
 
 use std::fmt;
 use std::ops::Bound;
@@ -26,6 +28,8 @@ use super::write::WriteContext;
 use crate::level::{
     ACLS_LEVEL, ALERTS_LEVEL, FLEET_LEVEL, Level, MESH_LEVEL, ROLLOUTS_LEVEL, SNAPSHOTS_LEVEL, TLS_LEVEL,
 };
+use crate::mesh::Kind;
+use crate::mesh::references::referenced_services;
 use crate::watch::Topic;
 
 /// The maximum number of operations per command.
@@ -155,6 +159,11 @@ impl Document {
         Document { collection, id, names, text, expires_ms: 0, create_index: 0, modify_index: 0 }
     }
 
+    /// Whether the body may have a string with this value. This is much faster than decoding it.
+    pub(crate) fn may_contain(&self, value: &str) -> bool {
+        self.text.contains(&serde_json::Value::from(value).to_string())
+    }
+
     fn key(&self) -> Key {
         (self.collection, self.id.clone())
     }
@@ -220,6 +229,8 @@ pub struct Documents {
     records: OrdMap<Key, Arc<Document>>,
     /// The IDs by collection and name.
     names: OrdMap<Key, String>,
+    /// Pairs of a service and the ID of a config entry that refers to it.
+    references: OrdMap<(String, String), ()>,
     /// The expiring documents, soonest first.
     expiries: OrdMap<(UnixMs, Key), ()>,
     /// The Raft indexes of each collection's last change and last removal. A collection that has never changed has no
@@ -247,6 +258,9 @@ impl Documents {
         if document.expires_ms > 0 {
             self.expiries.insert((document.expires_ms, document.key()), ());
         }
+        for service in referenced_services(&document) {
+            self.references.insert((service, document.id.clone()), ());
+        }
         self.records.insert(document.key(), document);
     }
 
@@ -254,6 +268,9 @@ impl Documents {
         let document = self.records.remove(key)?;
         for name in &document.names {
             self.names.remove(&(document.collection, name.clone()));
+        }
+        for service in referenced_services(&document) {
+            self.references.remove(&(service, document.id.clone()));
         }
         self.expiries.remove(&(document.expires_ms, document.key()));
         Some(document)
@@ -401,6 +418,14 @@ impl State {
         found.map_while(move |((_, id), document)| Some((id.strip_prefix(prefix.as_ref())?, document)))
     }
 
+    /// Iterates over the config entries of one kind that [refer to](referenced_services) a service.
+    pub(crate) fn entries_referring_to(&self, kind: Kind, service: &str) -> impl Iterator<Item = &Arc<Document>> {
+        let (service, prefix) = (service.to_lowercase(), format!("{kind}/"));
+        let references = self.documents.references.range((service.clone(), prefix.clone())..);
+        let found = references.take_while(move |((to, id), ())| *to == service && id.starts_with(&prefix));
+        found.filter_map(|((_, id), ())| self.documents.records.get(&(Collection::ConfigEntry, id.clone())))
+    }
+
     /// Returns the index of a collection's last change, or zero.
     pub fn last_document_change_index(&self, collection: Collection) -> Index {
         self.document_indexes(collection).changed
@@ -532,7 +557,7 @@ fn check_document_op_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
 
 /// Checks the invariants of the document table.
 pub(super) fn check_document_invariants(state: &State) -> Result<(), InvariantViolation> {
-    let Documents { records, names, expiries, indexes, permissions_index } = &state.documents;
+    let Documents { records, names, references, expiries, indexes, permissions_index } = &state.documents;
     for (key, document) in records {
         ensure(*key == document.key(), || format!("{document:?} is stored as {key:?}"))?;
         let found = |name: &String| names.get(&(document.collection, name.clone())) == Some(&document.id);
@@ -540,6 +565,8 @@ pub(super) fn check_document_invariants(state: &State) -> Result<(), InvariantVi
         let is_due = document.expires_ms == 0 || expiries.contains_key(&(document.expires_ms, document.key()));
         ensure(is_due, || format!("{document:?} is missing from the expiry index"))?;
     }
+    let referenced: usize = records.values().map(|document| referenced_services(document).len()).sum();
+    ensure(references.len() == referenced, || "the index of references is out of date".to_string())?;
     let named: usize = records.values().map(|document| document.names.len()).sum();
     ensure(names.len() == named, || "the name index lists a deleted document".to_string())?;
     let expire = records.values().filter(|document| document.expires_ms > 0).count();

@@ -70,7 +70,7 @@ impl ResourceLimits {
                 seen_bytes_max: 512 << 10,
                 list_bytes_max: 2 << 20,
                 view_bytes_max: 16 << 20,
-                rights_bytes_max: 64 << 10,
+                rights_bytes_max: 512 << 10,
                 http_conns_per_client_max: 32,
                 plugin_memory_bytes_max: 16 << 20,
                 http_buffer_bytes_max: 8 << 10,

@@ -28,7 +28,7 @@ use crate::context::Context;
 const CACHED_REVISIONS_MAX: usize = 6;
 
 /// The maximum number of entries in each of these caches: a revision's `bundles`, a revision's `expanded_bundles`, and
-/// the encoded updates. A full cache is emptied.
+/// the encoded updates.
 const ENTRIES_PER_CACHE_MAX: usize = 32;
 
 struct DecodedRevision {
@@ -297,7 +297,7 @@ fn revision_modify_index(state: &State, id: RevisionId) -> Index {
     state.document(Collection::Revision, &Revision::document_id(id)).value.map_or(0, |document| document.modify_index)
 }
 
-fn cached_bundle<K: Ord>(
+fn cached_bundle<K: Ord + Clone>(
     cache: &Mutex<BTreeMap<K, Arc<SiteBundle>>>,
     key: K,
     build: impl FnOnce() -> Arc<SiteBundle>,
@@ -310,10 +310,6 @@ fn cached_bundle<K: Ord>(
     bundle
 }
 
-fn insert_bounded<K: Ord, V>(cache: &Mutex<BTreeMap<K, V>>, key: K, value: V) {
-    let mut cache = cache.lock();
-    if cache.len() >= ENTRIES_PER_CACHE_MAX {
-        cache.clear();
-    }
-    cache.insert(key, value);
+fn insert_bounded<K: Ord + Clone, V>(cache: &Mutex<BTreeMap<K, V>>, key: K, value: V) {
+    agent_core::eviction::insert_bounded(&mut cache.lock(), ENTRIES_PER_CACHE_MAX, key, value);
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
+use agent_core::eviction::insert_bounded;
 use agent_core::fleet::applied::plugin_name_with_hub_suffix;
 use agent_core::health::spec::CheckOutcome;
 use agent_core::plugin::Schema;
@@ -372,10 +373,7 @@ impl LoadedPluginVersion {
             Ok(value) => self.schema.check(&value).map_err(|violations| format!("config: {violations}")),
             Err(error) => Err(format!("the plugin's config is not JSON: {error}")),
         };
-        if verdicts.len() >= VALIDATION_CACHE_MAX {
-            verdicts.clear();
-        }
-        verdicts.insert(config.to_owned(), verdict.clone());
+        insert_bounded(&mut verdicts, VALIDATION_CACHE_MAX, config.to_owned(), verdict.clone());
         verdict
     }
 }

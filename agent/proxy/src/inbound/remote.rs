@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::{BlockingQuery, Error, Rejection};
+use agent_core::eviction::insert_bounded;
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::authorization::Connection;
 use agent_runtime::task::SpawnBoxed;
@@ -68,11 +69,8 @@ impl RemoteAuthorizer {
                 .unwrap_or(cached.allowed),
             None => self.query(client, peer).await?,
         };
-        let mut decisions = self.decisions();
-        if decisions.len() >= CACHED_DECISIONS_MAX {
-            decisions.clear();
-        }
-        decisions.insert(key, CachedDecision { generation, at: Instant::now(), allowed });
+        let decision = CachedDecision { generation, at: Instant::now(), allowed };
+        insert_bounded(&mut self.decisions(), CACHED_DECISIONS_MAX, key, decision);
         Ok(allowed)
     }
 

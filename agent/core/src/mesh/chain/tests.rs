@@ -110,15 +110,16 @@ fn a_config_entry_change_is_rejected_if_it_breaks_a_discovery_chain() {
         validated_entries(&[service_defaults_entry("db", "tcp"), splitter.clone()]),
         validated_entries(&[service_defaults_entry("db", "http"), splitter]),
     );
+    let put = |stored: &[Entry], entry: &Entry| {
+        let state = crate::state::document::decode_count::state_with(stored.iter().map(|entry| entry.put_op(None)));
+        check_chains_after_change(&state, entry, Some(entry), "dc1")
+    };
     let why =
         "discovery chain \"db\" uses a protocol \"tcp\" that does not permit advanced routing or splitting behavior";
-    assert_eq!(
-        check_chains_after_change(&http, &tcp, "db", "dc1").map_err(|error| error.to_string()),
-        Err(why.to_owned())
-    );
-    assert_eq!(check_chains_after_change(&http[..1], &http, "db", "dc1"), Ok(()));
+    assert_eq!(put(&http, &tcp[0]).map_err(|error| error.to_string()), Err(why.to_owned()));
+    assert_eq!(put(&http[..1], &http[1]), Ok(()));
     // A change is accepted if the chain was already broken before the change.
-    assert_eq!(check_chains_after_change(&tcp, &tcp, "db", "dc1"), Ok(()));
+    assert_eq!(put(&tcp, &tcp[0]), Ok(()));
 }
 
 #[test]

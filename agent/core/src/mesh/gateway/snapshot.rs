@@ -10,7 +10,7 @@ use crate::mesh::Kind;
 use crate::mesh::entry::{Entry, string_field_of};
 use crate::mesh::normalization::RequestNormalizer;
 use crate::mesh::typed_views::Field;
-use crate::state::tables::Collection;
+use crate::state::tables::{Collection, Index};
 use crate::state::{QueryResult, State};
 use crate::watch::Topic;
 
@@ -75,15 +75,21 @@ impl State {
             let references = listeners.iter().flat_map(|listener| &listener.tls.certificates);
             entries.extend(references.filter_map(|one| view(one.kind.parse().ok()?, one.name)));
         }
-        let index = match self.has_wildcard_service(kind, name) {
-            true => self.gateway_links_index(),
-            false => self.last_document_change_index(Collection::ConfigEntry),
-        };
         let (mesh, mut links) = (view(Kind::Mesh, "global").unwrap_or_default(), self.gateway_links(kind, name));
         for link in links.iter_mut().filter(|_| kind == Kind::TerminatingGateway) {
             link.protocol = service_protocol(&|kind, name| Entry::find(self, kind, name), &link.service);
         }
-        QueryResult { index, value: Snapshot { gateway, mesh, entries, links } }
+        QueryResult { index: self.gateway_index(kind, name), value: Snapshot { gateway, mesh, entries, links } }
+    }
+
+    /// Returns the index of [`State::gateway_snapshot`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn gateway_index(&self, kind: Kind, name: &str) -> Index {
+        match self.has_wildcard_service(kind, name) {
+            true => self.gateway_links_index(),
+            false => self.last_document_change_index(Collection::ConfigEntry),
+        }
     }
 
     /// Returns the topics that signal a change to a gateway's configuration. If the gateway's entry lists the wildcard
