@@ -11,12 +11,22 @@ fn disk_state(machine: &Machine) -> String {
 
 #[track_caller]
 fn assert_fails_cleanly(machine: &Machine, command: &str, expected: &str) {
-    let (before, output) = (disk_state(machine), machine.run(command));
+    assert_fails_without_changing(disk_state, machine, command, expected);
+}
+
+/// A running server appends to its journal at any time.
+fn disk_state_without_journal(machine: &Machine) -> String {
+    disk_state(machine).split_inclusive('\n').filter(|line| !line.contains("/raft/journal")).collect()
+}
+
+#[track_caller]
+fn assert_fails_without_changing(state: fn(&Machine) -> String, machine: &Machine, command: &str, expected: &str) {
+    let (before, output) = (state(machine), machine.run(command));
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{command}: {error}");
     assert!(error.starts_with("Error initializing this host: ") && error.contains(expected), "{command}: {error}");
     assert!(error.lines().count() == 1 && !error.contains("lictor-invitation:A"), "{command}: {error}");
-    assert_eq!(disk_state(machine), before, "{command}");
+    assert_eq!(state(machine), before, "{command}");
 }
 
 #[test]
@@ -142,13 +152,15 @@ fn a_playbook_can_run_twice_but_a_changed_flag_is_not_ignored() {
     let printed = hub.run_ok(&format!("{init} 2>&1; {init}; {SET_TOKEN_ENV_COMMAND}"));
     assert!(printed.contains("does not listen on port 443"), "{printed}");
     for (flag, value) in [("address", "other"), ("bind", "10.88.0.9"), ("hcl", "log_json=true")] {
-        assert_fails_cleanly(&hub, &format!("{init} -{flag}={value}"), &format!("without this -{flag}"));
+        let command = format!("{init} -{flag}={value}");
+        assert_fails_without_changing(disk_state_without_journal, &hub, &command, &format!("without this -{flag}"));
     }
     let invite = |flags: &str| hub.run_ok(&format!("lictor invite {flags}"));
     for (name, number, flags) in [("client1", 3, ""), ("shop-1", 4, "-site")] {
         let host = internet.add(Machine::boot(name, Some(&image)), number);
         host.run_ok(&format!("lictor init -join={}; lictor init -join={}", invite(flags), invite(flags)));
-        assert_fails_cleanly(&host, &format!("lictor init -join={}", invite("-server")), "already initialized");
+        let command = format!("lictor init -join={}", invite("-server"));
+        assert_fails_without_changing(disk_state_without_journal, &host, &command, "already initialized");
     }
 }
 
