@@ -31,10 +31,7 @@ fn read_up_to(from: impl Read, expected: u64, bytes_max: u64) -> io::Result<Vec<
             return Ok(data);
         }
     }
-    Err(io::Error::other(format!(
-        "larger than the limit of {} MiB: split the data into smaller parts",
-        bytes_max >> 20
-    )))
+    Err(io::Error::other(format!("larger than the limit of {bytes_max} bytes: split the data into smaller parts")))
 }
 
 #[cfg(test)]

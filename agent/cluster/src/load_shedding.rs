@@ -5,6 +5,8 @@
 //! reclaimable memory.
 
 pub mod rate;
+mod responses;
+mod stalled_readers;
 mod tunnels;
 
 use std::pin::Pin;
@@ -16,6 +18,10 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
+pub(crate) use self::responses::STREAM_WINDOW_BYTES;
+pub use self::responses::{Charge, FORWARDED_WAIT, ResponseBudget};
+pub(crate) use self::stalled_readers::WAN_PATIENCE;
+pub use self::stalled_readers::{CLIENT_PATIENCE, EvictableStream};
 use self::tunnels::TunnelBudget;
 pub use self::tunnels::TunnelSlot;
 
@@ -48,6 +54,8 @@ const UNVERIFIED_BODY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The load shedding state, shared by all listeners.
 #[derive(Debug)]
 pub struct LoadShedding {
+    /// The memory for responses that have not been sent yet.
+    pub responses: ResponseBudget,
     limited: Option<MemoryLimitState>,
     /// Limits the total size of unverified request bodies to [`UNVERIFIED_BODY_BYTES_MAX`], with one permit per byte.
     unverified: Semaphore,
@@ -55,7 +63,11 @@ pub struct LoadShedding {
 
 impl Default for LoadShedding {
     fn default() -> Self {
-        LoadShedding { limited: None, unverified: Semaphore::new(UNVERIFIED_BODY_BYTES_MAX as usize) }
+        LoadShedding {
+            responses: ResponseBudget::default(),
+            limited: None,
+            unverified: Semaphore::new(UNVERIFIED_BODY_BYTES_MAX as usize),
+        }
     }
 }
 
@@ -85,7 +97,8 @@ impl LoadShedding {
             unseen_bytes_max: limit_bytes / INPUT_BURST_DIVISOR,
             too_much_unseen: Notify::new(),
         };
-        LoadShedding { limited: Some(limited), ..LoadShedding::default() }
+        let responses = ResponseBudget::for_memory_limit(limit_bytes);
+        LoadShedding { responses, limited: Some(limited), ..LoadShedding::default() }
     }
 
     /// Adds to the count of received bytes. A high count triggers an extra measurement of memory use: see
@@ -109,6 +122,7 @@ impl LoadShedding {
     pub fn set_shedding_level(&self, level: Level) {
         if let Some(limited) = &self.limited {
             limited.level.send_replace(level);
+            self.responses.set_memory_low(level >= Level::BlockingQueries);
         }
     }
 
@@ -156,7 +170,7 @@ impl LoadShedding {
         let permit = tokio::time::timeout(UNVERIFIED_BODY_WAIT_MAX, self.unverified.acquire_many(bytes)).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             let why = "the agent is handling too many large requests from unauthenticated clients: retry later";
-            ApiError::new(hyper::StatusCode::TOO_MANY_REQUESTS, why)
+            ApiError::new(StatusCode::TOO_MANY_REQUESTS, why)
         })
     }
 
@@ -183,7 +197,7 @@ impl LoadShedding {
 
 fn low_memory_error(given_up: &str) -> ApiError {
     let text = format!("this agent is near its memory limit (limits.memory): {given_up} until memory usage drops");
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    ApiError::busy(text)
 }
 
 /// Whether the request is a blocking query.
@@ -192,11 +206,14 @@ fn is_blocking_query(request: &Request) -> bool {
     given("index", &["", "0"]) || given("hash", &[""])
 }
 
-/// Whether the request is exempt from load shedding: it either deletes records, which frees memory, or concerns the
-/// agent itself.
+/// Whether the request is exempt from load shedding: it deletes records, which frees memory, concerns the agent itself,
+/// or renews a session, whose locks would otherwise be lost.
 fn is_exempt_from_shedding(request: &Request) -> bool {
     let is_below = |paths: &[&str]| paths.iter().any(|path| request.path.starts_with(path));
-    is_below(&AGENT_STATUS_PATH_PREFIXES) || request.method == Method::DELETE || is_below(&MEMORY_FREEING_PATHS)
+    is_below(&AGENT_STATUS_PATH_PREFIXES)
+        || request.method == Method::DELETE
+        || is_below(&MEMORY_FREEING_PATHS)
+        || is_below(&["/v1/session/renew/"])
 }
 
 #[cfg(test)]

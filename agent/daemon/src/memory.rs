@@ -51,6 +51,9 @@ pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl 
         let scaled = heap_limit.and_then(|limit| limit.saturating_mul(used_bytes).checked_div(heap_bytes));
         let limit_bytes = scaled.map_or(limit_bytes, |scaled| scaled.min(limit_bytes));
         pressure.set_limit(limit_bytes);
+        // Responses have their own budget. Readers that stay within it must not make the agent reject writes.
+        let responses = api.shedding.responses.used_bytes() as u64;
+        let used_bytes = used_bytes.saturating_sub(responses.min(limit_bytes / 4));
         if let Some(level) = pressure.record_memory_use(used_bytes) {
             api.shedding.set_shedding_level(level);
             report_memory_shortage(api, level, limit_bytes);

@@ -8,8 +8,8 @@ use crate::enrollment;
 use crate::fleet::site::clients::handle_join_application;
 use agent_cluster::catalog::{decode_with_index, encode_with_index};
 use agent_cluster::client::DNS_CACHE_FALLBACK_DELAY;
-use agent_cluster::load_shedding::TunnelSlot;
 use agent_cluster::load_shedding::rate::RateLimitKind;
+use agent_cluster::load_shedding::{ResponseBudget, TunnelSlot};
 use agent_cluster::peering;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, ProxyAddress};
 use agent_cluster::rpc::tunnel::TunnelTarget;
@@ -191,6 +191,10 @@ impl RpcHandlers for ServerRpcHandlers {
                 }
             }),
         ))
+    }
+
+    fn response_budget(&self) -> ResponseBudget {
+        self.api.shedding.responses.clone()
     }
 
     fn admit_tunnel(&self) -> Result<TunnelSlot, ApiError> {

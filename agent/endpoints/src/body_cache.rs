@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 
+use agent_core::eviction::evict_neighbor;
 use agent_core::state::tables::Index;
 use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-/// The size limit for all cached bodies and keys, in bytes. A full cache is cleared.
+/// The size limit for all cached bodies and keys, in bytes.
 const BODY_CACHE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The size limit for one body, in bytes. A larger body would evict too many other bodies.
@@ -37,27 +38,27 @@ struct CachedBodies {
 impl BodyCache {
     /// Returns the cached body for `key` at `index`. On a cache miss, calls `encode`, which must use `authorizer` to
     /// filter the body.
-    pub(crate) fn get_or_encode(
+    pub(crate) fn get_or_encode<E>(
         &self,
         key: &str,
         index: Index,
         authorizer: &Authorizer,
-        encode: impl FnOnce() -> Vec<u8>,
-    ) -> Bytes {
+        encode: impl FnOnce() -> Result<Vec<u8>, E>,
+    ) -> Result<Bytes, E> {
         if let Some((kept_at, body, lacks)) = self.lock().bodies.get(key)
             && *kept_at == index
         {
             if *lacks {
                 authorizer.set_access_denied_flag();
             }
-            return body.clone();
+            return Ok(body.clone());
         }
         // Encode outside the lock, so that other lookups proceed. If two callers race, one result is cached.
-        let body = Bytes::from(encode());
+        let body = Bytes::from(encode()?);
         if body.len() <= BODY_BYTES_MAX {
             self.lock().insert_body(key, index, body.clone(), authorizer.was_access_denied());
         }
-        body
+        Ok(body)
     }
 
     /// Clears the cache.
@@ -75,13 +76,14 @@ impl CachedBodies {
         if let Some((_, old, _)) = self.bodies.remove(key) {
             self.bytes -= key.len() + old.len();
         }
-        let bytes = key.len() + body.len();
-        if self.bytes + bytes > BODY_CACHE_BYTES_MAX {
-            self.bodies.clear();
-            self.bytes = 0;
+        let (bytes, key) = (key.len() + body.len(), key.to_owned());
+        while self.bytes + bytes > BODY_CACHE_BYTES_MAX
+            && let Some((evicted, (_, old, _))) = evict_neighbor(&mut self.bodies, &key)
+        {
+            self.bytes -= evicted.len() + old.len();
         }
         self.bytes += bytes;
-        self.bodies.insert(key.to_owned(), (index, body, lacks));
+        self.bodies.insert(key, (index, body, lacks));
     }
 }
 
@@ -129,27 +131,33 @@ mod tests {
         Authorizer::new(String::new())
     }
 
-    fn filled_body(fill: u8) -> Vec<u8> {
-        vec![fill; 100 * 1024]
+    fn filled_body(fill: u8) -> Result<Vec<u8>, ()> {
+        Ok(vec![fill; 100 * 1024])
     }
 
     #[test]
     fn a_body_is_encoded_once_per_index() {
         let encoded = BodyCache::default();
-        encoded.get_or_encode("a", 7, &unrestricted_authorizer(), || filled_body(1));
+        encoded.get_or_encode("a", 7, &unrestricted_authorizer(), || filled_body(1)).unwrap();
         assert_eq!(
             encoded.get_or_encode("a", 7, &unrestricted_authorizer(), || unreachable!("it is kept")),
-            filled_body(1)
+            filled_body(1).map(Bytes::from)
         );
-        assert_eq!(encoded.get_or_encode("a", 8, &unrestricted_authorizer(), || filled_body(2)), filled_body(2));
-        assert_eq!(encoded.get_or_encode("b", 8, &unrestricted_authorizer(), || filled_body(3)), filled_body(3));
+        assert_eq!(
+            encoded.get_or_encode("a", 8, &unrestricted_authorizer(), || filled_body(2)),
+            filled_body(2).map(Bytes::from)
+        );
+        assert_eq!(
+            encoded.get_or_encode("b", 8, &unrestricted_authorizer(), || filled_body(3)),
+            filled_body(3).map(Bytes::from)
+        );
     }
 
     #[test]
     fn the_cache_size_is_bounded() {
         let encoded = BodyCache::default();
         for number in 0..100 {
-            encoded.get_or_encode(&number.to_string(), 1, &unrestricted_authorizer(), || filled_body(1));
+            encoded.get_or_encode(&number.to_string(), 1, &unrestricted_authorizer(), || filled_body(1)).unwrap();
         }
         let kept = encoded.lock();
         assert_eq!(kept.bytes, kept.bodies.iter().map(|(key, (_, body, _))| key.len() + body.len()).sum::<usize>());

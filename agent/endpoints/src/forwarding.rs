@@ -10,13 +10,16 @@ use std::time::Duration;
 use agent_api::Rejection;
 use agent_cluster::acl::{TokenLookupOutcome, TokenPermissions, UnknownToken, is_delegated_token};
 use agent_cluster::client::{ForwardError, RetryPolicy, Servers};
+use agent_cluster::rpc::forward::buffer_for_caching;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::{CallError, HttpHead, RequestHead};
-use agent_cluster::wan::RemoteError;
+use agent_cluster::wan::{RemoteError, UNSTREAMED_BODY_BYTES_MAX};
 use agent_compat::go::encode_query;
 use agent_core::acl::ResolvedToken;
 use agent_core::wan::target::RemoteTarget;
+use agent_http::Content;
+use agent_http::message::request::Delivery;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
 use agent_runtime::silence::timeout;
@@ -55,7 +58,9 @@ impl ClientApi {
         let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
         let is_remote = remote_datacenter(self, request).is_some();
         let retry_policy = retry_policy_for_request(servers, request, options.as_ref(), question.as_deref(), is_remote);
-        let head = RequestHead::Http(HttpHead::of(request, &self.identity.node_name));
+        let budget = &self.shedding.responses;
+        let head =
+            RequestHead::Http(HttpHead::of(request, &self.identity.node_name).with_flow_control(request, budget));
         let is_urgent = !is_remote
             && options.as_ref().is_none_or(|options| options.index == 0)
             && ["/v1/kv/", "/v1/session/"].iter().any(|prefix| request.path.starts_with(prefix));
@@ -81,7 +86,9 @@ impl ClientApi {
                         servers.mark_failed(to);
                         Ok(response)
                     }
-                    None => Ok(response),
+                    None if is_remote && response.body.length() >= Some(UNSTREAMED_BODY_BYTES_MAX) => Ok(response),
+                    None if matches!(response.body, Content::Whole(_)) => Ok(response),
+                    None => Box::pin(buffer_for_caching(response, budget)).await,
                 }
             }
         });
@@ -341,8 +348,11 @@ impl ServerApi {
     pub(crate) async fn forward_to_leader(&self, request: &Request) -> Option<Result<Response, ApiError>> {
         let leadership = self.consensus.leadership();
         let leader = leadership.leader.filter(|_| !leadership.is_self)?;
-        let head = RequestHead::Http(HttpHead::of(request, &self.identity.node_name));
-        let answer = self.servers.forward_http(leader.address, &head, request.body.clone()).await;
+        let mut head = HttpHead::of(request, &self.identity.node_name);
+        if request.delivery == Delivery::Streamed {
+            head = head.with_flow_control(request, &self.shedding.responses);
+        }
+        let answer = self.servers.forward_http(leader.address, &RequestHead::Http(head), request.body.clone()).await;
         Some(answer.map_err(|error| ApiError::internal(format!("rpc error making call: {error}"))))
     }
 }

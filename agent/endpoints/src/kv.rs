@@ -6,6 +6,7 @@
 //! Keys are stored as written, including empty segments (`//config/app`). Consul redirects a read of such a key to the
 //! normalized key. For compatibility, a read that finds nothing falls back to the normalized key: see `RequestedKey`.
 
+mod large_list;
 mod list;
 
 use std::sync::Arc;
@@ -22,11 +23,12 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use serde::{Serialize, Serializer};
 
+use self::large_list::{LargeList, is_large};
 use self::list::KeyList;
 use super::ServerApi;
 use super::body_cache::cache_key_with_permissions;
-use super::lists;
-use super::read::{ReadOptions, read, read_list};
+use super::lists::{self, ListQuery};
+use super::read::{ReadOptions, encode_list, read, read_list, wait_for_query_index};
 use super::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] =
@@ -75,10 +77,8 @@ fn encode(entries: &[impl AsRef<KvEntry>], pretty: bool) -> Vec<u8> {
         let views: Vec<KvView<'_>> = entries.iter().map(|entry| KvView::new(entry.as_ref())).collect();
         return json::encode(&views, pretty);
     }
-    // Estimate the size of an entry. Reserve 160 bytes for the field names and numbers, which typically take about 120.
-    // Base64 encodes every 3 bytes of the value as 4 bytes.
-    let room = |entry: &KvEntry| 160 + entry.key.len() + entry.session.len() + entry.value.len() / 3 * 4;
-    let mut out = String::with_capacity(2 + entries.iter().map(|entry| room(entry.as_ref())).sum::<usize>());
+    let mut out =
+        String::with_capacity(2 + entries.iter().map(|entry| estimated_json_bytes(entry.as_ref())).sum::<usize>());
     let mut separator = '[';
     for entry in entries {
         out.push(separator);
@@ -90,6 +90,11 @@ fn encode(entries: &[impl AsRef<KvEntry>], pretty: bool) -> Vec<u8> {
     }
     out.push(']');
     out.into_bytes()
+}
+
+/// Allows 160 bytes for the field names and numbers, which typically take about 120. Base64 turns 3 bytes into 4.
+pub(super) fn estimated_json_bytes(entry: &KvEntry) -> usize {
+    160 + entry.key.len() + entry.session.len() + entry.value.len() / 3 * 4
 }
 
 fn encode_entry(entry: &KvEntry, out: &mut String) {
@@ -239,19 +244,32 @@ async fn list_changes_since_index(
         let mut body = format!("{{\"Reset\":{is_reset},\"Deleted\":").into_bytes();
         body.extend(json::encode(&deleted, false).trim_ascii_end());
         body.extend(b",\"Changed\":");
+        if is_large(api, request, changed.iter()) {
+            return Err(Box::new(LargeList {
+                before: body.into(),
+                entries: changed,
+                after: "}".into(),
+                pretty: false,
+            }));
+        }
         body.extend(encode(&changed, false));
         body.push(b'}');
-        body
+        Ok(body)
     };
     let ask = |state: &State| {
         let body = api.encoded.get_or_encode(&key, state.index, &request.authorizer, || encode(state));
         // `read` keeps blocking until the result's index is higher than the client's. So report index 0 while nothing
         // under the prefix has changed. The real index, which the response needs, is returned as a part of `value`.
-        QueryResult { index: if body == NO_CHANGES_BODY { 0 } else { state.index }, value: (state.index, body) }
+        let is_unchanged = body.as_ref().is_ok_and(|body| body == NO_CHANGES_BODY);
+        QueryResult { index: if is_unchanged { 0 } else { state.index }, value: (state.index, body) }
     };
-    let mut found = read(api, options, || vec![Topic::KvPrefix(prefix.to_owned())], ask).await?;
-    found.index = found.value.0.max(1);
-    Ok(found.add_read_headers(Response::from_encoded_json(found.value.1.clone())))
+    let ((index, body), mut found) =
+        read(api, options, || vec![Topic::KvPrefix(prefix.to_owned())], ask).await?.split();
+    found.index = index.max(1);
+    Ok(found.add_read_headers(match body {
+        Ok(body) => Response::from_encoded_json(body),
+        Err(large) => Box::pin(large.into_response(api, request)).await?,
+    }))
 }
 
 async fn list_entries_under_prefix(
@@ -264,7 +282,15 @@ async fn list_entries_under_prefix(
     }
     let names = RequestedKey::new(request.path_after_route(), |prefix| require_list_permission(api, request, prefix))?;
     let list = KeyList { names: &names, separator: None, authorizer: &request.authorizer };
-    let found = read_list(api, request, options, || names.topics_to_watch(Topic::KvPrefix), &list).await?;
+    let topics = || names.topics_to_watch(Topic::KvPrefix);
+    let found = wait_for_query_index(api, options, topics, |state| list.index(state)).await?;
+    if let Some(large) = api.store.read(|state| list.entries_if_large(api, request, state)) {
+        let (entries, found) = found.with_result(large).split();
+        let pretty = api.limits.pretty || request.has_parameter("pretty");
+        let list = LargeList { entries, pretty, ..LargeList::default() };
+        return Ok(found.add_read_headers(Box::pin(list.into_response(api, request)).await?));
+    }
+    let found = encode_list(api, request, &list, found).await?;
     Ok(if lists::is_empty_json_collection(&found.value) { found.not_found() } else { found.into_response() })
 }
 

@@ -71,9 +71,11 @@ mod query;
 pub mod read;
 #[cfg(test)]
 mod recorded_consul_tests;
+mod response_memory;
 pub mod routes;
 pub mod server;
 mod session;
+mod shared_index;
 pub mod snapshot;
 mod status;
 mod stream;
@@ -169,18 +171,31 @@ pub fn respond_to_forwarded_request(api: Arc<ServerApi>, mut request: Request) -
     }
     if api.shedding.is_sheddable(&request) {
         return Box::pin(async move {
-            let response =
-                api.shedding.run_sheddable(pin!(routes::dispatch_forwarded_request(&api, &mut request))).await;
+            let response = api.shedding.run_sheddable(pin!(dispatch_within_budget(&api, &mut request))).await;
             log_forwarded_request_finished(&request);
             response
         });
     }
 
     Box::pin(async move {
-        let response = routes::dispatch_forwarded_request(&api, &mut request).await;
+        let response = dispatch_within_budget(&api, &mut request).await;
         log_forwarded_request_finished(&request);
         response
     })
+}
+
+async fn dispatch_within_budget(api: &ServerApi, request: &mut Request) -> Response {
+    let (budget, mut admission) = (&api.shedding.responses, response_memory::ResponseAdmission::default());
+    loop {
+        let response = routes::dispatch_forwarded_request(api, request).await;
+        if let Some((mut response, charge)) = admission.admit(budget, request, response) {
+            charge.attach_to(&mut response.body);
+            return response;
+        }
+        if let Err(error) = admission.wait_for_memory(budget, request).await {
+            return error.response();
+        }
+    }
 }
 
 fn log_forwarded_request_finished(request: &Request) {

@@ -16,7 +16,7 @@ use agent_core::state::tables::Index;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::response::names;
-use agent_http::message::{ApiError, Request, Response};
+use agent_http::message::{ApiError, Request, Response, json};
 use agent_raft::{ReadError, ReadMode};
 use agent_runtime::telemetry::Timer;
 use bytes::Bytes;
@@ -208,6 +208,16 @@ pub async fn read_list(
     query: &dyn ListQuery,
 ) -> Result<ReadResult<Bytes>, ApiError> {
     let found = wait_for_query_index(api, options, topics, |state| query.index(state)).await?;
+    encode_list(api, request, query, found).await
+}
+
+/// The second half of [`read_list`], which follows [`wait_for_query_index`].
+pub(crate) async fn encode_list(
+    api: &ServerApi,
+    request: &Request,
+    query: &dyn ListQuery,
+    found: ReadResult<Index>,
+) -> Result<ReadResult<Bytes>, ApiError> {
     let pretty = api.limits.pretty || request.has_parameter("pretty");
     let body = api.lists.get_or_encode(request, query, pretty, found.value, &|| api.store.snapshot()).await?;
     Ok(found.with_result(body))
@@ -245,9 +255,10 @@ fn wait_for_newer_index<'a, T>(
         let _waiting = waiting;
         loop {
             barrier(api, options.consistency).await?;
-            let answer = api.store.read(&ask);
-            if answer.index.max(options.index_min) > options.index {
-                return Ok(answer);
+            // An unchanged result is dropped, because each of thousands of waiting queries would hold a copy.
+            match api.store.read(&ask) {
+                answer if answer.index.max(options.index_min) > options.index => return Ok(answer),
+                _ => {}
             }
             // Boxed, because this check is rare.
             if is_client_ahead_of_server(api, options) && Box::pin(have_servers_lost_data(api, options, deadline)).await
@@ -263,7 +274,9 @@ fn wait_for_newer_index<'a, T>(
                 biased;
                 () = &mut changed => {}
                 () = api.consensus.wait_for_leader_loss(), if options.consistency != Consistency::Stale => {}
-                () = tokio::time::sleep_until(look_again) => if Instant::now() >= deadline { return Ok(answer) },
+                () = tokio::time::sleep_until(look_again) => if Instant::now() >= deadline {
+                    return Ok(api.store.read(&ask));
+                },
             }
         }
     }
@@ -351,6 +364,12 @@ impl<T> ReadResult<T> {
         ReadResult { value: change(value), index, known_leader, last_contact_ms, consistency }
     }
 
+    /// Separates the value from the metadata.
+    pub(crate) fn split(self) -> (T, ReadResult<()>) {
+        let ReadResult { value, index, known_leader, last_contact_ms, consistency } = self;
+        (value, ReadResult { value: (), index, known_leader, last_contact_ms, consistency })
+    }
+
     /// Replaces the value with one that was computed later, and keeps the higher of the two indexes. The new value must
     /// not come from an older `State` than the current value did.
     pub fn with_result<U>(self, QueryResult { index, value }: QueryResult<U>) -> ReadResult<U> {
@@ -369,6 +388,12 @@ impl<T> ReadResult<T> {
     /// Builds a JSON response from `view`, with the read headers.
     pub fn json<V: Serialize + ?Sized>(&self, api: &AgentApi, request: &Request, view: &V) -> Response {
         self.add_read_headers(Response::json(request, api.limits.pretty, view))
+    }
+
+    /// Builds a response as [`ReadResult::json`] does, without holding all views in memory at once.
+    pub fn json_array(&self, api: &AgentApi, request: &Request, views: impl IntoIterator<Item: Serialize>) -> Response {
+        let pretty = api.limits.pretty || request.has_parameter("pretty");
+        self.add_read_headers(Response::from_encoded_json(json::encode_array(views, pretty)))
     }
 
     /// Builds an empty 404 response. It includes the read headers, because clients also use the index of a 404 for

@@ -7,20 +7,21 @@
 //!
 //! The stream calls the agent's own API, so tokens, filters and datacenters behave as in any other request.
 
+mod event;
 pub mod shared;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::Call;
+use agent_cluster::load_shedding::Charge;
 use agent_compat::go::{escape_path, parse_query};
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::json::push_number;
-use agent_http::message::response::{Chunks, names};
+use agent_http::message::request::Delivery;
+use agent_http::message::response::{Chunks, Content, names};
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
-use http_body_util::BodyExt;
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderName};
 use hyper::{Method, StatusCode, Uri};
 use tokio::sync::mpsc;
@@ -30,6 +31,7 @@ use tokio::time::Instant;
 use super::Api;
 use super::kv::NO_CHANGES_BODY;
 use super::server::respond_with_load_shedding;
+use event::EncodedEvent;
 use shared::StreamEvent;
 
 /// The maximum number of queries per stream.
@@ -92,7 +94,7 @@ impl StreamedQuery {
         }
         let uri: Uri = call.target().parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), asker.peer)?;
-        Ok(Request { authorizer: Authorizer::new(asker.token.clone()), ..request })
+        Ok(Request { authorizer: Authorizer::new(asker.token.clone()), delivery: Delivery::Whole, ..request })
     }
 }
 
@@ -146,14 +148,13 @@ pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -
         }
     }
     let places: Vec<u64> = questions.iter().map(|question| question.index).collect();
-    let first: Vec<Bytes> = first.iter().map(|(name, news)| encode_event(&places, name, news.as_deref())).collect();
-    let first = stream::iter(first);
+    let first = stream::iter(first.into_iter().map(move |(name, news)| EncodedEvent::new(&places, &name, news)));
     let mut response = Response::stream(match questions.len() {
-        1 => Chunks::new(first.chain(stream_single_query(api, questions.remove(0), asker))),
+        1 => Chunks::new(first.chain(stream_single_query(api, questions.remove(0), asker)).flat_map(stream::iter)),
         _ => {
             let (sender, mut events) = mpsc::channel(EVENT_BUFFER_LEN);
             tokio::spawn(send_multiplexed_events(api, questions, asker, sender));
-            Chunks::new(first.chain(stream::poll_fn(move |context| events.poll_recv(context))))
+            Chunks::new(first.chain(stream::poll_fn(move |context| events.poll_recv(context))).flat_map(stream::iter))
         }
     });
     response.set_header("content-type", "text/event-stream");
@@ -170,7 +171,9 @@ async fn run_query_once(
     asker: &ClientIdentity,
 ) -> Result<Option<Bytes>, Response> {
     let mut request = question.build_next_request(asker).map_err(|error| error.response())?;
-    let response = respond_with_load_shedding(api, &mut request).await;
+    let mut charge = Charge::default();
+    let mut response = respond_with_load_shedding(api, &mut request, &mut charge).await;
+    charge.attach_to(&mut response.body);
     let index = response.headers.get(&names::INDEX).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     let index = match (index, response.status) {
         (Some(index), StatusCode::OK | StatusCode::NOT_FOUND) => index,
@@ -190,10 +193,10 @@ async fn run_query_once(
         return Ok(Some(Bytes::from_static(b"null")));
     }
     let is_json = response.headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
-    let body = response.body.collect().await.map_err(|error| ApiError::internal(error).response())?.to_bytes();
-    if std::str::from_utf8(&body).is_err() {
-        return Err(ApiError::bad_request("this response cannot be streamed: it is not UTF-8 text").response());
-    }
+    let body = match response.body {
+        Content::Whole(body) if std::str::from_utf8(&body).is_ok() => body,
+        _ => return Err(ApiError::bad_request("this response cannot be streamed: it is not UTF-8 text").response()),
+    };
     if question.is_prefix && !is_first && body == NO_CHANGES_BODY {
         return Ok(None);
     }
@@ -225,7 +228,7 @@ fn stream_single_query(
     api: Arc<Api>,
     question: StreamedQuery,
     asker: ClientIdentity,
-) -> impl Stream<Item = Bytes> + Send + Sync {
+) -> impl Stream<Item = EncodedEvent> + Send + Sync {
     let asked = Arc::new((question.call.target(), asker.token.clone()));
     stream::unfold(Some(question.index), move |place| {
         let next = |place| {
@@ -252,7 +255,7 @@ async fn send_multiplexed_events(
     api: Arc<Api>,
     questions: Vec<StreamedQuery>,
     asker: ClientIdentity,
-    sender: mpsc::Sender<Bytes>,
+    sender: mpsc::Sender<EncodedEvent>,
 ) {
     let mut places: Vec<u64> = questions.iter().map(|question| question.index).collect();
     let mut asked = JoinSet::new();
@@ -285,43 +288,10 @@ async fn send_multiplexed_events(
 /// Converts one query's response into a server-sent event. Also returns whether the stream continues.
 ///
 /// A stream can combine several queries. `places` lists the current index of each one, and becomes the event's ID.
-fn result_to_event(places: &[u64], name: &str, answered: Result<Option<Bytes>, Response>) -> (Bytes, bool) {
+fn result_to_event(places: &[u64], name: &str, answered: Result<Option<Bytes>, Response>) -> (EncodedEvent, bool) {
     match answered {
-        Ok(news) => (encode_event(places, name, news.as_deref()), true),
-        Err(response) if response.status.is_server_error() => (encode_event(places, name, None), true),
-        Err(response) => {
-            let refused =
-                [&b"event: error\n"[..], &encode_data_lines(response.body_bytes().trim_ascii_end()), b"\n"].concat();
-            (Bytes::from(refused), false)
-        }
+        Ok(news) => (EncodedEvent::new(places, name, news), true),
+        Err(response) if response.status.is_server_error() => (EncodedEvent::new(places, name, None), true),
+        Err(response) => (EncodedEvent::error(response.body_bytes().trim_ascii_end()), false),
     }
-}
-
-/// Encodes a server-sent event.
-///
-/// `places` holds the current index of each query, and becomes the event's ID. `news` is the event's data. An event
-/// without data has only the ID, and acts as a keep-alive.
-fn encode_event(places: &[u64], name: &str, news: Option<&[u8]>) -> Bytes {
-    let mut event = String::from("id: ");
-    for (number, place) in places.iter().enumerate() {
-        event.push_str(if number > 0 { "," } else { "" });
-        push_number(*place, &mut event);
-    }
-    event.push('\n');
-    let mut event = event.into_bytes();
-    if let Some(news) = news {
-        if !name.is_empty() {
-            event.extend([b"event: ", name.as_bytes(), b"\n"].concat());
-        }
-        event.extend(encode_data_lines(news));
-    }
-    event.push(b'\n');
-    event.into()
-}
-
-/// Encodes text as `data:` lines. Events cannot contain carriage returns, so each is treated as a line break.
-fn encode_data_lines(text: &[u8]) -> Vec<u8> {
-    let lines = text.split(|byte| *byte == b'\n');
-    let lines = lines.flat_map(|line| line.strip_suffix(b"\r").unwrap_or(line).split(|byte| *byte == b'\r'));
-    lines.flat_map(|line| [b"data: ", line, b"\n"].concat()).collect()
 }

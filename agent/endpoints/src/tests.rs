@@ -298,7 +298,7 @@ async fn start_server(
     .expect("no file defines anything");
     let (control, limits) = (control::channel().0, ApiLimits::default());
     let gossip = start_gossip_pool().await;
-    let views = agent_cluster::views::Views::new(env.clone(), Arc::clone(&metrics), "n1", 16 << 20);
+    let views = agent_cluster::views::Views::new(env.clone(), Arc::clone(&metrics), "n1", 16 << 20, Default::default());
     let agent = AgentApi {
         shortages: Default::default(),
         subscriptions: crate::Subscriptions::new(&env, views),
@@ -340,6 +340,7 @@ async fn start_server(
             levels: Arc::clone(&levels),
             metrics: Arc::clone(&agent.metrics),
             release_files: agent.release_files.clone(),
+            responses: Default::default(),
             access: Arc::clone(access),
         },
     );

@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::level::{GATEWAYS_LEVEL, raise_level_command};
 use agent_core::store::StateReadiness;
 use hyper::Method;
+use serde_json::json;
 
 use super::Api;
 use super::tests::{ApiFixture, fixture_without_catalog_sync, get, index_of, leaderless_api, put, send};
@@ -71,6 +73,47 @@ async fn a_catalog_query_is_not_woken_by_check_changes() {
 
         assert_eq!(started.elapsed().as_secs(), 2);
         assert!(index_of(&response) > index);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn mesh_queries_return_only_for_changes_of_their_own_result() {
+    for path in [
+        "health/connect/web?",
+        "catalog/connect/web?",
+        "health/ingress/web?",
+        "catalog/gateway-services/web-in?",
+        "internal/connect/gateway/ingress-gateway/web-in?",
+        "internal/connect/policy/web?",
+        "connect/intentions/match?by=destination&name=web",
+        "connect/intentions/match?by=source&name=web",
+    ] {
+        let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
+        let Api::Server(server) = &*api else { unreachable!() };
+        let raise = server.store.read(|state| raise_level_command(state, GATEWAYS_LEVEL));
+        server.consensus.write(raise).await.unwrap();
+        let add = async |name: &str| {
+            let gateway = format!("{name}-in");
+            let (listener, source) =
+                (json!({"Port": 80, "Services": [{"Name": name}]}), json!({"Name": name, "Action": "deny"}));
+            let instance = |service| json!({"Node": name, "Address": "127.0.0.1", "Service": service});
+            for (to, body) in [
+                ("/v1/config", json!({"Kind": "ingress-gateway", "Name": gateway, "Listeners": [listener]})),
+                ("/v1/config", json!({"Kind": "service-intentions", "Name": name, "Sources": [source]})),
+                ("/v1/catalog/register", instance(json!({"Service": name, "Connect": {"Native": true}}))),
+                ("/v1/catalog/register", instance(json!({"Service": gateway, "Kind": "ingress-gateway", "Port": 80}))),
+            ] {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                assert_eq!(send(&api, Method::PUT, to, &[], body.to_string().as_bytes()).await.body_bytes(), b"true");
+            }
+        };
+        let (before, started) = (get(Arc::clone(&api), format!("/v1/{path}")).await, tokio::time::Instant::now());
+        let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/{path}&index={}", index_of(&before))));
+        add("other").await;
+        add("web").await;
+
+        assert_ne!(waiting.await.unwrap().body_bytes(), before.body_bytes(), "{path}");
+        assert!(started.elapsed().as_secs() < 10, "{path}");
     }
 }
 

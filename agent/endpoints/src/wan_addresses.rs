@@ -1,9 +1,11 @@
 //! `translate_wan_addrs`: substitutes WAN addresses in the responses of remote datacenters.
 
+use agent_cluster::load_shedding::ResponseBudget;
 use agent_core::state::catalog::WAN_TAGS;
 use agent_http::message::response::Content;
-use agent_http::message::{ApiError, Request, Response};
+use agent_http::message::{ApiError, Request, Response, json};
 use hyper::StatusCode;
+use serde::de::{Deserializer, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 /// The endpoints whose responses contain addresses.
@@ -28,23 +30,47 @@ pub(super) async fn translate_response(
     request: &Request,
     pretty: bool,
     response: Response,
+    budget: &ResponseBudget,
 ) -> Result<Response, ApiError> {
     if response.status != StatusCode::OK
         || !ENDPOINTS_WITH_ADDRESSES.iter().any(|endpoint| request.path.starts_with(endpoint))
     {
         return Ok(response);
     }
-    let whole = response.body.collect_limited(TRANSLATED_RESPONSE_BYTES_MAX).await;
-    let whole = whole.map_err(|why| {
-        ApiError::internal(format!(
-            "could not read the remote datacenter's response to apply translate_wan_addrs: {why}"
-        ))
-    })?;
-    let mut value: Value = serde_json::from_slice(&whole)
+    let whole = budget.collect(response.body, TRANSLATED_RESPONSE_BYTES_MAX).await?;
+    let translator = Translator { pretty: pretty || request.has_parameter("pretty") };
+    let body = match whole.starts_with(b"[") {
+        true => serde_json::Deserializer::from_slice(&whole).deserialize_seq(translator),
+        false => serde_json::from_slice(&whole).map(|mut value| {
+            substitute_wan_addresses(&mut value);
+            json::encode(&value, translator.pretty)
+        }),
+    };
+    let body = body
         .map_err(|error| ApiError::internal(format!("the remote datacenter's response is not valid JSON: {error}")))?;
-    substitute_wan_addresses(&mut value);
-    let body = Content::Whole(Response::json_body(request, pretty, &value).into());
-    Ok(Response { body, ..response })
+    Ok(Response { body: Content::Whole(body.into()), ..response })
+}
+
+/// Translates a list one record at a time, because a decoded record takes ten times the memory of its JSON.
+struct Translator {
+    pretty: bool,
+}
+
+impl<'de> Visitor<'de> for Translator {
+    type Value = Vec<u8>;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("a list")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut records: A) -> Result<Vec<u8>, A::Error> {
+        let mut array = json::ArrayEncoder::new(self.pretty);
+        while let Some(mut record) = records.next_element()? {
+            substitute_wan_addresses(&mut record);
+            array.push(&record);
+        }
+        Ok(array.finish())
+    }
 }
 
 /// Translates the addresses of a node, an instance, or a list of records that contain them.
@@ -92,7 +118,8 @@ mod tests {
     async fn translated_json(path: &str, answer: &Value) -> Value {
         let uri = path.parse().expect("a path");
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).expect("a good request");
-        let translated = translate_response(&request, false, Response::json(&request, false, answer)).await;
+        let translated =
+            translate_response(&request, false, Response::json(&request, false, answer), &Default::default()).await;
         serde_json::from_slice(translated.expect("it is whole").body_bytes()).expect("JSON")
     }
 

@@ -6,6 +6,7 @@ use agent_cluster::Server;
 use agent_cluster::acl::AccessControl;
 use agent_cluster::leader::LeaderScope;
 use agent_cluster::leader::levels::FeatureLevels;
+use agent_cluster::load_shedding::ResponseBudget;
 use agent_cluster::wan::{ServerIdentity, Wan};
 use agent_core::ca::invitation::Invitation;
 use agent_core::fleet::hub::FleetMembership;
@@ -40,13 +41,14 @@ pub(crate) struct Context {
     pub metrics: Arc<Metrics>,
     pub access: Arc<AccessControl>,
     pub release_files: FileStore,
+    pub responses: ResponseBudget,
     pub buffers: BufferQuota,
     pub tunnel_windows: Arc<TotalWindowGrowth>,
 }
 
 impl Context {
     pub fn new(wan: &Wan, settings: FleetSettings, deps: FleetDeps) -> Context {
-        let FleetDeps { store, consensus, levels, metrics, access, release_files } = deps;
+        let FleetDeps { store, consensus, levels, metrics, access, release_files, responses } = deps;
         Context {
             env: wan.env.clone(),
             identity: wan.identity.clone(),
@@ -59,6 +61,7 @@ impl Context {
             metrics,
             access,
             release_files,
+            responses,
             buffers: BufferQuota::for_all_sites(),
             tunnel_windows: Arc::default(),
         }

@@ -144,6 +144,7 @@ use std::time::Duration;
 
 use agent_cluster::acl::AccessControl;
 use agent_cluster::leader::levels::FeatureLevels;
+use agent_cluster::load_shedding::ResponseBudget;
 use agent_cluster::wan::Wan;
 use agent_core::acl::rules::Rule;
 use agent_core::fleet::PinnedCa;
@@ -229,6 +230,8 @@ pub struct FleetDeps {
     pub access: Arc<AccessControl>,
     /// The store for downloaded release files.
     pub release_files: FileStore,
+    /// The memory for responses, including those that arrive over site connections.
+    pub responses: ResponseBudget,
 }
 
 /// The parts of one server's fleet, and the handshakes and requests that use several of them. The server's datacenter

@@ -52,7 +52,7 @@ fn error_body_excerpt(response: &Response) -> String {
     response.body_bytes()[..response.body_bytes().len().min(200)].escape_ascii().to_string()
 }
 
-fn is_read(call: &RemoteCall) -> bool {
+pub(crate) fn is_read(call: &RemoteCall) -> bool {
     !matches!(&call.operation, Operation::Http { method, .. } if method != "GET")
 }
 
@@ -260,7 +260,10 @@ impl Fleet {
                         FlowControlOffer::negotiated_framing(&trailer, hop),
                         window,
                     ))),
-                    _ => Reply::read(&head, stream, call, self.registry.site(hop).is_some()).await.map_err(lost),
+                    _ => {
+                        let is_from_site = self.registry.site(hop).is_some();
+                        Reply::read(&head, stream, call, is_from_site, &self.context.responses).await.map_err(lost)
+                    }
                 },
                 Ok(Err(error)) => Err(error),
                 Err(elapsed) => Err(lost(elapsed.into())),

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use agent_cluster::load_shedding::ResponseBudget;
 use agent_cluster::rpc::forward::header_map;
 use agent_cluster::wan::exchange::{read_exactly, split_message, write_message, write_stream_head};
 use agent_cluster::wan::site_connections::{copy_to_body, read_body, until_closed};
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
+use crate::outbound::is_read;
 use crate::quota::with_transfer_timeout;
 
 /// The status for a request whose destination datacenter does not exist, or is hidden from the calling site.
@@ -106,6 +108,7 @@ impl Reply {
         mut stream: Box<dyn Stream>,
         call: &RemoteCall,
         is_from_site: bool,
+        budget: &ResponseBudget,
     ) -> io::Result<Reply> {
         let uri = if let Operation::Http { uri, .. } = &call.operation { Some(uri) } else { None };
         let (status, headers, length) = match split_message(message).map_err(io::Error::other)?.0 {
@@ -117,6 +120,10 @@ impl Reply {
         let bytes_max = if is_from_site && !is_own_kv { SITE_RESPONSE_BYTES_MAX } else { BODY_BYTES_MAX };
         let body = match length {
             Some(length) if length <= bytes_max => {
+                let _charge = match budget.reserve_for_incoming(Some(length)).await {
+                    Err(shortage) if is_read(call) => return Ok(Reply::Http(shortage.response())),
+                    charge => charge,
+                };
                 Content::Whole(with_transfer_timeout(length, read_exactly(&mut stream, length)).await?)
             }
             None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/snapshot?")) => {
@@ -144,8 +151,9 @@ fn forward_log_stream(stream: Box<dyn Stream>) -> Content {
 
 /// Drops any headers that a site could use to set cookies, redirect clients or run scripts in the hub's origin.
 fn sanitize_response_headers(received: &HeaderMap) -> HeaderMap {
-    let is_api_header =
-        |name: &str| name.starts_with("x-consul-") || name.starts_with("x-lictor-") || name == "x-cache";
+    let is_api_header = |name: &str| {
+        name.starts_with("x-consul-") || name.starts_with("x-lictor-") || ["x-cache", "retry-after"].contains(&name)
+    };
     let kept = received.iter().filter(|(name, _)| is_api_header(name.as_str()) && **name != names::TOKEN_EXPIRES);
     let mut headers: HeaderMap = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
     let content_type =

@@ -26,7 +26,13 @@ pub enum Content {
 pub struct BodyError(pub String);
 
 /// The chunks of a streamed body.
-pub struct Chunks(Pin<Box<dyn Stream<Item = Result<Bytes, BodyError>> + Send + Sync>>);
+pub struct Chunks {
+    pieces: Pin<Box<dyn Stream<Item = Result<Bytes, BodyError>> + Send + Sync>>,
+    /// The size of the whole body, if it is known.
+    pub length: Option<usize>,
+    /// The memory that the body holds while its reader stalls, in bytes.
+    pub buffer_bytes: usize,
+}
 
 /// The sending half of [`Chunks::channel`]. The body is incomplete unless [`ChunkSender::finish`] says otherwise.
 pub struct ChunkSender {
@@ -46,7 +52,24 @@ impl ChunkSender {
 impl Chunks {
     /// Wraps a stream of chunks that cannot fail.
     pub fn new(pieces: impl Stream<Item = Bytes> + Send + Sync + 'static) -> Self {
-        Chunks(Box::pin(pieces.map(Ok)))
+        Chunks::from_results(pieces.map(Ok))
+    }
+
+    /// Wraps a stream of chunks that can fail.
+    pub fn from_results(pieces: impl Stream<Item = Result<Bytes, BodyError>> + Send + Sync + 'static) -> Self {
+        Chunks { pieces: Box::pin(pieces), length: None, buffer_bytes: 0 }
+    }
+
+    /// Streams a complete body.
+    pub fn from_whole(body: Bytes) -> Self {
+        let length = body.len();
+        Chunks::new(stream::iter([body])).with_sizes(Some(length), length)
+    }
+
+    /// Sets the fields of the same names.
+    #[must_use]
+    pub fn with_sizes(self, length: Option<usize>, buffer_bytes: usize) -> Chunks {
+        Chunks { length, buffer_bytes, ..self }
     }
 
     /// Creates a body whose source can fail. Up to `capacity` chunks are buffered.
@@ -57,13 +80,28 @@ impl Chunks {
             stream::iter(result.err().map(Err))
         });
         let pieces = stream::poll_fn(move |context| chunks_rx.poll_recv(context));
-        (ChunkSender { chunks, result }, Chunks(Box::pin(pieces.map(Ok).chain(end))))
+        (ChunkSender { chunks, result }, Chunks::from_results(pieces.map(Ok).chain(end)))
     }
 
-    /// Passes each chunk through `change`, when the chunk is read.
+    /// Passes each chunk through `change`, when the chunk is read. The sizes stay the same.
     #[must_use]
     pub fn map(self, mut change: impl FnMut(Bytes) -> Bytes + Send + Sync + 'static) -> Chunks {
-        Chunks(Box::pin(self.0.map(move |piece| piece.map(&mut change))))
+        Chunks { pieces: Box::pin(self.pieces.map(move |piece| piece.map(&mut change))), ..self }
+    }
+
+    /// Calls `observe` with the result of each attempt to read a chunk.
+    #[must_use]
+    pub fn inspect_polls(
+        self,
+        mut observe: impl FnMut(&Poll<Option<Result<Bytes, BodyError>>>) + Send + Sync + 'static,
+    ) -> Chunks {
+        let mut pieces = self.pieces;
+        let observed = stream::poll_fn(move |context| {
+            let polled = pieces.as_mut().poll_next(context);
+            observe(&polled);
+            polled
+        });
+        Chunks { pieces: Box::pin(observed), ..self }
     }
 
     /// Returns the next chunk, or `None` at the end.
@@ -71,7 +109,7 @@ impl Chunks {
     /// # Errors
     /// The body is incomplete.
     pub async fn recv(&mut self) -> Result<Option<Bytes>, BodyError> {
-        poll_fn(|context| self.0.as_mut().poll_next(context)).await.transpose()
+        poll_fn(|context| self.pieces.as_mut().poll_next(context)).await.transpose()
     }
 }
 
@@ -96,6 +134,22 @@ impl fmt::Debug for Chunks {
 }
 
 impl Content {
+    /// The size of the whole body, if it is known.
+    pub fn length(&self) -> Option<usize> {
+        match self {
+            Content::Whole(bytes) => Some(bytes.len()),
+            Content::Stream(chunks) => chunks.length,
+        }
+    }
+
+    /// The memory that the body holds until it has been sent, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        match self {
+            Content::Whole(bytes) => bytes.len(),
+            Content::Stream(chunks) => chunks.buffer_bytes,
+        }
+    }
+
     /// Collects the body, up to `bytes_max`.
     ///
     /// # Errors
@@ -105,10 +159,17 @@ impl Content {
             Content::Whole(bytes) => return Ok(bytes),
             Content::Stream(pieces) => pieces,
         };
-        let mut whole = Vec::new();
+        let too_large = || format!("the response is larger than {bytes_max} bytes: request less data at a time");
+        let (mut whole, announced) = (Vec::new(), pieces.length.unwrap_or(0));
+        if announced > bytes_max {
+            return Err(too_large());
+        }
+        whole
+            .try_reserve_exact(announced)
+            .map_err(|_| format!("not enough memory for a response of {announced} bytes"))?;
         while let Some(piece) = pieces.recv().await.map_err(|error| error.to_string())? {
-            if whole.len() + piece.len() > bytes_max {
-                return Err(format!("the response is larger than {bytes_max} bytes: request less data at a time"));
+            if whole.len() + piece.len() > pieces.length.unwrap_or(bytes_max) {
+                return Err(too_large());
             }
             whole.extend_from_slice(&piece);
         }
@@ -124,8 +185,8 @@ impl Body for Content {
         match self.get_mut() {
             Content::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
             Content::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Content::Stream(pieces) => {
-                pieces.0.as_mut().poll_next(context).map(|piece| piece.map(|result| result.map(Frame::data)))
+            Content::Stream(chunks) => {
+                chunks.pieces.as_mut().poll_next(context).map(|piece| piece.map(|result| result.map(Frame::data)))
             }
         }
     }
@@ -135,9 +196,6 @@ impl Body for Content {
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self {
-            Content::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Content::Stream(_) => SizeHint::default(),
-        }
+        self.length().map_or_else(SizeHint::default, |length| SizeHint::with_exact(length as u64))
     }
 }

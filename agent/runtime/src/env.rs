@@ -68,6 +68,14 @@ pub trait Listener: Send + Sync {
     fn probe_idle_peers(&self) -> io::Result<()> {
         Ok(())
     }
+
+    /// Limits the unsent data that the kernel buffers for each connection that is accepted after this call.
+    ///
+    /// # Errors
+    /// The OS rejects the socket option.
+    fn limit_unsent_bytes(&self, _bytes: u32) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Sends and receives datagrams.
@@ -313,6 +321,10 @@ impl Listener for TcpListener {
         sockopt::set_tcp_keepidle(&self.0, Duration::from_secs(30))?;
         sockopt::set_tcp_keepintvl(&self.0, Duration::from_secs(5))?;
         Ok(sockopt::set_tcp_keepcnt(&self.0, 18)?)
+    }
+
+    fn limit_unsent_bytes(&self, bytes: u32) -> io::Result<()> {
+        socket2::SockRef::from(&self.0).set_tcp_notsent_lowat(bytes)
     }
 }
 

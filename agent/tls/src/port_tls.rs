@@ -181,6 +181,10 @@ impl Listener for TlsListener {
     fn local_address(&self) -> ListenAddress {
         self.listener.local_address()
     }
+
+    fn limit_unsent_bytes(&self, bytes: u32) -> std::io::Result<()> {
+        self.listener.limit_unsent_bytes(bytes)
+    }
 }
 
 /// Checks that the TLS files are usable and that the certificate is within its validity period. Blocks.

@@ -77,13 +77,25 @@ fn connection_window(tunnels: u32, is_site: bool) -> u32 {
     CONNECTION_WINDOW.saturating_add(used).saturating_add(used / 4)
 }
 
+/// A response becomes a download when this much of it has been read.
+const DOWNLOAD_BYTES_MIN: usize = 32 << 10;
+
+/// The highest numbers of tunnels and downloads that were open at once. The connection's flow control windows are sized
+/// for these peaks, not for the current numbers, because QUIC cannot shrink a window that it has announced.
+#[derive(Default)]
+struct StreamPeaks {
+    tunnels: u32,
+    downloads: u32,
+}
+
 /// Tracks the mesh tunnels of one connection, whichever side opened them.
 pub(crate) struct TunnelTracker {
     is_site: bool,
     open: AtomicU32,
-    /// The highest number of tunnels that were open at once. The connection's flow control windows are sized for this
-    /// peak, not for the current number, because QUIC cannot shrink a window that it has announced.
-    peak: Mutex<u32>,
+    /// The long responses to this side's requests. Their readers can stall, like those of tunnels.
+    downloads: AtomicU32,
+    /// `None` until the windows are first raised.
+    peaks: Mutex<Option<StreamPeaks>>,
     starts: PrioritizedTransfers,
     pages: PrioritizedTransfers,
 }
@@ -93,7 +105,8 @@ impl TunnelTracker {
         TunnelTracker {
             is_site,
             open: AtomicU32::new(0),
-            peak: Mutex::new(0),
+            downloads: AtomicU32::new(0),
+            peaks: Mutex::new(None),
             starts: PrioritizedTransfers::new(Priority::LongMessageOrNewestStart, Priority::Start),
             pages: PrioritizedTransfers::new(Priority::NewestMedium, Priority::Bulk),
         }
@@ -106,11 +119,41 @@ impl TunnelTracker {
     /// Enlarges the connection's send and receive windows to `CONNECTION_WINDOW`, plus a share for each tunnel. Call
     /// this only after the other side is authenticated.
     pub fn raise_flow_control_windows(&self, connection: &Connection) {
-        let mut peak = self.peak.lock();
-        *peak = self.open_tunnel_count().max(*peak);
-        let window = connection_window(*peak, self.is_site);
-        connection.set_receive_window(window.into());
-        connection.set_send_window(window.into());
+        let mut peaks = self.peaks.lock();
+        let StreamPeaks { tunnels, downloads } = peaks.get_or_insert_default();
+        *tunnels = self.open_tunnel_count().max(*tunnels);
+        *downloads = self.downloads.load(Ordering::Relaxed).max(*downloads);
+        connection.set_receive_window(connection_window(*tunnels + *downloads, self.is_site).into());
+        connection.set_send_window(connection_window(*tunnels, self.is_site).into());
+    }
+}
+
+/// Gives a long response its own part of the receive window, so that it blocks no other stream if its reader stalls.
+struct ResponseWindow {
+    tracker: Arc<TunnelTracker>,
+    read_bytes: usize,
+}
+
+impl ResponseWindow {
+    fn is_download(&self) -> bool {
+        self.read_bytes >= DOWNLOAD_BYTES_MIN
+    }
+
+    fn record_read(&mut self, bytes: usize, connection: &Connection) {
+        self.read_bytes += bytes;
+        if self.is_download() {
+            self.tracker.downloads.fetch_add(1, Ordering::Relaxed);
+            let is_authenticated = self.tracker.peaks.lock().is_some();
+            if is_authenticated {
+                self.tracker.raise_flow_control_windows(connection);
+            }
+        }
+    }
+}
+
+impl Drop for ResponseWindow {
+    fn drop(&mut self) {
+        self.tracker.downloads.fetch_sub(self.is_download().into(), Ordering::Relaxed);
     }
 }
 
@@ -226,7 +269,10 @@ pub(crate) fn build_prioritized_stream(
     }));
     let class =
         TrafficClass { connection: connection.clone(), tunnels: Arc::clone(tunnels), sender: Arc::downgrade(&sender) };
+    // A site connection reads its responses without pauses.
+    let may_stall = !tunnels.is_site && rx.id().initiator() == connection.side();
     let stream = PrioritizedStream {
+        response: may_stall.then(|| ResponseWindow { tracker: Arc::clone(tunnels), read_bytes: 0 }),
         rx,
         sender,
         connection: connection.clone(),
@@ -240,6 +286,7 @@ pub(crate) fn build_prioritized_stream(
 
 struct PrioritizedStream {
     rx: RecvStream,
+    response: Option<ResponseWindow>,
     sender: Arc<Mutex<StreamSender>>,
     connection: Connection,
     round_trip: Arc<RoundTrip>,
@@ -271,6 +318,7 @@ impl PrioritizedStream {
             let priority = if is_short { Priority::ShortMessage } else { Priority::LongMessageOrNewestStart };
             return self.sender.lock().set_priority(priority);
         };
+        self.response = None;
         let phase = self.transfer.phase();
         if self.phase.replace(phase) != Some(phase) {
             match phase {
@@ -291,7 +339,11 @@ impl AsyncRead for PrioritizedStream {
         let start = buffer.filled().len();
         let polled = AsyncRead::poll_read(Pin::new(&mut self.rx), context, buffer);
         ready!(self.report_progress(polled))?;
-        self.transfer.record_read(buffer.filled().len() - start);
+        let (this, bytes) = (&mut *self, buffer.filled().len() - start);
+        this.transfer.record_read(bytes);
+        if let Some(response) = this.response.as_mut().filter(|response| !response.is_download()) {
+            response.record_read(bytes, &this.connection);
+        }
         Poll::Ready(Ok(()))
     }
 }

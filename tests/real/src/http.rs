@@ -87,7 +87,15 @@ impl Connection {
     /// # Errors
     /// The connection closed, or the response is not HTTP/1.1 with a length or chunked encoding.
     pub fn read_response(&mut self) -> io::Result<Response> {
-        let mut response = self.read_response_head()?;
+        let head = self.read_response_head()?;
+        self.read_body(head)
+    }
+
+    /// Reads the body of a response whose head has been read.
+    ///
+    /// # Errors
+    /// The connection closed, or the body is malformed.
+    pub fn read_body(&mut self, mut response: Response) -> io::Result<Response> {
         response.body = match response.header("transfer-encoding") {
             Some(_) => self.read_chunked_body()?,
             None => match response.header("content-length").map(str::parse) {

@@ -79,6 +79,7 @@ mod plugins_tls_rollback;
 mod pool;
 mod power_cut;
 mod process_supervision;
+mod readers;
 mod recover;
 mod release_commands;
 mod release_files;

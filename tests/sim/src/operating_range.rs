@@ -3,6 +3,7 @@
 //! Other simulations check that agents recover once a fault has ended. Here the conditions never improve, and the work
 //! must still complete. While the cluster has a leader, a request must succeed at its first attempt.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ pub struct Plan {
     pub uplink: LinkConditions,
     /// The time of each flush.
     pub flush_ms: u64,
+    /// Whether the agents have a memory limit. Only its budget for responses applies, because they share a process.
+    pub has_memory_limit: bool,
 }
 
 impl Plan {
@@ -50,6 +53,7 @@ impl Plan {
         between_servers: LinkConditions::WORST_BETWEEN_SERVERS,
         uplink: LinkConditions::WORST_UPLINK,
         flush_ms: 1_000,
+        has_memory_limit: true,
     };
 
     /// Draws conditions from the whole range. Every fourth seed has the worst.
@@ -62,6 +66,7 @@ impl Plan {
             between_servers: worst.between_servers.draw_up_to(&random),
             uplink: worst.uplink.draw_up_to(&random),
             flush_ms: random.below(2 * worst.flush_ms).min(worst.flush_ms),
+            has_memory_limit: seed.is_multiple_of(2),
         }
     }
 }
@@ -103,7 +108,7 @@ pub fn run_leadership_changes(seed: u64, plan: Plan) -> Report {
 pub fn run_renewals_beside_bulk_data(seed: u64) -> Report {
     let uplink = LinkConditions { round_trip_ms: 300, kbit_per_second: 64, lost: 0 };
     let between_servers = LinkConditions { kbit_per_second: 1_000, ..uplink };
-    World::simulate(seed, Plan { between_servers, uplink, flush_ms: 1 }, |world| {
+    World::simulate(seed, Plan { between_servers, uplink, flush_ms: 1, has_memory_limit: seed % 2 == 1 }, |world| {
         let renewal = format!("PUT session/renew/{}", world.take_lock()?);
         let follower = Node((world.leader()?.0 + 1) % 3);
         for (request, bytes) in [("PUT kv/large", LARGEST_VALUE_BYTES), ("GET kv/large?raw", 0)] {
@@ -119,11 +124,50 @@ pub fn run_renewals_beside_bulk_data(seed: u64) -> Report {
     })
 }
 
+/// Sends more large reads over a slow uplink than the agents have memory for. A slow link must not count as a stalled
+/// reader, and an outage must release the memory of its responses. Call outside a runtime.
+pub fn run_readers_beyond_the_memory(seed: u64) -> Report {
+    let uplink = LinkConditions { round_trip_ms: 600, kbit_per_second: 256, lost: 0 };
+    World::simulate(seed, Plan { uplink, ..Plan::WORST }, |world| {
+        let leader = world.leader()?;
+        ["list/a", "list/b", "list/c"].into_iter().try_for_each(|key| world.write(leader, key, 280_000))?;
+        let (session, expected) = (world.take_lock()?, world.call(leader, "GET kv/list/?recurse", "")?.body);
+        let start_reader = |world: &World| {
+            let api = Api::new(&world.ground).with_timeout(LONG);
+            world.users.spawn(async move { api.send(CLIENT, "GET kv/list/?recurse", "").await })
+        };
+        let mut readers = Vec::from_iter((0..8).map(|_| start_reader(world)));
+        for _ in 0..12 {
+            world.run_for(Duration::from_secs(3))?;
+            world.call(CLIENT, &format!("PUT session/renew/{session}"), "")?;
+            readers.push(start_reader(world));
+        }
+        let mut outcomes = BTreeSet::new();
+        for reader in readers {
+            let response = world.complete(async { reader.await.expect("users do not panic") })?;
+            outcomes.insert((response.status, response.body == expected));
+        }
+        if outcomes != BTreeSet::from([(200, true), (503, false)]) {
+            return Err(format!("readers: expected complete lists and refusals, but got {outcomes:?}"));
+        }
+        world.verify_lock(&session)?;
+
+        (0..8).for_each(|_| drop(start_reader(world)));
+        world.run_for(Duration::from_secs(10))?;
+        let all = [0, 1, 2, 3].map(|number| Node(number).ip());
+        world.ground.net.set_partitions(&all, |from, to| (from == CLIENT.ip()) != (to == CLIENT.ip()));
+        world.run_for(SHORT)?;
+        SERVERS.into_iter().try_for_each(|server| world.call(server, "GET kv/list/?recurse", "").map(drop))?;
+        world.ground.net.heal();
+        world.wait_for("recovery", CLIENT, "GET kv/list/?recurse").map(drop)
+    })
+}
+
 /// Narrows the servers' links to far below the range. The stuck write must be reported, and must finish once the links
 /// have recovered. Call outside a runtime.
 pub fn run_beyond_the_range(seed: u64) -> Report {
     let good = LinkConditions { round_trip_ms: 20, kbit_per_second: 10_000, lost: 0 };
-    World::simulate(seed, Plan { between_servers: good, uplink: good, flush_ms: 1 }, |world| {
+    World::simulate(seed, Plan { between_servers: good, uplink: good, flush_ms: 1, has_memory_limit: false }, |world| {
         let (leader, api) = (world.leader()?, Api::new(&world.ground).with_timeout(LONG));
         world.link_servers(LinkConditions { kbit_per_second: 64, lost: 50, ..good });
         let write =
@@ -175,6 +219,9 @@ impl World {
         self.ground.net.set_link(&[CLIENT.ip()], &SERVERS.map(Node::ip), plan.uplink);
         for node in SERVERS.into_iter().chain([CLIENT]) {
             let mut config = configuration(node);
+            if plan.has_memory_limit {
+                config["limits"] = json!({ "memory": "16MiB" });
+            }
             if node == SERVERS[0] {
                 config["acl"]["tokens"]["initial_management"] = json!(ROOT_TOKEN);
             } else {

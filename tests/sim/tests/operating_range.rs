@@ -1,7 +1,10 @@
 //! Simulations of a datacenter on slow links and disks.
 
 use sim::agents::slow_links::LinkConditions;
-use sim::operating_range::{Plan, run, run_beyond_the_range, run_leadership_changes, run_renewals_beside_bulk_data};
+use sim::operating_range::{
+    Plan, run, run_beyond_the_range, run_leadership_changes, run_readers_beyond_the_memory,
+    run_renewals_beside_bulk_data,
+};
 use sim::seeds::Seeds;
 
 #[test]
@@ -25,5 +28,10 @@ fn leadership_survives_transfers_and_a_long_partition() {
 
 #[test]
 fn renewals_do_not_wait_behind_bulk_data() {
-    Seeds { ci: 1, all: 10 }.assert_all_pass(run_renewals_beside_bulk_data);
+    Seeds { ci: 2, all: 10 }.assert_all_pass(run_renewals_beside_bulk_data);
+}
+
+#[test]
+fn readers_beyond_the_memory_are_refused_and_the_others_complete() {
+    Seeds { ci: 1, all: 10 }.assert_all_pass(run_readers_beyond_the_memory);
 }

@@ -66,7 +66,7 @@ impl CachedResponse {
 impl StaleResponses {
     /// Caches a response, if it is cacheable.
     pub fn cache_response(&self, question: &str, response: &Response) {
-        if response.status == StatusCode::FORBIDDEN {
+        if response.status == StatusCode::FORBIDDEN || matches!(response.body, Content::Stream(_)) {
             return self.entries().evict(question.as_bytes());
         }
         let Some(cached) = CachedResponse::from_cacheable_response(response) else { return };

@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 
 use agent_http::{ChunkSender, Chunks};
 use agent_runtime::env::Stream;
@@ -261,14 +262,18 @@ pub struct ChunkStream {
 }
 
 impl ChunkStream {
-    /// Converts the payload to a body. Each chunk that is read lets the server send another.
+    /// Converts the payload to a body. Each chunk that is read lets the server send another. Reads report their
+    /// progress to [`silence`].
     pub fn into_chunks(self) -> Chunks {
         let ChunkStream { receiver, asked } = self;
-        receiver.map(move |piece| {
-            if let Some(asked) = &asked {
-                asked.calling.shared.link.with_state(|state| state.out.queue_frame(FrameKind::Credit, asked.id, &[]));
-            }
-            piece
+        let Some(asked) = asked else { return receiver };
+        let started = Instant::now();
+        receiver.inspect_polls(move |polled| {
+            asked.calling.shared.link.with_state(|state| match polled {
+                Poll::Ready(Some(Ok(_))) => state.out.queue_frame(FrameKind::Credit, asked.id, &[]),
+                Poll::Ready(_) => {}
+                Poll::Pending => silence::report(state.out.liveness.call_silent_from(started)),
+            });
         })
     }
 }

@@ -7,15 +7,29 @@ use std::net::SocketAddr;
 use agent_compat::go::escape_path;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::response::{Content, names};
+use agent_http::message::request::Delivery;
+use agent_http::message::response::{Chunks, Content, names};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::telemetry::RequestId;
 use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode, Uri};
 
-use super::frame::{DnsAnswer, DnsQuestion, HttpHead, ReplyHead, RequestHead};
+use super::frame::{DnsAnswer, DnsQuestion, HttpHead, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 use super::pool::{CallError, Pool, TrafficLane};
+use crate::load_shedding::{ResponseBudget, STREAM_WINDOW_BYTES};
+
+/// The header with the length of a streamed body.
+pub(crate) const LENGTH_HEADER: &str = "x-lictor-length";
+
+/// Starts the URI fragment with the size above which the sender wants a streamed body. Version 0.9 ignores it.
+const STREAM_ABOVE_FRAGMENT: &str = "#stream-above=";
+
+/// The largest body that an agent with a memory limit receives without flow control.
+const UNSTREAMED_BYTES_MAX: usize = 64 << 10;
+
+/// A streamed body up to this size is buffered if there is memory, because only complete bodies can be cached.
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
 /// A renewal needs no body. One with a larger body than this must not delay the urgent messages.
 const RENEWAL_BYTES_MAX: usize = 1 << 10;
@@ -47,6 +61,26 @@ impl<'a> HttpHead<'a> {
         }
     }
 
+    /// Allows any response body to be streamed, and asks for that if it has more than `bytes`.
+    pub fn with_streaming_above(self, bytes: usize) -> Self {
+        let (target, request_id) = self.uri.split_at(self.uri.find('#').unwrap_or(self.uri.len()));
+        HttpHead { uri: format!("{target}{STREAM_ABOVE_FRAGMENT}{bytes}{request_id}").into(), ..self }
+    }
+
+    /// Asks for flow control for a large response to a client's request, so that `budget` can limit such responses.
+    pub fn with_flow_control(self, request: &Request, budget: &ResponseBudget) -> Self {
+        match (request.delivery, budget.capacity()) {
+            (Delivery::InProcess, _) => self,
+            (_, Some(_)) => self.with_streaming_above(UNSTREAMED_BYTES_MAX),
+            (_, None) => self.with_streaming_above(PAYLOAD_BYTES_MAX),
+        }
+    }
+
+    /// The argument of [`HttpHead::with_streaming_above`].
+    pub(super) fn streaming_threshold(&self) -> Option<usize> {
+        self.uri[self.uri.find('#')?..].strip_prefix(STREAM_ABOVE_FRAGMENT)?.split('#').next()?.parse().ok()
+    }
+
     /// The request ID that the sender added.
     pub fn request_id(&self) -> Option<RequestId> {
         RequestId::parse(self.uri.rsplit_once('#')?.1)
@@ -57,12 +91,45 @@ impl<'a> HttpHead<'a> {
     /// # Errors
     /// 400 if the method or URI is invalid.
     pub fn into_http_request(self, body: Bytes) -> Result<Request, ApiError> {
+        let delivery = if self.streaming_threshold().is_some() { Delivery::Streamed } else { Delivery::Whole };
         let HttpHead { method, uri, token, agent, peer } = self;
         let method = Method::from_bytes(method.as_bytes()).map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let uri: Uri = uri.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let request = Request::new(method, &uri, &HeaderMap::new(), body, peer)?;
-        Ok(Request { authorizer: Authorizer::new(token.to_owned()), agent: Some(agent.into()), ..request })
+        Ok(Request { authorizer: Authorizer::new(token.to_owned()), agent: Some(agent.into()), delivery, ..request })
     }
+}
+
+/// Streams a body that exceeds the caller's [`HttpHead::streaming_threshold`], and announces the length of a stream.
+pub(super) fn stream_large_body(mut response: Response, threshold: Option<usize>) -> Response {
+    let Some(threshold) = threshold else { return response };
+    if let Content::Whole(body) = &response.body
+        && body.len() > threshold
+    {
+        response.body = Content::Stream(Chunks::from_whole(body.clone()));
+    }
+    if let Content::Stream(Chunks { length: Some(length), .. }) = response.body {
+        response.headers.insert(LENGTH_HEADER, length.into());
+    }
+    response
+}
+
+/// Removes and returns the announced length of a body.
+pub(crate) fn take_length(headers: &mut HeaderMap) -> Option<usize> {
+    headers.remove(LENGTH_HEADER)?.to_str().ok()?.parse().ok()
+}
+
+/// Reads a streamed body of moderate size into memory, if `budget` has room for it.
+///
+/// # Errors
+/// The body is incomplete.
+pub async fn buffer_for_caching(mut response: Response, budget: &ResponseBudget) -> Result<Response, CallError> {
+    if let Content::Stream(Chunks { length: Some(length @ ..=BUFFERED_BYTES_MAX), .. }) = response.body
+        && let Some(_charge) = budget.try_reserve(length)
+    {
+        response.body = Content::Whole(response.body.collect_limited(length).await.map_err(CallError::Lost)?);
+    }
+    Ok(response)
 }
 
 /// Builds a header map, skipping invalid headers. The values share the buffer of `message`.
@@ -101,7 +168,7 @@ impl Pool {
             if is_renewal && body.len() <= RENEWAL_BYTES_MAX { TrafficLane::Urgent } else { TrafficLane::Requests };
         let mut answer = self.call(to, lane, head, body).await?;
         let pieces = answer.pieces.take();
-        let (status, headers, body) = match answer.head_and_payload()? {
+        let (status, mut headers, body) = match answer.head_and_payload()? {
             (ReplyHead::Http { status, headers }, body) => (status, header_map(&headers, answer.message()), body),
             (ReplyHead::Refused(why), _) => return Err(CallError::Refused(why.into_owned())),
             (ReplyHead::Done | ReplyHead::Dns(_), _) => {
@@ -109,7 +176,9 @@ impl Pool {
             }
         };
         let status = StatusCode::from_u16(status).map_err(|error| CallError::Lost(error.to_string()))?;
-        let body = pieces.map_or(Content::Whole(body), |pieces| Content::Stream(pieces.into_chunks()));
+        let body = pieces.map_or(Content::Whole(body), |pieces| {
+            Content::Stream(pieces.into_chunks().with_sizes(take_length(&mut headers), STREAM_WINDOW_BYTES))
+        });
         Ok(Response { status, headers, body })
     }
 

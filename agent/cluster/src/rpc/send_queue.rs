@@ -118,11 +118,21 @@ impl SendQueue {
 
     /// Queues a chunk of a streamed payload, or its end. These frames keep their order.
     pub fn queue_stream_frame(&mut self, kind: FrameKind, id: u64, body: Bytes) {
-        if kind.is_bulk(body.len()) || self.large.iter().rev().any(|large| large.id == id) {
+        if kind.is_bulk(body.len()) || self.has_large_message(id) {
             self.queue_large_message(kind, id, Bytes::new(), body);
         } else {
             self.queue_frame(kind, id, &body);
         }
+    }
+
+    /// The size of bulk frames that suits the link. The queue cannot split a chunk, because each one takes a credit.
+    pub fn bulk_frame_bytes(&self) -> usize {
+        self.window.frame_bytes(Instant::now())
+    }
+
+    /// Whether bulk data of request `id` waits for the link.
+    pub fn has_large_message(&self, id: u64) -> bool {
+        self.large.iter().rev().any(|large| large.id == id)
     }
 
     fn queue_large_message(&mut self, kind: FrameKind, id: u64, head: Bytes, payload: Bytes) {

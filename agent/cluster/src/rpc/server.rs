@@ -31,12 +31,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::PeerIdentity;
+use super::forward::stream_large_body;
 use super::frame::{
     CatalogRequestHead, DnsAnswer, DnsHead, FrameError, Hello, HttpHead, ProxyAddress, ReplyHead, RequestHead,
 };
 use super::link::Link;
 use super::serving::{READ_TIMEOUT, RunningRequests, ServerConnection};
-use crate::load_shedding::TunnelSlot;
+use crate::load_shedding::{ResponseBudget, TunnelSlot};
 
 /// The maximum number of concurrent connections. Each client agent or other server opens up to 4.
 const CONNECTIONS_MAX: usize = 8_192;
@@ -138,6 +139,11 @@ pub trait RpcHandlers: Send + Sync + 'static {
         _wan_addresses: bool,
     ) -> BoxFuture<'_, Result<DnsAnswer, String>> {
         Box::pin(std::future::ready(Err("WAN federation is not enabled on this server".to_owned())))
+    }
+
+    /// The budget to which the responses of these handlers are charged.
+    fn response_budget(&self) -> ResponseBudget {
+        ResponseBudget::default()
     }
 
     /// Reserves memory for a mesh connection from another datacenter or a peer.
@@ -253,6 +259,8 @@ pub(super) enum PendingResponse {
     Http {
         /// Whether the method is neither `GET` nor `HEAD`.
         writes: bool,
+        /// The size above which the caller wants a streamed body.
+        stream_above: Option<usize>,
         /// The pending response.
         response: BoxFuture<'static, Response>,
     },
@@ -300,7 +308,9 @@ impl Future for PendingResponse {
             PendingResponse::Raft(work) => {
                 work.as_mut().poll(context).map(|answer| done(answer.map_err(|refused| refused.to_string())))
             }
-            PendingResponse::Http { response, .. } => response.as_mut().poll(context).map(Reply::Http),
+            PendingResponse::Http { response, stream_above, .. } => {
+                response.as_mut().poll(context).map(|response| Reply::Http(stream_large_body(response, *stream_above)))
+            }
             PendingResponse::Catalog { answer: work, .. } | PendingResponse::Enroll(work) => {
                 work.as_mut().poll(context).map(done)
             }
@@ -527,7 +537,8 @@ impl RequestHandler {
             RequestHead::Raft(rpc) => PendingResponse::Raft(self.serve.raft(rpc, payload)),
             RequestHead::Http(head) => {
                 let writes = !matches!(head.method, "GET" | "HEAD");
-                PendingResponse::Http { writes, response: self.serve.http(head, payload) }
+                let stream_above = head.streaming_threshold();
+                PendingResponse::Http { writes, stream_above, response: self.serve.http(head, payload) }
             }
             RequestHead::Catalog(head) => self.dispatch_catalog_request(caller, "", head, payload),
             RequestHead::CatalogAs(token, head) => self.dispatch_catalog_request(caller, token, head, payload),

@@ -16,13 +16,14 @@ use agent_http::message::response::{Chunks, Content};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 use super::link::{FrameHandler, Link, LinkState};
 use super::send_queue::SendQueue;
 use super::server::{Caller, HANDSHAKE_REQUIRED_ERROR, PendingResponse, Reply, RequestHandler};
 use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
+use crate::load_shedding::{CLIENT_PATIENCE, ResponseBudget};
 
 /// The maximum number of concurrent requests on one connection. Most of them are blocking queries.
 pub(super) const REQUESTS_PER_CONNECTION_MAX: usize = 16_384;
@@ -409,7 +410,9 @@ async fn send_response_when_ready(
         Reply::Http(mut response) => match (&mut response.body, credit) {
             (Content::Stream(pieces), Some(credit)) => {
                 let pieces = std::mem::take(pieces);
-                stream_response_body(id, link, &response, pieces, &credit).await;
+                let budget = handler.serve.response_budget();
+                // Boxed, so that the futures of blocking queries stay small.
+                Box::pin(stream_response_body(id, link, &response, pieces, &credit, &budget)).await;
             }
             _ => link.with_state(|state| {
                 if let Some(out) = state.finish_request(id) {
@@ -427,6 +430,7 @@ async fn stream_response_body(
     response: &Response,
     mut pieces: Chunks,
     credit: &Semaphore,
+    budget: &ResponseBudget,
 ) {
     let headers = headers_in_wire_format(response);
     let is_long = headers.iter().map(|(name, value)| name.len() + value.len() + 8).sum::<usize>() > CHUNK_BYTES_MAX;
@@ -438,7 +442,7 @@ async fn stream_response_body(
         }
     });
     drop(head);
-    let error = loop {
+    let error = 'body: loop {
         let mut piece = match pieces.recv().await {
             Ok(Some(piece)) => piece,
             Ok(None) => break "",
@@ -448,9 +452,13 @@ async fn stream_response_body(
             }
         };
         while !piece.is_empty() {
-            let part = piece.split_to(piece.len().min(CHUNK_BYTES_MAX));
-            credit.acquire().await.expect("the semaphore is never closed").forget();
+            tokio::select! {
+                biased;
+                permit = credit.acquire() => permit.expect("the semaphore is never closed").forget(),
+                () = wait_for_eviction(id, link, budget) => break 'body "its reader stalled while the server was low on memory",
+            }
             link.with_state(|state| {
+                let part = piece.split_to(piece.len().min(CHUNK_BYTES_MAX).min(state.out.bulk_frame_bytes()));
                 if state.side.running.contains_key(&id) {
                     state.out.queue_stream_frame(FrameKind::Chunk, id, part);
                 }
@@ -462,4 +470,16 @@ async fn stream_response_body(
             out.queue_stream_frame(FrameKind::End, id, error.into());
         }
     });
+}
+
+/// Resolves when a stream without credit must end. Its reader has not stalled while its chunks wait for a slow link.
+async fn wait_for_eviction(id: u64, link: &Link<RunningRequests>, budget: &ResponseBudget) {
+    loop {
+        let (is_queued, pause) =
+            link.with_state(|state| (state.out.has_large_message(id), state.out.liveness.ordinary_pause()));
+        if !is_queued {
+            return budget.clone().wait_for_eviction(CLIENT_PATIENCE + pause).await;
+        }
+        sleep(SLOW_REQUEST_CHECK_INTERVAL).await;
+    }
 }

@@ -34,6 +34,7 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep_until;
 
 use crate::client::CachedResponse;
+use crate::load_shedding::ResponseBudget;
 use poller::Poller;
 pub use upstream::Upstream;
 
@@ -216,15 +217,17 @@ pub struct Views {
     metrics: Arc<Metrics>,
     node: String,
     bytes_max: usize,
+    /// Limits the updates that are being received or decoded.
+    budget: ResponseBudget,
     table: Mutex<ViewTable>,
     received_bytes: AtomicU64,
 }
 
 impl Views {
     /// Creates an empty set of views for the agent of `node`.
-    pub fn new(env: Env, metrics: Arc<Metrics>, node: &str, bytes_max: usize) -> Arc<Views> {
+    pub fn new(env: Env, metrics: Arc<Metrics>, node: &str, bytes_max: usize, budget: ResponseBudget) -> Arc<Views> {
         let (table, received_bytes) = Default::default();
-        Arc::new(Views { env, metrics, node: node.to_owned(), bytes_max, table, received_bytes })
+        Arc::new(Views { env, metrics, node: node.to_owned(), bytes_max, budget, table, received_bytes })
     }
 
     fn table(&self) -> MutexGuard<'_, ViewTable> {

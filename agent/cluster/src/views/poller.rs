@@ -10,6 +10,7 @@ use agent_core::subscription::status::SubscriptionState;
 use agent_core::subscription::view::{UpdateError, View};
 use agent_core::subscription::{PollRequest, Subject, UpdateBase};
 use agent_http::message::authorize::Authorizer;
+use agent_http::message::request::Delivery;
 use agent_http::message::response::{Content, names};
 use agent_http::message::{Request, Response};
 use agent_runtime::task::{spawn, spawn_blocking};
@@ -24,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::upstream::PollError;
 use super::{Upstream, ViewContents, ViewData, ViewKey, ViewSlot, ViewSource, ViewTable, Views, wire};
 use crate::client::CachedResponse;
+use crate::load_shedding::{Charge, ResponseBudget};
 
 /// How long a poll blocks. The server adds jitter of up to 6.25%.
 const POLL_WAIT: Duration = Duration::from_secs(5 * 60);
@@ -170,7 +172,7 @@ impl Poller {
                 (ViewData::Instances(Box::new(view)), headers)
             }
             ViewSource::Response(target) => {
-                let (status, headers, body) = self.fetch(target, Bytes::new(), index, old.is_some()).await?;
+                let (status, headers, body, _charge) = self.fetch(target, Bytes::new(), index, old.is_some()).await?;
                 let response = Response { status, headers, body: Content::Whole(body) };
                 let cached = CachedResponse::from_cacheable_response(&response)
                     .ok_or_else(|| PollError::temporary_rejection(status))?;
@@ -199,7 +201,7 @@ impl Poller {
             let cursor = old.as_ref().and_then(|old| Some(old.as_instances_view()?.cursor.clone()));
             let poll = postcard::to_allocvec(&PollRequest { subject: subject.clone(), cursor })
                 .expect("polls can be serialized");
-            let (status, headers, message) =
+            let (status, headers, message, _charge) =
                 self.fetch(wire::VIEW_POLL_PATH, poll.into(), index.take(), had_contents).await?;
             if status == StatusCode::NOT_FOUND {
                 return Err(PollError::lasting_rejection("the server does not support subscriptions"));
@@ -227,7 +229,7 @@ impl Poller {
         body: Bytes,
         index: Option<u64>,
         has_contents: bool,
-    ) -> Result<(StatusCode, HeaderMap, Bytes), PollError> {
+    ) -> Result<(StatusCode, HeaderMap, Bytes, Charge), PollError> {
         let separator = if target.contains('?') { '&' } else { '?' };
         let (target, wait) = match index {
             Some(index) => {
@@ -240,34 +242,44 @@ impl Poller {
         let request =
             Request::new(Method::GET, &uri, &HeaderMap::new(), body, None).map_err(PollError::lasting_rejection)?;
         let (authorizer, agent) = (Authorizer::new(self.key.token.clone()), Some(self.views.node.as_str().into()));
-        let request = Request { authorizer, agent, ..request };
+        let request = Request { authorizer, agent, delivery: Delivery::Streamed, ..request };
         let limit = wait + self.upstream.poll_timeout(&request);
-        let Response { status, headers, body } = self.upstream.send(&self.key.datacenter, &request, limit).await?;
-        let body = read_update(body, self.views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR).await?;
+        let Response { status, headers, body } =
+            self.upstream.send(&self.key.datacenter, &request, limit, &self.views.budget).await?;
+        let (body, charge) =
+            read_update(body, self.views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR, &self.views.budget).await?;
         self.views.received_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
         match status {
             _ if body.len() > self.views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR => {
                 Err(PollError::lasting_rejection(UpdateError::TooLarge))
             }
-            StatusCode::OK | StatusCode::NOT_FOUND if !headers.contains_key(AGE) => Ok((status, headers, body)),
-            StatusCode::INTERNAL_SERVER_ERROR if has_contents => Err(PollError::Failed(status.to_string())),
+            StatusCode::OK | StatusCode::NOT_FOUND if !headers.contains_key(AGE) => Ok((status, headers, body, charge)),
+            StatusCode::INTERNAL_SERVER_ERROR | StatusCode::SERVICE_UNAVAILABLE if has_contents => {
+                Err(PollError::Failed(status.to_string()))
+            }
             _ => Err(PollError::temporary_rejection(status)),
         }
     }
 }
 
 /// Reads a body until it ends or exceeds `bytes_max`. There is no time limit: a body fails with its connection.
-async fn read_update(body: Content, bytes_max: usize) -> Result<Bytes, PollError> {
+async fn read_update(body: Content, bytes_max: usize, budget: &ResponseBudget) -> Result<(Bytes, Charge), PollError> {
     let (mut chunks, mut update) = match body {
-        Content::Whole(bytes) => return Ok(bytes),
+        Content::Whole(bytes) => return Ok((bytes, Charge::default())),
         Content::Stream(chunks) => (chunks, Vec::new()),
     };
+    if chunks.length.is_some_and(|length| length > bytes_max) {
+        return Err(PollError::lasting_rejection(UpdateError::TooLarge));
+    }
+    let decoded_bytes = chunks.length.unwrap_or(bytes_max) * (UPDATE_SIZE_LIMIT_DIVISOR / VIEW_SIZE_LIMIT_DIVISOR);
+    let charge = budget.reserve_for_incoming(Some(decoded_bytes)).await;
+    let charge = charge.map_err(|error| PollError::Failed(error.to_string()))?;
     while update.len() <= bytes_max
         && let Some(chunk) = chunks.recv().await.map_err(|error| PollError::Failed(error.to_string()))?
     {
         update.extend_from_slice(&chunk);
     }
-    Ok(update.into())
+    Ok((update.into(), charge))
 }
 
 /// Decodes and applies an update. Returns `None` if the view needs a snapshot.

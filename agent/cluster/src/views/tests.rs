@@ -17,7 +17,7 @@ fn views_with_capacity(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option
     let metrics = Arc::new(Metrics::new(env.clock.clone(), NamingConfig::default(), &[]));
     let (pool, access) = (Pool::new(env.clone(), identity), AccessControl::with_acls_disabled(env.clone()));
     let upstream = Upstream::Servers(Servers::new(env.clone(), pool, Arc::clone(&metrics), access, Duration::ZERO, 0));
-    let views = Views::new(env, metrics, "c1", count_max * ESTIMATED_BYTES_PER_VIEW);
+    let views = Views::new(env, metrics, "c1", count_max * ESTIMATED_BYTES_PER_VIEW, Default::default());
     (Arc::clone(&views), move |name: &str| {
         let source = ViewSource::Instances(Subject::Service(name.to_owned()));
         views.subscribe(

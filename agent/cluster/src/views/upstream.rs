@@ -8,6 +8,7 @@ use agent_http::message::{Request, Response};
 use agent_runtime::silence;
 
 use crate::client::Servers;
+use crate::load_shedding::ResponseBudget;
 use crate::wan::{RemoteError, Wan};
 
 /// The origin of a view's updates.
@@ -94,10 +95,11 @@ impl Upstream {
         datacenter: &str,
         request: &Request,
         limit: Duration,
+        budget: &ResponseBudget,
     ) -> Result<Response, PollError> {
         match self {
             Upstream::Servers(servers) => {
-                servers.poll_view(request, limit).await.map_err(|error| PollError::Failed(error.to_string()))
+                servers.poll_view(request, limit, budget).await.map_err(|error| PollError::Failed(error.to_string()))
             }
             Upstream::Wan(wan) => {
                 let sending = wan.send_remote_http(RemoteTarget::Datacenter(datacenter), request, false);

@@ -8,29 +8,31 @@ use agent_http::{ChunkSender, Chunks, Content};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use agent_runtime::task::spawn;
-use hyper::HeaderMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::exchange::{write_message, write_stream_head};
+use crate::load_shedding::STREAM_WINDOW_BYTES;
+use crate::rpc::forward::LENGTH_HEADER;
 use crate::rpc::frame::ReplyHead;
 
 /// The size threshold for streaming a response body, in bytes. Smaller bodies are read whole.
-const UNSTREAMED_BODY_BYTES_MAX: usize = 256 << 10;
+pub const UNSTREAMED_BODY_BYTES_MAX: usize = 256 << 10;
 
 /// The longest pause in a body that is read whole. The total time has no limit, because it depends on the link.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CHUNK_BYTES: usize = 16 << 10;
-const BUFFERED_CHUNKS_MAX: usize = 8;
+const BUFFERED_CHUNKS_MAX: usize = 4;
 
-/// The header with the length of a body. A relay of version 0.8 ends an incomplete body without a reset.
-const LENGTH_HEADER: &str = "x-lictor-length";
+/// The memory of a streamed body whose reader stalls, in bytes.
+pub(super) const STREAMED_BODY_BYTES: usize = STREAM_WINDOW_BYTES + (BUFFERED_CHUNKS_MAX + 2) * CHUNK_BYTES;
 
 /// Sends a response, and ends the stream unless the body is incomplete.
 pub(super) async fn write_response(to: &mut (impl AsyncWrite + Unpin), response: Box<Response>) -> io::Result<()> {
     let Response { status, mut headers, body } = *response;
-    if let Content::Whole(bytes) = &body {
-        headers.insert(LENGTH_HEADER, bytes.len().into());
+    // A relay of version 0.8 ends an incomplete body without a reset.
+    if let Some(length) = body.length() {
+        headers.insert(LENGTH_HEADER, length.into());
     }
     let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
     let head = ReplyHead::Http { status: status.as_u16(), headers };
@@ -46,11 +48,6 @@ pub(super) async fn write_response(to: &mut (impl AsyncWrite + Unpin), response:
     to.shutdown().await
 }
 
-/// Removes and returns the length that [`write_response`] has announced.
-pub(super) fn take_length(headers: &mut HeaderMap) -> Option<usize> {
-    headers.remove(LENGTH_HEADER)?.to_str().ok()?.parse().ok()
-}
-
 /// Reads the rest of `stream` as a response body. A short body is returned whole, and a long body in chunks as it
 /// arrives.
 pub async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>) -> io::Result<Content> {
@@ -58,9 +55,11 @@ pub async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>) -> io
         Some(length) if length != read => Err(io::Error::other(format!("received {read} of {length} bytes"))),
         _ => Ok(()),
     };
-    let (mut start, mut limited) = (Vec::new(), (&mut stream).take(UNSTREAMED_BODY_BYTES_MAX as u64));
+    let is_long = length.is_some_and(|length| length >= UNSTREAMED_BODY_BYTES_MAX);
+    let start_bytes = if is_long { CHUNK_BYTES } else { UNSTREAMED_BODY_BYTES_MAX };
+    let (mut start, mut limited) = (Vec::new(), (&mut stream).take(start_bytes as u64));
     while silence::timeout(STALL_TIMEOUT, limited.read_buf(&mut start)).await?? > 0 {}
-    if start.len() < UNSTREAMED_BODY_BYTES_MAX {
+    if start.len() < start_bytes {
         return check_length(start.len()).map(|()| Content::Whole(start.into()));
     }
     let (sender, body) = Chunks::channel(BUFFERED_CHUNKS_MAX);
@@ -68,7 +67,7 @@ pub async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>) -> io
         let copied = copy_to_body(io::Cursor::new(start).chain(stream), &sender).await;
         sender.finish(copied.and_then(check_length));
     });
-    Ok(Content::Stream(body))
+    Ok(Content::Stream(body.with_sizes(length.filter(|_| is_long), start_bytes + STREAMED_BODY_BYTES)))
 }
 
 /// Copies a stream until it ends or the body is dropped. Returns the number of bytes.

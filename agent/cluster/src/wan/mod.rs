@@ -90,6 +90,7 @@ use crate::leader::levels::FeatureLevels;
 use crate::rpc::RpcHandlers;
 
 pub use agent_core::wan::dialing::PORT;
+pub use body::UNSTREAMED_BODY_BYTES_MAX;
 pub use cache::RemoteDnsQuery;
 use cache::SharedRemoteCache;
 use connector::JoinRequest;

@@ -14,6 +14,7 @@ use agent_core::replication::records::is_local_token;
 use agent_core::state::tables::Collection;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::authorize::Authorizer;
+use agent_http::message::request::Delivery;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
@@ -23,13 +24,14 @@ use tokio::time::timeout;
 
 use super::Wan;
 use super::attempts::{Attempts, RouteWait, no_route_error};
-use super::body::{read_body, take_length};
+use super::body::{UNSTREAMED_BODY_BYTES_MAX, read_body};
 use super::exchange::{WanRequest, read_message, split_message};
 use super::links::{Links, ServerPath};
 use super::site_connections::{SiteConnections, SiteRoute};
 use crate::acl::is_delegated_token;
 use crate::client::ForwardError;
-use crate::rpc::forward::header_map;
+use crate::load_shedding::ResponseBudget;
+use crate::rpc::forward::{header_map, take_length};
 use crate::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply, ProxyAddress, ReplyHead};
 use crate::rpc::{CallError, HttpHead};
 
@@ -163,8 +165,10 @@ impl Wan {
             head = without_token(head, request);
         }
         let ask = |path: ServerPath| send_http_via_path(path, &head, &request.body, limit.is_some());
+        let is_charged = reads && request.delivery != Delivery::InProcess;
+        let budget = if is_charged { links.deps.serve.response_budget() } else { ResponseBudget::default() };
         Attempts { links: &links, to, reads, limit, route_wait }
-            .run_with_body(ask, read_http_response, lacks_leader)
+            .run_with_body(ask, |head| read_http_response(head, &budget), lacks_leader)
             .await
             .map_err(RemoteError::NoResponse)
     }
@@ -249,7 +253,7 @@ impl Wan {
     ) -> Result<Option<DnsAnswer>, CallError> {
         let request = self.dns_request(question, token)?;
         let head = send_http_via_path(path, &HttpHead::of(&request, ""), &request.body, true).await?;
-        let response = read_http_response(head).await?;
+        let response = read_http_response(head, &ResponseBudget::default()).await?;
         (response.status != StatusCode::NOT_FOUND).then(|| decode_dns_answer(&response)).transpose()
     }
 
@@ -402,12 +406,21 @@ async fn send_http_via_path(
     if is_answered_soon { send_hedged_read(&path, ask).await } else { ask().await }
 }
 
-async fn read_http_response((answer, stream): (Bytes, Box<dyn Stream>)) -> Result<Response, CallError> {
+async fn read_http_response(
+    (answer, stream): (Bytes, Box<dyn Stream>),
+    budget: &ResponseBudget,
+) -> Result<Response, CallError> {
     match split_message::<ReplyHead<'_>>(&answer).map_err(connection_lost_error)?.0 {
         ReplyHead::Http { status, headers } => {
             let status = StatusCode::from_u16(status).map_err(connection_lost_error)?;
             let mut headers = header_map(&headers, &answer);
-            let body = read_body(stream, take_length(&mut headers)).await.map_err(connection_lost_error)?;
+            let length = take_length(&mut headers);
+            let buffered = length.filter(|length| *length < UNSTREAMED_BODY_BYTES_MAX).unwrap_or(0);
+            let _charge = match budget.reserve_for_incoming(Some(buffered)).await {
+                Ok(charge) => charge,
+                Err(shortage) => return Ok(shortage.response()),
+            };
+            let body = read_body(stream, length).await.map_err(connection_lost_error)?;
             Ok(Response { status, headers, body })
         }
         ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),

@@ -14,13 +14,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirec
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::body::write_response;
+use super::body::{STREAMED_BODY_BYTES, UNSTREAMED_BODY_BYTES_MAX, write_response};
 use super::exchange::{
     ROUTE_HOPS_MAX, RequestEnvelope, WanRequest, read_message_up_to, refusal_head, split_message, write_message,
 };
 use super::links::Links;
 use super::{admission, keep_alive, sharing};
-use crate::load_shedding::TunnelSlot;
+use crate::load_shedding::{EvictableStream, ResponseBudget, TunnelSlot, WAN_PATIENCE};
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, ReplyHead};
 
 /// The maximum number of concurrent requests from one server, not counting mesh tunnels. Most of these requests are
@@ -98,12 +98,14 @@ async fn serve_request(
 ) -> Result<(), String> {
     match Box::pin(read_and_dispatch_request(links, uplink, peer, stream)).await? {
         DispatchOutcome::Done => {}
-        DispatchOutcome::Relayed(asking, answering) => Box::pin(relay(asking, answering)).await,
+        DispatchOutcome::Relayed(asking, answering) => {
+            Box::pin(relay(asking, answering, links.deps.serve.response_budget())).await
+        }
         DispatchOutcome::Tunnel(asking, answering, memory) => {
             Box::pin(copy_tunnel_data(asking, answering, memory)).await
         }
         DispatchOutcome::HandledLocally(stream, responding) => {
-            let (mut from, mut to) = tokio::io::split(stream);
+            let (mut from, to) = tokio::io::split(stream);
             tokio::select! {
                 biased;
                 // The requester has canceled the request.
@@ -111,6 +113,7 @@ async fn serve_request(
                 // Box the response to keep the future of `serve_request` small. An unboxed `response` would take up
                 // space even while the request is blocked.
                 response = async { Box::new(responding.await) } => {
+                    let mut to = EvictableStream::new(to, links.deps.serve.response_budget(), WAN_PATIENCE);
                     Box::pin(write_response(&mut to, response)).await.map_err(io_error_text)?;
                 }
             }
@@ -273,6 +276,7 @@ async fn read_and_dispatch_request(
         },
         WanRequest::Http(head) => {
             class.fail_unless_shut_down();
+            let head = head.with_streaming_above(0);
             return Ok(DispatchOutcome::HandledLocally(
                 stream,
                 links.deps.serve.handle_http_from_remote(peer, head, payload),
@@ -288,8 +292,9 @@ pub async fn until_closed(from: &mut (impl AsyncRead + Unpin)) {
 }
 
 /// Relays the response until it ends or the requester cancels.
-async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
-    let (mut question, mut to_asker) = tokio::io::split(asking);
+async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>, budget: ResponseBudget) {
+    let (mut question, to_asker) = tokio::io::split(asking);
+    let mut to_asker = EvictableStream::new(to_asker, budget.clone(), WAN_PATIENCE);
     let (mut reply, mut to_server) = tokio::io::split(answering);
     let there = async {
         until_closed(&mut question).await;
@@ -299,7 +304,7 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
     };
     let back = async {
         // After a failed copy, dropping the stream resets it.
-        if copy_with_lazy_buffer(&mut reply, &mut to_asker).await.is_ok() {
+        if copy_with_lazy_buffer(&mut reply, &mut to_asker, &budget).await.is_ok() {
             let _ = to_asker.shutdown().await;
         }
     };
@@ -314,15 +319,22 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
 async fn copy_with_lazy_buffer(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
+    budget: &ResponseBudget,
 ) -> io::Result<()> {
     let mut first = [0; 64];
     let length = from.read(&mut first).await?;
     to.write_all(&first[..length]).await?;
-    let mut buffer = vec![0; BUFFER_BYTES];
+    let (mut buffer, mut copied, mut charge) = (vec![0; BUFFER_BYTES], 0, None);
     loop {
-        match from.read(&mut buffer).await? {
-            0 => return Ok(()),
-            length => to.write_all(&buffer[..length]).await?,
+        let length = from.read(&mut buffer).await?;
+        if length == 0 {
+            return Ok(());
+        }
+        to.write_all(&buffer[..length]).await?;
+        copied += length;
+        // A shorter response fits into the requester's window, and cannot stall here.
+        if copied > UNSTREAMED_BODY_BYTES_MAX / 2 && charge.is_none() {
+            charge = Some(budget.reserve_for_incoming(Some(STREAMED_BODY_BYTES)).await.map_err(io::Error::other)?);
         }
     }
 }

@@ -42,8 +42,7 @@ impl BackgroundTasks {
     }
 
     /// Starts the background tasks that the settings enable.
-    pub fn spawn_configured_tasks(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
-        self.enforce_memory_limit(settings.config.limits.memory_bytes_max, api, dns);
+    pub fn spawn_configured_tasks(&mut self, settings: &Settings, api: &Arc<Api>) {
         self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
         self.spawn_until_stopped(admin_promotion::restore_administrator_origins(Arc::clone(api)));
         self.spawn_metrics_sender(settings.collectors.clone(), api);
@@ -80,8 +79,8 @@ impl BackgroundTasks {
         self.tasks.spawn_boxed(async move { api.subscriptions.run(stopped).await });
     }
 
-    /// Starts the task that keeps memory use below `limit_bytes`, if a limit is set.
-    fn enforce_memory_limit(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
+    /// Starts the task that keeps the memory use of the whole process below `limit_bytes`, if a limit is set.
+    pub fn enforce_memory_limit(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
         if let Some(limit_bytes) = limit_bytes {
             self.tasks.spawn_boxed(enforce_memory_limit(
                 limit_bytes,

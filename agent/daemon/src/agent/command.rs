@@ -274,6 +274,7 @@ async fn start_agent(
     settings.template_destinations = super::templates::template_destination_paths(templates.as_ref());
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
     let mut agent = Agent::start(settings, env.clone(), system_dependencies(config, disks, log, updates)).await?;
+    agent.running.enforce_memory_limit(prepared.memory_limit, &agent.api, &agent.dns);
     match announce_start(&mut agent, &start_join, config, log).await {
         Ok(pid_file) => {
             repair.into_iter().for_each(|repair| {

@@ -227,13 +227,14 @@ impl ServerComponents {
         };
         running.spawn_until_stopped(servers::run(care));
         let api = Arc::new(ServerApi {
+            lists: agent_endpoints::ListCache::new(settings.config.resources.list_bytes_max)
+                .within(&agent.shedding.responses),
             fleet: Fleet::new_attached_to_wan(&wan, settings.site_connections.clone(), fleet_deps(&catalog, &agent)),
             agent,
             store,
             consensus: consensus.clone(),
             servers: pool,
             encoded: agent_endpoints::BodyCache::default(),
-            lists: agent_endpoints::ListCache::new(settings.config.resources.list_bytes_max),
             offered_keys: Default::default(),
             plugin_reports: Default::default(),
             authenticator: Default::default(),
@@ -280,6 +281,7 @@ fn fleet_deps(
         metrics,
         access,
         release_files: agent.release_files.clone(),
+        responses: agent.shedding.responses.clone(),
     }
 }
 

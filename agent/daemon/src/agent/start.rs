@@ -46,11 +46,11 @@ impl Agent {
         let Listeners { http: plain, https: secure, https_tls } = Listeners::bind(&settings, &env).await?;
         let bound = gossip::bind(&env, settings.gossip.bind).await.map_err(AgentError::Gossip)?;
         let shared = CommonDependencies::open(&settings, &env).await?;
-        let CommonDependencies { metrics, agent_tls, access, audit: _ } = &shared;
+        let CommonDependencies { metrics, agent_tls, access, shedding, audit: _ } = &shared;
         assign_registration_token(access, &mut settings.definitions);
         let restored = StoredHubDefinitions::load(&mut settings, parts.plugins.as_deref(), access).await;
         let prepared = ServerOrClientResources::open(&settings, &env, metrics, Arc::clone(agent_tls), access).await?;
-        let views = create_views(&settings, &env, metrics);
+        let views = create_views(&settings, &env, metrics, shedding);
         let last_known = last_known::load(&settings, &env, &*parts.disks).await;
         let last_known_writer = last_known.clone().map(|store| AbortOnDropTask(spawn(store.run())));
         let dns_fallback = last_known.clone().and_then(|store| last_known::dns_fallback(&settings, store, access));
@@ -74,7 +74,7 @@ impl Agent {
         let api = Arc::new(role.start(agent, &settings, who, parts.notification_sender, &mut running));
         let (http, https) = (listener_addresses(&plain), listener_addresses(&secure));
         running.serve(plain.into_iter().chain(secure), &api);
-        running.spawn_configured_tasks(&settings, &api, &dns);
+        running.spawn_configured_tasks(&settings, &api);
         if let Some(fallback) = dns_fallback {
             running.spawn_until_stopped(save_dns_data(Arc::clone(&api), fallback));
         }
@@ -102,6 +102,7 @@ struct CommonDependencies {
     metrics: Arc<Metrics>,
     agent_tls: Arc<AgentTls>,
     access: Arc<AccessControl>,
+    shedding: LoadShedding,
 }
 
 impl CommonDependencies {
@@ -112,7 +113,8 @@ impl CommonDependencies {
             Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::route_metric_names()));
         let agent_tls = certificates::load_agent_tls(settings, env).await?;
         let access = load_access_control(settings, env).await;
-        Ok(CommonDependencies { audit, metrics, agent_tls, access })
+        let shedding = settings.config.limits.memory_bytes_max.map(LoadShedding::with_limit).unwrap_or_default();
+        Ok(CommonDependencies { audit, metrics, agent_tls, access, shedding })
     }
 }
 
@@ -130,7 +132,7 @@ struct Subsystems {
 impl Subsystems {
     fn into_api(self, settings: &Settings, env: Env, parts: &AgentDependencies) -> AgentApi {
         let Subsystems { shared, https_tls, views, last_known, local, gossip, control } = self;
-        let CommonDependencies { audit, metrics, agent_tls, access } = shared;
+        let CommonDependencies { audit, metrics, agent_tls, access, shedding } = shared;
         AgentApi {
             sessions: Sessions::new(env.clone(), &settings.identity.node_id),
             next_events: InFlightFetches::default(),
@@ -160,7 +162,7 @@ impl Subsystems {
             https_tls,
             access,
             shortages: Default::default(),
-            shedding: settings.config.limits.memory_bytes_max.map(LoadShedding::with_limit).unwrap_or_default(),
+            shedding,
         }
     }
 }
@@ -219,8 +221,9 @@ pub(super) fn assign_registration_token(access: &AccessControl, definitions: &mu
     }
 }
 
-fn create_views(settings: &Settings, env: &Env, metrics: &Arc<Metrics>) -> Arc<Views> {
-    Views::new(env.clone(), Arc::clone(metrics), &settings.identity.node_name, settings.config.resources.view_bytes_max)
+fn create_views(settings: &Settings, env: &Env, metrics: &Arc<Metrics>, shedding: &LoadShedding) -> Arc<Views> {
+    let bytes_max = settings.config.resources.view_bytes_max.min(shedding.responses.capacity().unwrap_or(usize::MAX));
+    Views::new(env.clone(), Arc::clone(metrics), &settings.identity.node_name, bytes_max, shedding.responses.clone())
 }
 
 async fn start_dns(

@@ -112,8 +112,8 @@ pub(super) async fn show_token_by_secret(api: &ServerApi, request: &Request) -> 
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
-        let mut tokens = Record::all(state, Collection::AclToken);
-        tokens.retain(|token| token.members.contains_key("Type") || is_management(token));
+        let is_legacy = |token: &Record| token.members.contains_key("Type") || is_management(token);
+        let mut tokens = Vec::from_iter(Record::iter(state, Collection::AclToken).filter(is_legacy));
         tokens.sort_by(|one, other| one.name.cmp(&other.name));
         Some(tokens.iter().map(legacy_token_json).collect())
     })

@@ -299,6 +299,20 @@ async fn serve_acl_read(
     }
 }
 
+/// Lists the records for which `view` returns a value. Only one record is decoded at a time.
+async fn serve_acl_list(
+    api: &ServerApi,
+    request: &Request,
+    collection: Collection,
+    view: &(dyn Fn(&State, &Record) -> Option<Value> + Send + Sync),
+) -> Result<Response, ApiError> {
+    require_acls_enabled(api)?;
+    let (options, topics) = (ReadOptions::parse(api, request)?, || COLLECTIONS.map(Topic::documents).to_vec());
+    let found = crate::read::wait_for_query_index(api, &options, topics, last_acl_change_index).await?;
+    let state = api.store.snapshot();
+    Ok(found.json_array(api, request, Record::iter(&state, collection).filter_map(|record| view(&state, &record))))
+}
+
 /// Returns a record's fields and indexes in Consul's format.
 fn record_json(record: &Record) -> Map<String, Value> {
     let mut view = record.members.clone();

@@ -33,10 +33,7 @@ pub(super) fn policy_json(record: &Record, with_rules: bool) -> Value {
 }
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
-        Some(Record::all(state, Collection::AclPolicy).iter().map(|policy| policy_json(policy, false)).collect())
-    })
-    .await
+    super::serve_acl_list(api, request, Collection::AclPolicy, &|_, policy| Some(policy_json(policy, false))).await
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {

@@ -30,10 +30,9 @@ pub(super) fn role_json(state: &State, record: &Record) -> Value {
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let policy = request.parameter("policy").unwrap_or_default();
-    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
-        let mut roles = Record::all(state, Collection::AclRole);
-        roles.retain(|role| policy.is_empty() || role.string_list_field("Policies").any(|id| id == policy));
-        Some(roles.iter().map(|role| role_json(state, role)).collect())
+    super::serve_acl_list(api, request, Collection::AclRole, &|state, role| {
+        let is_listed = policy.is_empty() || role.string_list_field("Policies").any(|id| id == policy);
+        is_listed.then(|| role_json(state, role))
     })
     .await
 }

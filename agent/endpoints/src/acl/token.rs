@@ -51,16 +51,13 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let wanted = |name: &str| request.parameter(name).unwrap_or_default();
     let (policy, role, method) = (wanted("policy"), wanted("role"), wanted("authmethod"));
     let service = wanted("servicename");
-    super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
-        let mut tokens = Record::all(state, Collection::AclToken);
-        tokens.retain(|token| {
-            token.is_unexpired(now_ms)
-                && (policy.is_empty() || token.string_list_field("Policies").any(|id| id == policy))
-                && (role.is_empty() || token.string_list_field("Roles").any(|id| id == role))
-                && (method.is_empty() || token.string_field("AuthMethod") == method)
-                && (service.is_empty() || has_service_identity(token, service))
-        });
-        Some(tokens.iter().map(|token| token_json(state, token, None)).collect())
+    super::serve_acl_list(api, request, Collection::AclToken, &|state, token| {
+        let is_listed = token.is_unexpired(now_ms)
+            && (policy.is_empty() || token.string_list_field("Policies").any(|id| id == policy))
+            && (role.is_empty() || token.string_list_field("Roles").any(|id| id == role))
+            && (method.is_empty() || token.string_field("AuthMethod") == method)
+            && (service.is_empty() || has_service_identity(token, service));
+        is_listed.then(|| token_json(state, token, None))
     })
     .await
 }

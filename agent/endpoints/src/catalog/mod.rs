@@ -16,9 +16,10 @@ use serde::Serialize;
 
 use self::list::{CatalogList, ListKind};
 use super::ServerApi;
-use super::read::{ReadOptions, ReadResult, check_namespace, read, read_list};
+use super::read::{ReadOptions, ReadResult, check_namespace, encode_list, read, read_list};
 use super::routes::{Route, ServingLocation, route};
 use super::view::{NodeView, ServiceView, ViewsById};
+use crate::shared_index::wait_for_mesh_instances;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/catalog/datacenters" => list_datacenters)
@@ -76,6 +77,10 @@ async fn answer_list(
     options: &ReadOptions,
     list: &CatalogList<'_>,
 ) -> Result<Response, ApiError> {
+    if let ListKind::MeshInstances(service) | ListKind::MeshHealth(service) = &list.subject {
+        let found = Box::pin(wait_for_mesh_instances(api, options, service)).await?;
+        return Ok(encode_list(api, request, list, found).await?.into_response_with_consistency());
+    }
     let topics = || api.store.read(|state| list.topics(state));
     Ok(read_list(api, request, options, topics, list).await?.into_response_with_consistency())
 }

@@ -1,11 +1,15 @@
 //! The list queries of `/v1/kv`: the entries or the key names under a prefix.
 
-use agent_core::state::tables::Index;
+use std::sync::Arc;
+
+use agent_core::state::tables::{Index, KvEntry};
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
-use agent_http::message::json;
+use agent_http::message::{Request, json};
 
+use super::large_list::is_large;
 use super::{RequestedKey, encode};
+use crate::AgentApi;
 use crate::lists::{Batches, ListQuery};
 
 /// A query for the entries or key names under a prefix, with the permissions of the request.
@@ -18,6 +22,22 @@ pub(super) struct KeyList<'a> {
 }
 
 impl KeyList<'_> {
+    /// Returns the readable entries, if there are too many to encode them whole.
+    pub fn entries_if_large(
+        &self,
+        api: &AgentApi,
+        request: &Request,
+        state: &State,
+    ) -> Option<QueryResult<Vec<Arc<KvEntry>>>> {
+        api.shedding.responses.capacity()?;
+        let QueryResult { index, value: prefix } = self.prefix(state);
+        let all = || state.kv.entries_with_prefix(prefix);
+        let readable = || all().filter(|entry| self.can_read(&entry.key));
+        // The first test is faster, and settles most requests.
+        let is_large = is_large(api, request, all()) && is_large(api, request, readable());
+        is_large.then(|| QueryResult { index, value: readable().cloned().collect() })
+    }
+
     fn can_read(&self, key: &str) -> bool {
         self.authorizer.allows(Access::Read, Resource::Key(key))
     }

@@ -99,7 +99,22 @@ impl<'a> Encoder<'a> {
         Encoder { authorizer, pretty, previous, large_lists, permit: None, work: 0 }
     }
 
-    pub async fn encode(mut self, query: &dyn ListQuery, state: &State) -> Result<EncodedList, ApiError> {
+    /// Waits until a large list may be encoded.
+    pub async fn wait_for_turn(&mut self) {
+        self.permit = self.large_lists.acquire().await.ok();
+    }
+
+    /// Whether the list is still small after more `work`, or is one of the few large lists that may be in progress.
+    fn may_continue(&mut self, work: usize) -> bool {
+        if self.work + work >= YIELD_INTERVAL_BYTES && self.permit.is_none() {
+            self.permit = self.large_lists.try_acquire().ok();
+            return self.permit.is_some();
+        }
+        true
+    }
+
+    /// Returns `None` if the list must [wait for its turn](Encoder::wait_for_turn). It holds no memory meanwhile.
+    pub async fn encode(&mut self, query: &dyn ListQuery, state: &State) -> Result<Option<EncodedList>, ApiError> {
         // The authorizer has a flag that it sets whenever it denies access. The loop below reads that flag to learn
         // whether ACLs hid any records. This request may have set the flag earlier, so clear it now and restore it
         // afterwards. Otherwise the list would be marked as filtered for all requests that share it.
@@ -112,7 +127,7 @@ impl<'a> Encoder<'a> {
             batches: 0,
             spans: BTreeMap::new(),
         };
-        let (mut runs, mut length) = (Vec::new(), 0);
+        let (mut runs, mut length, mut is_cut_short) = (Vec::new(), 0, false);
         for Batch { id, records, encode } in batches {
             list.is_filtered |= self.authorizer.take_access_denied_flag();
             let (run, is_filtered) =
@@ -123,14 +138,22 @@ impl<'a> Encoder<'a> {
             list.is_filtered |= is_filtered;
             list.batches += 1;
             runs.extend(Some(run).filter(|run| !run.is_empty()));
-            self.yield_if_due(records * FILTER_COST_BYTES_PER_RECORD / COPY_SPEEDUP_OVER_ENCODING).await;
+            let work = records * FILTER_COST_BYTES_PER_RECORD / COPY_SPEEDUP_OVER_ENCODING;
+            if !self.may_continue(work) {
+                is_cut_short = true;
+                break;
+            }
+            self.yield_if_due(work).await;
         }
         list.is_filtered |= self.authorizer.was_access_denied();
         if had_refused {
             self.authorizer.set_access_denied_flag();
         }
+        if is_cut_short || !self.may_continue(length / COPY_SPEEDUP_OVER_ENCODING) {
+            return Ok(None);
+        }
         list.body = self.concatenate_batches(brackets, runs, length).await?;
-        Ok(list)
+        Ok(Some(list))
     }
 
     fn find_previous_encoding(&self, id: Option<&BatchId>) -> Option<(Bytes, bool)> {
@@ -178,18 +201,12 @@ impl<'a> Encoder<'a> {
 
     /// Adds `work`, in bytes of JSON, to the work done so far. Yields to other tasks each time the total reaches
     /// `YIELD_INTERVAL_BYTES`.
-    ///
-    /// Only a few large lists may be encoded at once, so the first yield also waits for a permit from `large_lists`. A
-    /// small list finishes before its first yield, and never waits.
     async fn yield_if_due(&mut self, work: usize) {
         self.work += work;
         if self.work < YIELD_INTERVAL_BYTES {
             return;
         }
         self.work = 0;
-        if self.permit.is_none() {
-            self.permit = self.large_lists.acquire().await.ok();
-        }
         tokio::task::yield_now().await;
     }
 }

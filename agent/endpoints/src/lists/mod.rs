@@ -14,6 +14,7 @@ mod encoder;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use agent_cluster::load_shedding::ResponseBudget;
 use agent_core::state::tables::Index;
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::Authorizer;
@@ -78,6 +79,14 @@ impl ListCache {
         ListCache { bytes_max, entries: Mutex::default(), large_lists, blocking_thread }
     }
 
+    /// Adapts the cache to a memory limit. Large lists are then encoded one at a time, because they are charged only
+    /// once they are complete.
+    #[must_use]
+    pub fn within(self, budget: &ResponseBudget) -> Self {
+        let Some(capacity) = budget.capacity() else { return self };
+        ListCache { bytes_max: self.bytes_max.min(capacity / 2), large_lists: Semaphore::new(1), ..self }
+    }
+
     /// Returns the encoded list for a request, from the cache if possible.
     ///
     /// `wanted` is the query's current index. The returned list has that index or a later one.
@@ -112,9 +121,13 @@ impl ListCache {
             return Ok(list.to_query_result(authorizer));
         }
         let encode = async |previous: Option<Arc<EncodedList>>| {
-            let state = latest();
-            let encoder = Encoder::new(authorizer, pretty, previous.as_deref(), &self.large_lists);
-            encoder.encode(query, &state).await
+            let mut encoder = Encoder::new(authorizer, pretty, previous.as_deref(), &self.large_lists);
+            loop {
+                if let Some(list) = encoder.encode(query, &latest()).await? {
+                    return Ok::<_, ApiError>(list);
+                }
+                encoder.wait_for_turn().await;
+            }
         };
         // Boxed, so that the futures of blocking queries reserve no space for the encoding.
         let list = Box::pin(async {

@@ -2,8 +2,6 @@
 
 use agent_compat::duration;
 use agent_core::mesh::chain::{Chain, ChainRequest};
-use agent_core::state::tables::Collection;
-use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::decode::{field_of, parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
@@ -11,8 +9,9 @@ use serde_json::{Value, json};
 
 use super::require;
 use crate::ServerApi;
-use crate::read::{ReadOptions, ReadResult, check_namespace, read};
+use crate::read::{ReadOptions, ReadResult, check_namespace};
 use crate::routes::{Route, route};
+use crate::shared_index::wait_for_new_entries;
 
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/discovery-chain/" => show), route!(POST "/v1/discovery-chain/" => show)];
@@ -59,7 +58,7 @@ pub(super) async fn read_chain(
     let here = api.identity.datacenter.as_str();
     let datacenter = if question.datacenter.is_empty() { here } else { question.datacenter };
     let question = ChainRequest { datacenter, here, trust_domain: &trust_domain, ..question };
-    let topics = || vec![Topic::documents(Collection::ConfigEntry)];
-    let found = read(api, options, topics, |state| state.discovery_chain(&question)).await?;
+    let found = wait_for_new_entries(api, options, |state| state.discovery_chain(&question).value).await?;
+    let found = found.with_result(api.store.read(|state| state.discovery_chain(&question)));
     found.try_map(|chain| chain.map_err(ApiError::internal))
 }

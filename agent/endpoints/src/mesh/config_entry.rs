@@ -1,11 +1,13 @@
 //! `/v1/config`: config entries.
 
+use std::sync::Arc;
+
 use agent_cluster::ServerError;
 use agent_cluster::mesh::config_entry;
 use agent_core::filter::{Filter, JsonRow, RecordKind};
 use agent_core::mesh::entry::{Entry, field_order};
 use agent_core::mesh::{Kind, check_entry, report};
-use agent_core::state::tables::Collection;
+use agent_core::state::tables::{Collection, Document};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
@@ -86,21 +88,26 @@ async fn read_all(
     api: &ServerApi,
     options: &ReadOptions,
     kind: Option<Kind>,
-) -> Result<ReadResult<Vec<Entry>>, ApiError> {
+) -> Result<ReadResult<Vec<Arc<Document>>>, ApiError> {
     let topics = || vec![Topic::documents(Collection::ConfigEntry)];
     let query = |state: &State| QueryResult {
         index: state.last_document_change_index(Collection::ConfigEntry).max(1),
-        value: Entry::list(state, kind),
+        value: Entry::documents(state, kind).cloned().collect(),
     };
     read(api, options, topics, query).await
+}
+
+fn readable_entries(request: &Request, documents: &[Arc<Document>]) -> impl Iterator<Item = Entry> + Send {
+    let entries = documents.iter().filter_map(|document| Entry::from_document(document));
+    entries.filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name))
 }
 
 /// Lists the config entries that have warnings and that the token may read.
 async fn list_entries_with_warnings(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let found = read_all(api, &ReadOptions::parse(api, request)?, None).await?;
     let mut views = Vec::new();
-    for entry in found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name)) {
-        let warnings = config_entry::entry_warnings(api.server(), entry);
+    for entry in readable_entries(request, &found.value) {
+        let warnings = config_entry::entry_warnings(api.server(), &entry);
         if !warnings.is_empty() {
             views.push(json!({"Kind": entry.kind, "Name": entry.name, "Warnings": warnings}));
         }
@@ -120,10 +127,9 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let Some(kind) = kind.filter(|_| !name.is_empty()) else {
         let filter = parse_list_filter(request, kind)?;
         let found = read_all(api, &options, kind).await?;
-        let seen = found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name));
-        let views = seen.map(|entry| entry_view(&request.authorizer, entry));
-        let views: Vec<_> = views.filter(|view| filter.matches(&JsonRow(view))).collect();
-        return Ok(found.json(api, request, &views));
+        let seen = readable_entries(request, &found.value);
+        let views = seen.map(|entry| entry_view(&request.authorizer, &entry));
+        return Ok(found.json_array(api, request, views.filter(|view| filter.matches(&JsonRow(view)))));
     };
     let found = read_entry(api, &request.authorizer, &options, kind, name).await?;
     Ok(match &found.value {

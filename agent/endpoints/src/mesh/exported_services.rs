@@ -77,6 +77,9 @@ async fn response_for_unknown_peer(
     Ok((!found.value).then(|| crate::catalog::catalog_response(api, request, &found, &empty)))
 }
 
+/// The size limit for the list of a peer's services, in bytes.
+const PEER_SERVICES_BYTES_MAX: usize = 1 << 20;
+
 /// Forwards a query to a peer. The token needs read access to the local service of the same name.
 ///
 /// # Errors
@@ -104,7 +107,8 @@ pub async fn forward_to_peer(
     resolve_token_on_server(api, request, route).await?;
     authorize(request)?;
     if route.pattern == "/v1/catalog/services" && response.status.is_success() {
-        let mut services: Map<String, Value> = serde_json::from_slice(response.body_bytes())
+        let body = api.shedding.responses.collect(response.body, PEER_SERVICES_BYTES_MAX).await?;
+        let mut services: Map<String, Value> = serde_json::from_slice(&body)
             .map_err(|error| ApiError::internal(format!("could not decode the services of peer {peer:?}: {error}")))?;
         services.retain(|name, _| request.authorizer.allows(Access::Read, Resource::Service(name)));
         response.body = Content::Whole(Response::json_body(request, api.limits.pretty, &services).into());

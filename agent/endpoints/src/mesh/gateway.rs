@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 
 use crate::ServerApi;
 use crate::catalog::{add_cache_miss_headers, catalog_response, listing, required_name_from_path};
-use crate::read::{ReadOptions, read};
+use crate::read::ReadOptions;
 use crate::routes::{Route, ServingLocation, route};
+use crate::shared_index::{service_versions, wait_for_new_inputs};
 use crate::view::HealthView;
 
 pub(super) const ROUTES: &[Route] = &[
@@ -33,7 +34,9 @@ async fn list_gateway_services(api: &ServerApi, request: &Request) -> Result<Res
         let value: Vec<(Kind, GatewayLink)> = Kind::GATEWAYS.into_iter().flat_map(of_kind).collect();
         QueryResult { index: state.gateway_links_index(), value }
     };
-    let found = read(api, &options, Topic::for_gateway_links, query).await?;
+    let (topics, inputs) = (|_: &State| Topic::for_gateway_links(), |state: &State| query(state).value);
+    let found = wait_for_new_inputs(api, &options, topics, State::gateway_links_index, inputs).await?;
+    let found = found.with_result(api.store.read(query));
     let visible = found.value.iter().filter(|(_, link)| may_read(request, link));
     let views: Vec<Value> = visible.map(|(kind, link)| gateway_service_view(name, *kind, link)).collect();
     // Consul responds with null instead of an empty list.
@@ -71,12 +74,14 @@ async fn list_ingress_gateways(api: &ServerApi, request: &Request) -> Result<Res
     let options = ReadOptions::parse(api, request)?;
     let service = required_name_from_path(request, "service name")?;
     let listing = listing::parse(api, request, &options, RecordKind::Health).await?;
-    let topics = || api.store.read(|state| state.ingress_topics_and_index(service).0);
+    let topics = |state: &State| state.ingress_topics_and_index(service).0;
+    let index = |state: &State| state.ingress_topics_and_index(service).1;
+    let inputs = |state: &State| service_versions(state, state.gateways_of(Kind::IngressGateway, service));
     let query = |state: &State| QueryResult {
-        index: state.ingress_topics_and_index(service).1,
+        index: index(state),
         value: listing.ingress_gateways_with_health(state, service),
     };
-    let found = read(api, &options, topics, query).await?;
+    let found = wait_for_new_inputs(api, &options, topics, index, inputs).await?.with_result(api.store.read(query));
     let views: Vec<_> = found.value.iter().map(|one| HealthView::new(one, &listing.datacenter)).collect();
     Ok(add_cache_miss_headers(request, catalog_response(api, request, &found, &views)))
 }
@@ -89,8 +94,11 @@ async fn show_gateway_config(api: &ServerApi, request: &Request) -> Result<Respo
         return Err(ApiError::bad_request("the path must end with the kind and the name of a gateway"));
     };
     request.require(Access::Write, Resource::Service(name))?;
-    let topics = || api.store.read(|state| state.gateway_topics(kind, name));
-    let mut found = read(api, &options, topics, |state| state.gateway_snapshot(kind, name)).await?;
+    let topics = |state: &State| state.gateway_topics(kind, name);
+    let index = |state: &State| state.gateway_index(kind, name);
+    let found =
+        wait_for_new_inputs(api, &options, topics, index, |state| state.gateway_snapshot(kind, name).value).await?;
+    let mut found = found.with_result(api.store.read(|state| state.gateway_snapshot(kind, name)));
     // A terminating gateway requires write access to each service, because the gateway needs the service's leaf
     // certificate. A wildcard in the gateway's configuration covers only the services to which the token has the
     // required access.

@@ -3,14 +3,16 @@
 use agent_core::mesh::Kind;
 use agent_core::mesh::authorization::ConnectionPolicy;
 use agent_core::mesh::inbound::InboundPolicy;
+use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
 use super::require;
 use super::settings::connection_policy_for_request;
 use crate::ServerApi;
-use crate::read::{ReadOptions, ReadResult, wait_for_query_index};
+use crate::read::{ReadOptions, ReadResult};
 use crate::routes::{Route, ServingLocation, route};
+use crate::shared_index::wait_for_new_inputs;
 
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/internal/connect/policy/" => show).with_serving_location(ServingLocation::Ours)];
@@ -34,6 +36,11 @@ pub(super) async fn read_inbound_policy(
     if !super::may_read(token, Kind::ServiceIntentions, service) {
         return Err(ApiError::denied());
     }
-    let found = wait_for_query_index(api, options, InboundPolicy::topics, InboundPolicy::last_change_index).await?;
-    Ok(found.map(|_| InboundPolicy::from_state(&api.store.snapshot(), &settings, service)))
+    let (index, policy) =
+        (InboundPolicy::last_change_index, |state: &State| InboundPolicy::from_state(state, &settings, service));
+    // At a hub, building a policy reads every site's record, so it must not be built for each change.
+    let inputs =
+        |state: &State| if state.site_documents().next().is_some() { Err(index(state)) } else { Ok(policy(state)) };
+    let found = wait_for_new_inputs(api, options, |_| InboundPolicy::topics(), index, inputs).await?;
+    Ok(found.with_result(api.store.read(|state| QueryResult { index: index(state), value: policy(state) })))
 }

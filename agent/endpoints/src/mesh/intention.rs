@@ -23,6 +23,7 @@ use crate::ServerApi;
 use crate::imported_id::imported_or_generated_id;
 use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
 use crate::routes::{Route, ServingLocation, route};
+use crate::shared_index::wait_for_new_entries;
 use crate::view::format_consul_time;
 
 pub(super) const ROUTES: &[Route] = &[
@@ -104,8 +105,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     };
     let found = read(api, &options, intention_topics, ask).await?;
     let seen = found.value.iter().filter(|one| may_read_intention(request, one) && filter.matches(*one));
-    let views: Vec<Value> = seen.map(intention_view).collect();
-    Ok(found.json(api, request, &views))
+    Ok(found.json_array(api, request, seen.map(intention_view)))
 }
 
 /// Decodes the intention in the request body.
@@ -315,7 +315,16 @@ async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<
         let value: Map<String, Value> = names.iter().map(of).collect();
         QueryResult { index: state.last_document_change_index(Collection::ConfigEntry).max(1), value }
     };
-    let found = read(api, &options, intention_topics, ask).await?;
+    let inputs = |state: &State| {
+        let of = |(_, service): &(&str, NamespacedName)| {
+            // Older proxies watch this route to learn of restrictions in the defaults too.
+            let defaults = [Entry::id(Kind::ServiceDefaults, &service.name), Entry::id(Kind::ProxyDefaults, "global")];
+            let defaults = defaults.map(|id| state.document(Collection::ConfigEntry, &id).value);
+            (Intention::documents_matching_service(state, service, by_source), defaults)
+        };
+        Vec::from_iter(names.iter().map(of))
+    };
+    let found = wait_for_new_entries(api, &options, inputs).await?.with_result(api.store.read(ask));
     Ok(found.json(api, request, &found.value))
 }
 

@@ -22,10 +22,8 @@ pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/internal/config/records" =
 /// could lack deny rules.
 async fn list_config_entry_changes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let response = changes_since(api, request, CONFIG_ENTRY_COLLECTIONS).await?;
-    let reads_all = || {
-        let entries = api.store.read(|state| Entry::list(state, None));
-        entries.iter().all(|entry| may_read(&request.authorizer, entry.kind, &entry.name))
-    };
+    let reads_all =
+        || Entry::iter(&api.store.snapshot(), None).all(|entry| may_read(&request.authorizer, entry.kind, &entry.name));
     // Accept a token with `acl = "write"`, such as the replication token, because it can grant itself any permission.
     if request.authorizer.allows(Access::Write, Resource::Acl) || reads_all() {
         Ok(response)

@@ -5,6 +5,7 @@ mod body;
 use agent_compat::go::{StrconvError, strconv_error, uuid_error};
 use agent_core::query::{Query, QueryDnsSettings, REDACTED_TOKEN};
 use agent_core::split_mix::shuffle;
+use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{Command, QueryResult, Reply, State};
 use agent_core::watch::Topic;
@@ -37,7 +38,7 @@ pub(super) const ROUTES: &[Route] = &[
 #[serde(rename_all = "PascalCase")]
 struct QueryResultView<'a> {
     service: &'a str,
-    nodes: Vec<Value>,
+    nodes: InstanceViews<'a>,
     #[serde(rename = "DNS")]
     dns: &'a QueryDnsSettings,
     datacenter: &'a str,
@@ -47,6 +48,22 @@ struct QueryResultView<'a> {
     last_contact: u64,
     known_leader: bool,
     consistency_level: &'static str,
+}
+
+/// The instances of a result. Each local one becomes JSON only while it is written.
+struct InstanceViews<'a> {
+    local: &'a [HealthInstance],
+    datacenter: &'a str,
+    remote: Vec<Value>,
+    limit: usize,
+}
+
+impl Serialize for InstanceViews<'_> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let local = self.local.iter().map(|one| json!(HealthView::new(one, self.datacenter)));
+        let limit = if self.limit > 0 { self.limit } else { usize::MAX };
+        serializer.collect_seq(local.chain(self.remote.iter().cloned()).take(limit))
+    }
 }
 
 fn not_found() -> ApiError {
@@ -211,10 +228,9 @@ async fn execute_with_failover(api: &ServerApi, request: &Request, asked: &str) 
     }
     query.service.connect |= request.is_parameter_enabled("connect");
     let limit = parse_limit(request)?;
-    let found = execute_locally(api, request, &query).await?;
-    let mut found: Vec<Value> = serde_json::from_slice(&found).map_err(ApiError::internal)?;
+    let (local, mut found) = (execute_locally(api, request, &query).await?, Vec::new());
     let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
-    if found.is_empty() && query.has_failover_targets() {
+    if local.is_empty() && query.has_failover_targets() {
         let elsewhere =
             api.wan.execute_failover(&query, request.authorizer.token()).await.map_err(ApiError::internal)?;
         (found, failovers) = (elsewhere.instances, elsewhere.failovers);
@@ -223,12 +239,9 @@ async fn execute_with_failover(api: &ServerApi, request: &Request, asked: &str) 
             found.iter_mut().for_each(substitute_wan_addresses);
         }
     }
-    if limit > 0 {
-        found.truncate(limit);
-    }
     let view = QueryResultView {
         service: &query.service.service,
-        nodes: found,
+        nodes: InstanceViews { local: &local, datacenter: &api.identity.datacenter, remote: found, limit },
         dns: &query.dns,
         datacenter: &datacenter,
         failovers,
@@ -240,8 +253,8 @@ async fn execute_with_failover(api: &ServerApi, request: &Request, asked: &str) 
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// Executes a query in this datacenter, and returns the instances as JSON.
-async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u8>, ApiError> {
+/// Executes a query in this datacenter.
+async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<HealthInstance>, ApiError> {
     let mut instances = api.store.read(|state| query.instances(state));
     // Ignore the query's own token if the request came over a site connection, because that token must not give the
     // request additional permissions.
@@ -261,12 +274,13 @@ async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> R
     shuffle(&mut instances, api.env.random.u64());
     let near = listing::parse_near(api, request, &query.service.near).await?;
     near.sort_nearest_first(&mut instances, |one| &one.node.name);
-    let views: Vec<_> = instances.iter().map(|one| HealthView::new(one, &api.identity.datacenter)).collect();
-    Ok(Response::json_body(request, false, &views))
+    Ok(instances)
 }
 
 /// Executes a query on behalf of another datacenter.
 async fn execute_for_remote_datacenter(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let query = query_from_body(request)?;
-    Ok(Response::from_encoded_json(execute_locally(api, request, &query).await?))
+    let instances = execute_locally(api, request, &query).await?;
+    let views: Vec<_> = instances.iter().map(|one| HealthView::new(one, &api.identity.datacenter)).collect();
+    Ok(Response::json(request, false, &views))
 }

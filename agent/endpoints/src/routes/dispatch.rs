@@ -194,7 +194,8 @@ async fn postprocess_response(
             if api.limits.wan_addresses
                 && (remote_datacenter(api, request).is_some() || named_peer(request).is_some()) =>
         {
-            Box::pin(wan_addresses::translate_response(request, api.limits.pretty, response)).await
+            Box::pin(wan_addresses::translate_response(request, api.limits.pretty, response, &api.shedding.responses))
+                .await
         }
         other => other,
     }

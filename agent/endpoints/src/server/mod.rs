@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_cluster::load_shedding::BODY_TIMEOUT;
+use agent_cluster::load_shedding::{BODY_TIMEOUT, CLIENT_PATIENCE, Charge, EvictableStream};
 use agent_compat::go::unescape_path;
 use agent_http::ResponseFuture;
-use agent_http::message::request::UpgradeHandler;
+use agent_http::message::request::{Delivery, UpgradeHandler};
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::accept;
@@ -34,6 +35,7 @@ use tokio::time::timeout;
 
 use self::outgoing::{Compressor, ContentCoding};
 use super::audit::AuditedRequest;
+use super::response_memory::{ResponseAdmission, buffer_query_result};
 use super::routes::{BodyLimit, DEFAULT_BODY_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
 use super::snapshot::BUFFERED_ARCHIVE_BYTES_MAX;
 use super::ui::scope::restrict_ui_session_invitations;
@@ -45,6 +47,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of rejected connections that may linger at the same time. A lingering close lets the client read
 /// the error.
 const LINGERING_CONNECTIONS_MAX: usize = 256;
+
+/// The unsent data that the kernel buffers for a client, under a memory limit. By default it takes megabytes, and hides
+/// for minutes that a slow client is still reading.
+const UNSENT_BYTES_MAX: u32 = 32 << 10;
 
 /// Consul's message for a client address with too many connections.
 const TOO_MANY_CONNECTIONS_MESSAGE: &str =
@@ -58,6 +64,11 @@ pub fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: BoxFuture<'static
 }
 
 async fn accept_until_stopped(listener: Box<dyn Listener>, api: Arc<Api>, stop: BoxFuture<'static, ()>) {
+    if api.shedding.responses.capacity().is_some()
+        && let Err(error) = listener.limit_unsent_bytes(UNSENT_BYTES_MAX)
+    {
+        tracing::warn!(%error, "could not limit the send buffers of HTTP connections");
+    }
     let peers = ConnectionCounts::default();
     let compressor = Arc::new(Compressor::new());
     let turned_away = Arc::new(Semaphore::new(LINGERING_CONNECTIONS_MAX));
@@ -74,12 +85,18 @@ async fn accept_until_stopped(listener: Box<dyn Listener>, api: Arc<Api>, stop: 
 }
 
 async fn serve_connection(
-    stream: Box<dyn Stream>,
+    mut stream: Box<dyn Stream>,
     peer: Option<SocketAddr>,
     api: Arc<Api>,
     compressor: Arc<Compressor>,
     place: Option<ConnectionSlot>,
 ) {
+    let mut exemption = None;
+    if api.shedding.responses.capacity().is_some() {
+        let evictable = EvictableStream::new(stream, api.shedding.responses.clone(), CLIENT_PATIENCE);
+        exemption = Some(evictable.exemption());
+        stream = Box::new(evictable);
+    }
     let upgrades: Mutex<Option<mpsc::Receiver<UpgradeHandler>>> = Mutex::new(None);
     let service = |message: hyper::Request<Incoming>| -> ResponseFuture<'_> {
         let api = &api;
@@ -88,6 +105,7 @@ async fn serve_connection(
         let audited = AuditedRequest::from_client(api, &head, peer);
         let request = origin::reject_cross_origin_write(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
+            request.delivery = Delivery::Streamed;
             request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
             health_check_requests::restrict_health_check_request(&mut request, &head.headers)?;
@@ -107,6 +125,9 @@ async fn serve_connection(
     let (stream, ended) = agent_http::serve(stream, api.limits.buffer_bytes_max, &service).await;
     if let Err(error) = ended {
         tracing::debug!(error = %error, "HTTP connection ended with an error");
+    }
+    if let Some(exemption) = exemption {
+        exemption.store(true, Ordering::Relaxed);
     }
     let upgraded = upgrades.lock().take().and_then(|mut rx| rx.try_recv().ok());
     match upgraded {
@@ -141,6 +162,7 @@ async fn answer_request(
     compressor: &Compressor,
     coding: ContentCoding,
 ) -> hyper::Response<Content> {
+    let mut charge = Charge::default();
     let mut response = match request {
         Ok(mut request) => match api.shedding.admit(&request) {
             Ok(()) => match read_body(api, &mut request, body)
@@ -149,7 +171,7 @@ async fn answer_request(
             {
                 Ok(_room) => match request.follows.take() {
                     Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), &request, &last)).await,
-                    None => respond_with_load_shedding(api, &mut request).await,
+                    None => respond_with_load_shedding(api, &mut request, &mut charge).await,
                 },
                 Err(error) => error.response_with_connection_close(),
             },
@@ -158,7 +180,11 @@ async fn answer_request(
         Err(error) if body.is_end_stream() => error.response(),
         Err(error) => error.response_with_connection_close(),
     };
-    compressor.prepare_for_sending(&mut response, coding).await;
+    if compressor.compress_response(&mut response, coding).await {
+        charge = api.shedding.responses.charge(&mut response.body);
+    }
+    charge.attach_to(&mut response.body);
+    outgoing::slice_large_body(&mut response);
     let Response { status, headers, body } = response;
     let mut message = hyper::Response::new(body);
     *message.status_mut() = status;
@@ -166,12 +192,25 @@ async fn answer_request(
     message
 }
 
-/// Serves a request. A blocking query is shed if memory runs low.
-pub(super) async fn respond_with_load_shedding(api: &Api, request: &mut Request) -> Response {
-    match api.shedding.is_sheddable(request) {
-        // Boxed, so that the futures of the many non-blocking requests stay small.
-        true => Box::pin(async { api.shedding.run_sheddable(pin!(respond(api, request))).await }).await,
-        false => respond(api, request).await,
+/// Serves a request, and sets `charge` to the memory of its response. A blocking query is shed if memory runs low.
+pub(super) async fn respond_with_load_shedding(api: &Api, request: &mut Request, charge: &mut Charge) -> Response {
+    let (budget, mut admission) = (&api.shedding.responses, ResponseAdmission::default());
+    loop {
+        let mut response = match api.shedding.is_sheddable(request) {
+            // Boxed, so that the futures of the many non-blocking requests stay small.
+            true => Box::pin(async { api.shedding.run_sheddable(pin!(respond(api, request))).await }).await,
+            false => respond(api, request).await,
+        };
+        if request.delivery == Delivery::Whole {
+            response = Box::pin(buffer_query_result(budget, response)).await;
+        }
+        if let Some((response, admitted)) = admission.admit(budget, request, response) {
+            *charge = admitted;
+            return response;
+        }
+        if let Err(error) = admission.wait_for_memory(budget, request).await {
+            return error.response();
+        }
     }
 }
 

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::stream;
-use hyper::StatusCode;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, VARY};
 use hyper::http::request::Parts;
+use hyper::{StatusCode, Version};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::yield_now;
@@ -23,6 +23,9 @@ const COMPRESSION_THRESHOLD_BYTES: usize = 8 << 10;
 
 /// The number of input bytes to compress between two yields to the runtime.
 const COMPRESSION_SLICE_BYTES: usize = 64 << 10;
+
+/// The memory of a gzip encoder, in bytes.
+const ENCODER_BYTES: usize = 352 << 10;
 
 /// The number of bytes to write between two yields to the runtime.
 const WRITE_SLICE_BYTES: usize = 512 << 10;
@@ -46,6 +49,8 @@ pub(super) enum ContentCoding {
     Identity,
     /// The client accepts gzip.
     Gzip,
+    /// The client accepts gzip, but uses HTTP/1.0. Without a length, it would take a truncated body for complete.
+    GzipUnlessStreamed,
 }
 
 impl ContentCoding {
@@ -61,6 +66,7 @@ impl ContentCoding {
             values.flat_map(|value| value.split(',')).find_map(|entry| parse_coding_weight(name, entry))
         };
         match weight("gzip").or_else(|| weight("*")) {
+            Some(weight) if weight > 0.0 && head.version < Version::HTTP_11 => ContentCoding::GzipUnlessStreamed,
             Some(weight) if weight > 0.0 => ContentCoding::Gzip,
             _ => ContentCoding::Identity,
         }
@@ -89,27 +95,24 @@ impl Compressor {
         Compressor { running: Semaphore::new(CONCURRENT_COMPRESSIONS_MAX), cache: Mutex::default() }
     }
 
-    /// Compresses a response if `coding` allows it, and turns a large body into a stream of slices. Streams and small
-    /// responses are unchanged.
-    pub(super) async fn prepare_for_sending(&self, response: &mut Response, coding: ContentCoding) {
-        if response.body_bytes().len() < COMPRESSION_THRESHOLD_BYTES {
-            return;
+    /// Compresses a response if `coding` allows it, and returns whether it did. Small responses and streams of unknown
+    /// length are unchanged.
+    pub(super) async fn compress_response(&self, response: &mut Response, coding: ContentCoding) -> bool {
+        let length = response.body.length().unwrap_or(0);
+        if length < COMPRESSION_THRESHOLD_BYTES || coding == ContentCoding::Fixed || !is_compressible(response) {
+            return false;
         }
-        let is_negotiated = coding != ContentCoding::Fixed && is_compressible(response);
-        let Response { headers, body: Content::Whole(body), .. } = response else { return };
-        if is_negotiated {
-            headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
-        }
-        if is_negotiated && coding == ContentCoding::Gzip {
+        response.headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
+        match &mut response.body {
+            _ if coding == ContentCoding::Identity => return false,
+            Content::Stream(_) if coding == ContentCoding::GzipUnlessStreamed => return false,
             // Boxed, so that the futures of other requests reserve no space for the compression.
-            *body = Box::pin(self.compress(body)).await;
-            headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-            headers.remove(CONTENT_LENGTH);
+            Content::Whole(body) => *body = Box::pin(self.compress(body)).await,
+            Content::Stream(chunks) => *chunks = gzip_chunks(std::mem::take(chunks), length),
         }
-        if body.len() > WRITE_SLICE_BYTES {
-            headers.insert(CONTENT_LENGTH, body.len().into());
-            response.body = Content::Stream(stream_in_slices(std::mem::take(body)));
-        }
+        response.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        response.headers.remove(CONTENT_LENGTH);
+        true
     }
 
     async fn compress(&self, body: &Bytes) -> Bytes {
@@ -168,6 +171,30 @@ fn is_same_buffer(a: &Bytes, b: &Bytes) -> bool {
     std::ptr::eq::<[u8]>(&**a, &**b)
 }
 
+/// Compresses a stream of `remaining` bytes. Each chunk is flushed, because the next may be slow to arrive.
+fn gzip_chunks(chunks: Chunks, mut remaining: usize) -> Chunks {
+    let (mut encoder, buffer_bytes) = (GzEncoder::new(Vec::new(), Compression::fast()), chunks.buffer_bytes);
+    let compressed = chunks.map(move |chunk| {
+        if remaining > 0 {
+            remaining = remaining.saturating_sub(chunk.len());
+            encoder.write_all(&chunk).expect("writing to a Vec cannot fail");
+            if remaining > 0 { encoder.flush() } else { encoder.try_finish() }.expect("writing to a Vec cannot fail");
+        }
+        std::mem::take(encoder.get_mut()).into()
+    });
+    compressed.with_sizes(None, buffer_bytes + ENCODER_BYTES)
+}
+
+/// Turns a large body into a stream of slices.
+pub(super) fn slice_large_body(response: &mut Response) {
+    if let Content::Whole(body) = &mut response.body
+        && body.len() > WRITE_SLICE_BYTES
+    {
+        response.headers.insert(CONTENT_LENGTH, body.len().into());
+        response.body = Content::Stream(stream_in_slices(std::mem::take(body)));
+    }
+}
+
 /// Splits a body into slices, and yields to the runtime between them. A fast client never fills the socket's buffer, so
 /// the write would otherwise never yield.
 fn stream_in_slices(body: Bytes) -> Chunks {
@@ -201,8 +228,29 @@ mod tests {
     }
 
     async fn prepare_response(compressor: &Compressor, mut response: Response, coding: ContentCoding) -> Response {
-        compressor.prepare_for_sending(&mut response, coding).await;
+        compressor.compress_response(&mut response, coding).await;
+        slice_large_body(&mut response);
         response
+    }
+
+    #[tokio::test]
+    async fn a_stream_of_known_length_is_compressed() {
+        let (json, mut decoded) = (json_of_size(1_200_000), Vec::new());
+        let body = Content::Stream(stream_in_slices(json.clone()).with_sizes(Some(json.len()), 0));
+        let response = Response { body, ..Response::from_encoded_json("") };
+        let response = prepare_response(&Compressor::new(), response, ContentCoding::Gzip).await;
+        let compressed = response.body.collect_limited(json.len()).await.unwrap();
+        GzDecoder::new(&compressed[..]).read_to_end(&mut decoded).unwrap();
+        assert!(decoded == json);
+    }
+
+    #[tokio::test]
+    async fn a_stream_keeps_its_length_for_http_1_0() {
+        let request = hyper::Request::get("/v1/kv/").version(Version::HTTP_10).header(ACCEPT_ENCODING, "gzip");
+        let coding = ContentCoding::for_request(&request.body(()).unwrap().into_parts().0, "192.0.2.1:1".parse().ok());
+        let body = Content::Stream(Chunks::from_whole(json_of_size(100_000)));
+        let (length, response) = (body.length(), Response { body, ..Response::from_encoded_json("") });
+        assert_eq!(prepare_response(&Compressor::new(), response, coding).await.body.length(), length);
     }
 
     #[test]

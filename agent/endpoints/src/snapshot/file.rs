@@ -12,7 +12,7 @@ use super::run_blocking;
 use crate::AgentApi;
 
 /// The size in bytes above which a buffered archive moves from memory to a temporary file.
-const IN_MEMORY_SPOOL_BYTES_MAX: usize = 1 << 20;
+pub(super) const IN_MEMORY_SPOOL_BYTES_MAX: usize = 1 << 20;
 
 /// The size of each write to an archive's temporary file, in bytes.
 pub(super) const SPOOL_WRITE_BYTES: usize = 256 << 10;

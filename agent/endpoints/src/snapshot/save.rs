@@ -20,20 +20,24 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::file::{ArchiveSpool, RESPONSE_FRAME_BYTES, SPOOL_WRITE_BYTES};
+use super::file::{ArchiveSpool, IN_MEMORY_SPOOL_BYTES_MAX, RESPONSE_FRAME_BYTES, SPOOL_WRITE_BYTES};
 use super::run_blocking;
 use crate::read::{ReadOptions, read};
 use crate::routes::remote_datacenter;
-use crate::{AgentApi, ServerApi};
+use crate::{AgentApi, ServerApi, response_memory};
 
 /// How long either end of a stream waits for the other.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The most memory that a spool holds, in bytes.
+const SPOOL_MEMORY_BYTES: usize = IN_MEMORY_SPOOL_BYTES_MAX + 2 * SPOOL_WRITE_BYTES;
 
 /// Limits the number of archives that this process streams at once. Further requests wait.
 static WRITER_THREADS: Semaphore = Semaphore::const_new(4);
 
 pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions { index: 0, ..ReadOptions::parse(api, request)? };
+    let _charge = response_memory::reserve(&api.shedding.responses, request, SPOOL_MEMORY_BYTES).await?;
     let found = read(api, &options, Vec::new, |state| QueryResult { index: state.index, value: state.clone() }).await?;
     let (state, term, now_ms) = (found.value.clone(), api.consensus.stats().term, api.env.clock.wall_ms());
     let pack = move |out: &mut dyn Write| archive::pack(&state, term, now_ms, out);
@@ -67,6 +71,7 @@ pub async fn verify_relayed_archive(
     if !is_relayed || request.method != Method::GET || response.status != StatusCode::OK {
         return Ok(response);
     }
+    let _charge = api.shedding.responses.reserve_for_incoming(Some(SPOOL_MEMORY_BYTES)).await?;
     let mut spool = ArchiveSpool::new(api);
     match &mut response.body {
         Content::Whole(bytes) => spool = spool.append(bytes).await?,
@@ -97,7 +102,7 @@ async fn attach_spooled_body(mut response: Response, spool: ArchiveSpool) -> Res
         let read = read.inspect_err(|error| tracing::warn!(%error, "could not send the snapshot"));
         read.ok().filter(|(batch, _)| !batch.is_empty())
     });
-    Ok(Response { body: Content::Stream(Chunks::new(batches)), ..response })
+    Ok(Response { body: Content::Stream(Chunks::new(batches).with_sizes(None, SPOOL_MEMORY_BYTES)), ..response })
 }
 
 /// The number of bytes that `write` produces.

@@ -8,11 +8,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{Shared, WeakShared};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
+
+use super::event::EncodedEvent;
 
 /// An event to send to streams.
 #[derive(Clone, Debug)]
@@ -20,7 +21,7 @@ pub struct StreamEvent {
     /// The stream's position after this event: the index on which the next query blocks.
     pub place: u64,
     /// The encoded event.
-    pub event: Bytes,
+    pub event: EncodedEvent,
     /// Whether the stream continues.
     pub goes_on: bool,
 }
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     fn event_at(place: u64) -> StreamEvent {
-        StreamEvent { place, event: Bytes::new(), goes_on: true }
+        StreamEvent { place, event: EncodedEvent::default(), goes_on: true }
     }
 
     #[tokio::test]

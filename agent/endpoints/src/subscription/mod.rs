@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::client::set_staleness_headers;
-use agent_cluster::views::{ViewKey, ViewSnapshot, ViewSource, Views};
+use agent_cluster::views::{ViewContents, ViewData, ViewKey, ViewSnapshot, ViewSource, Views};
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::state::tables::Index;
 use agent_core::subscription::Subject;
@@ -220,9 +220,22 @@ async fn answer_from_view(
     let (api, is_cached) = (via.api(), request.has_parameter("cached"));
     let subscription = api.subscriptions.views.subscribe(key.clone(), &via.upstream())?;
     let is_hit = subscription.has_contents();
-    let reading = subscription
-        .wait_for_newer_data(options.index, deadline, is_cached && api.access.settings.may_serve_cached_responses())
-        .await?;
+    let accepts_outdated = is_cached && api.access.settings.may_serve_cached_responses();
+    // The index of mesh instances also advances for other services: see `crate::shared_index`.
+    let is_mesh = matches!(key.source, ViewSource::Instances(Subject::Connect(_)));
+    let mut seen = is_mesh
+        .then(|| api.subscriptions.views.peek(key))
+        .flatten()
+        .map(|seen| seen.contents)
+        .filter(|seen| seen.index == options.index);
+    let reading = loop {
+        let index = seen.as_ref().map_or(options.index, |seen| seen.index);
+        let reading = subscription.wait_for_newer_data(index, deadline, accepts_outdated).await?;
+        if reading.contents.index <= index || !seen.is_some_and(|seen| has_same_instances(&seen, &reading.contents)) {
+            break reading;
+        }
+        seen = Some(reading.contents);
+    };
     let mut response = Box::pin(respond_from_snapshot(via, key, request, options, &reading)).await?;
     if reading.outdated.is_none() {
         via.save_response_for_outages(request, &response);
@@ -232,6 +245,11 @@ async fn answer_from_view(
     }
     subscription.count_view_hit();
     Some(response)
+}
+
+fn has_same_instances(one: &ViewContents, other: &ViewContents) -> bool {
+    let (ViewData::Instances(one), ViewData::Instances(other)) = (&one.data, &other.data) else { return false };
+    one.cursor.permissions == other.cursor.permissions && one.state.instances == other.state.instances
 }
 
 /// Encodes the contents of a view as a response.

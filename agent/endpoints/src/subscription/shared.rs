@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use agent_cluster::client::CachedResponse;
+use agent_cluster::load_shedding::ResponseBudget;
 use agent_core::digest::Digest;
 use agent_core::state::tables::Index;
 use agent_http::message::authorize::Authorizer;
@@ -21,9 +22,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{ForwardTarget, index_of};
 use crate::question_of;
-
-/// The size limit for buffering a streamed response that several queries share, in bytes.
-const SHARED_RESPONSE_BYTES_MAX: usize = 64 << 20;
+use crate::response_memory::{BUFFERED_BYTES_MAX, buffer_query_result};
 
 /// The requests in flight, by query.
 #[derive(Default)]
@@ -71,9 +70,16 @@ impl SharedRequestGuard<'_> {
         self.key.take().and_then(|key| self.flights.lock().remove(&key));
     }
 
-    async fn share_result(mut self, index: Index, result: Result<Response, ApiError>) -> Result<Response, ApiError> {
+    async fn share_result(
+        mut self,
+        index: Index,
+        result: Result<Response, ApiError>,
+        budget: &ResponseBudget,
+    ) -> Result<Response, ApiError> {
         self.stop_accepting_queries();
+        let bytes_max = budget.capacity().map_or(BUFFERED_BYTES_MAX, |capacity| capacity / 2);
         let is_private = |response: &Response| match index_of(response) {
+            _ if matches!(&response.body, Content::Stream(chunks) if chunks.length > Some(bytes_max)) => true,
             Some(sent) => sent == index,
             // A response without an index comes from a non-blocking route. If its body is a stream, do not share the
             // response, because the stream may never end.
@@ -83,10 +89,7 @@ impl SharedRequestGuard<'_> {
             return result;
         }
         let result = match result {
-            Ok(Response { status, headers, body }) => {
-                let body = body.collect_limited(SHARED_RESPONSE_BYTES_MAX).await.map_err(ApiError::internal);
-                body.map(|body| Response { status, headers, body: Content::Whole(body) })
-            }
+            Ok(response) => Ok(buffer_query_result(budget, response).await),
             Err(error) => Err(error),
         };
         let copy = result.as_ref().map(CachedResponse::from_buffered_response).map_err(ApiError::clone).transpose();
@@ -143,7 +146,7 @@ pub(super) async fn forward_blocking_query(
     let shortened = has_waited.then(|| copy_with_deadline(request, deadline).map(Box::new)).transpose()?;
     let result = Box::pin(via.forward(shortened.as_deref().unwrap_or(request))).await;
     match sender {
-        Some(sender) => Box::pin(sender.share_result(index, result)).await,
+        Some(sender) => Box::pin(sender.share_result(index, result, &api.shedding.responses)).await,
         None => result,
     }
 }
@@ -156,20 +159,21 @@ fn key_of(request: &Request, index: Index) -> Digest {
     Digest::of_chunks([&index.to_be_bytes()[..], &modes, agent.as_bytes(), question.as_bytes()])
 }
 
-/// Copies a query and prepends a `wait` parameter that ends at `deadline`. If there are several `wait` parameters, the
-/// first applies.
+/// Copies a query, with a wait time that ends at `deadline`.
 fn copy_with_deadline(request: &Request, deadline: Instant) -> Result<Request, ApiError> {
-    let wait = format!("{}ms", deadline.saturating_duration_since(Instant::now()).as_millis() + 1);
     let empty =
         Request::new(request.method.clone(), &Default::default(), &HeaderMap::new(), request.body.clone(), None)?;
-    Ok(Request {
+    let mut copy = Request {
         path: request.path.clone(),
-        raw_query: Some(format!("wait={wait}&{}", request.raw_query.as_deref().unwrap_or_default())),
-        query: std::iter::once(("wait".to_owned(), wait)).chain(request.query.iter().cloned()).collect(),
+        raw_query: request.raw_query.clone(),
+        query: request.query.clone(),
+        delivery: request.delivery,
         peer: request.peer,
         rest_at: request.rest_at,
         authorizer: Authorizer::new(request.authorizer.token().to_owned()),
         agent: request.agent.clone(),
         ..empty
-    })
+    };
+    copy.override_wait(deadline.saturating_duration_since(Instant::now()));
+    Ok(copy)
 }

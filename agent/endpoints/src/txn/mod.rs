@@ -4,17 +4,20 @@
 //! headers as any other read. The state machine defines the operations and their errors.
 
 pub mod body;
+mod result_size;
 
+use agent_cluster::load_shedding::Charge;
 use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::state::command::{KvOp, KvWrite, Proposal, TxnFailure, TxnOp, TxnResult};
 use agent_core::state::{Command, Reply, apply};
 use agent_http::message::authorize::{Access, PERMISSION_DENIED_MESSAGE, Resource};
-use agent_http::message::{ApiError, Request, Response, decode};
+use agent_http::message::{ApiError, Request, Response, decode, json};
+use agent_runtime::task::spawn_blocking;
 use hyper::StatusCode;
 use serde::Serialize;
 
 use super::ServerApi;
-use super::kv::KvView;
+use super::kv::{KvView, estimated_json_bytes};
 use super::read::{Consistency, ReadOptions, barrier};
 use super::routes::{Route, route};
 use super::view::{NodeView, ServiceView, TxnCheckView};
@@ -22,6 +25,10 @@ use crate::catalog::body::CheckWarning;
 use crate::fleet::site::scope;
 use crate::token_resolution::require_unchanged_permissions;
 use body::{Body, decode_ops};
+use result_size::{estimate_result_bytes, returns_stored_data};
+
+/// Larger results are encoded on another thread, because a slow CPU would miss heartbeats meanwhile.
+const INLINE_ENCODING_BYTES_MAX: usize = 1 << 20;
 
 pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => handle_transaction, Txn)];
 
@@ -47,6 +54,7 @@ async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Respon
         false => ReadOptions::parse(api, request)?.consistency,
     };
     let token = request.permissions_to_enforce()?;
+    let _charge = reserve_memory_for_results(api, request, &ops, writes).await?;
     if failures.is_empty() && (!writes || token.is_some()) {
         barrier(api, consistency).await?;
         require_unchanged_permissions(api, request)?;
@@ -73,7 +81,28 @@ async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Respon
         run_read_only(api, ops)?
     };
     let outcome = filter_results(request, outcome);
-    Ok(txn_response(api, request, &outcome, !writes))
+    txn_response(api, request, outcome, !writes).await
+}
+
+/// Reserves memory before the transaction runs, because its response cannot be refused once it has written.
+async fn reserve_memory_for_results(
+    api: &ServerApi,
+    request: &Request,
+    ops: &[TxnOp],
+    writes: bool,
+) -> Result<Charge, ApiError> {
+    let budget = &api.shedding.responses;
+    if budget.capacity().is_none() || !ops.iter().any(returns_stored_data) {
+        return Ok(Charge::default());
+    }
+    let size_of_result = |result: &TxnResult| match result {
+        // The leader sends a follower all results of a write, before they are filtered.
+        _ if !writes && !may_read_result(request, result) => size_of::<TxnResult>(),
+        TxnResult::Kv(entry) => size_of::<TxnResultView<'_>>() + estimated_json_bytes(entry),
+        _ => json::encode(&view_of(&api.identity.datacenter, result), false).len(),
+    };
+    let bytes = estimate_result_bytes((*api.store.snapshot()).clone(), ops, budget.body_bytes_max(), size_of_result);
+    crate::response_memory::reserve(budget, request, bytes).await
 }
 
 fn check_size_limits(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Result<(), ApiError> {
@@ -125,15 +154,19 @@ fn find_denied_operations(
 
 /// Removes the results that the token may not read.
 fn filter_results(request: &Request, mut outcome: TxnOutcome) -> TxnOutcome {
+    outcome.results.retain(|result| may_read_result(request, result));
+    outcome
+}
+
+fn may_read_result(request: &Request, result: &TxnResult) -> bool {
     let sees = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
-    outcome.results.retain(|result| match result {
+    match result {
         TxnResult::Kv(entry) => sees(Resource::Key(&entry.key)),
         TxnResult::Node(node) => sees(Resource::Node(&node.name)),
         TxnResult::Service(service) => sees(Resource::Service(&service.name)),
         TxnResult::Check(check) if check.service_name.is_empty() => sees(Resource::Node(&check.node)),
         TxnResult::Check(check) => sees(Resource::Service(&check.service_name)),
-    });
-    outcome
+    }
 }
 
 /// Runs a read-only transaction on a snapshot.
@@ -188,27 +221,44 @@ struct FailureView<'a> {
     what: &'a str,
 }
 
-fn view_of<'a>(api: &'a ServerApi, result: &'a TxnResult) -> TxnResultView<'a> {
+fn view_of<'a>(datacenter: &'a str, result: &'a TxnResult) -> TxnResultView<'a> {
     match result {
         TxnResult::Kv(entry) => TxnResultView::Kv(KvView::new(entry)),
-        TxnResult::Node(node) => TxnResultView::Node(NodeView::new(node, &api.identity.datacenter)),
+        TxnResult::Node(node) => TxnResultView::Node(NodeView::new(node, datacenter)),
         TxnResult::Service(service) => TxnResultView::Service(ServiceView::for_txn_result(service)),
         TxnResult::Check(check) => TxnResultView::Check(TxnCheckView::new(check)),
     }
 }
 
-fn txn_response(api: &ServerApi, request: &Request, outcome: &TxnOutcome, read_only: bool) -> Response {
+async fn txn_response(
+    api: &ServerApi,
+    request: &Request,
+    outcome: TxnOutcome,
+    read_only: bool,
+) -> Result<Response, ApiError> {
     let known_leader = api.consensus.has_leader();
     let failed = !outcome.failures.is_empty();
-    let view = TxnResponseView {
-        results: (!failed).then(|| outcome.results.iter().map(|result| view_of(api, result)).collect()),
-        errors: failed.then(|| {
-            let failures = outcome.failures.iter();
-            failures.map(|failure| FailureView { op_index: failure.op_index, what: &failure.what }).collect()
-        }),
-        read: read_only.then_some(QueryMetadataView { index: 0, last_contact: 0, known_leader, consistency_level: "" }),
+    let (datacenter, pretty) = (api.identity.datacenter.clone(), api.limits.pretty || request.has_parameter("pretty"));
+    let kv_bytes = |result: &TxnResult| if let TxnResult::Kv(entry) = result { estimated_json_bytes(entry) } else { 0 };
+    let is_large = outcome.results.iter().map(kv_bytes).sum::<usize>() > INLINE_ENCODING_BYTES_MAX;
+    let encode = move || {
+        let view = TxnResponseView {
+            results: (!failed).then(|| outcome.results.iter().map(|result| view_of(&datacenter, result)).collect()),
+            errors: failed.then(|| {
+                let failures = outcome.failures.iter();
+                failures.map(|failure| FailureView { op_index: failure.op_index, what: &failure.what }).collect()
+            }),
+            read: read_only.then_some(QueryMetadataView {
+                index: 0,
+                last_contact: 0,
+                known_leader,
+                consistency_level: "",
+            }),
+        };
+        json::encode(&view, pretty)
     };
-    let mut response = Response::json(request, api.limits.pretty, &view);
+    let body = if is_large { spawn_blocking(encode).await.map_err(ApiError::internal)? } else { encode() };
+    let mut response = Response::from_encoded_json(body);
     if failed {
         response.status = StatusCode::CONFLICT;
     }
@@ -216,5 +266,5 @@ fn txn_response(api: &ServerApi, request: &Request, outcome: &TxnOutcome, read_o
         response.set_header("x-consul-knownleader", if known_leader { "true" } else { "false" });
         response.set_header("x-consul-lastcontact", "0");
     }
-    response
+    Ok(response)
 }

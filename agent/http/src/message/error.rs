@@ -13,12 +13,13 @@ use super::authorize::{PERMISSION_DENIED_MESSAGE, UnknownToken};
 pub struct ApiError {
     status: StatusCode,
     text: String,
+    is_temporary: bool,
 }
 
 impl ApiError {
     /// Creates an error with this status and message.
     pub fn new(status: StatusCode, text: impl std::fmt::Display) -> Self {
-        ApiError { status, text: text.to_string() }
+        ApiError { status, text: text.to_string(), is_temporary: false }
     }
 
     /// 400: the request is invalid.
@@ -50,6 +51,11 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     }
 
+    /// 503 with `Retry-After`: a shortage that ends by itself.
+    pub fn busy(text: impl std::fmt::Display) -> Self {
+        ApiError { is_temporary: true, ..Self::new(StatusCode::SERVICE_UNAVAILABLE, text) }
+    }
+
     /// The status.
     pub fn status(&self) -> StatusCode {
         self.status
@@ -57,7 +63,11 @@ impl ApiError {
 
     /// Converts the error to a response.
     pub fn response(&self) -> Response {
-        Response::text(self.status, self.text.clone())
+        let mut response = Response::text(self.status, self.text.clone());
+        if self.is_temporary {
+            response.set_header("retry-after", "1");
+        }
+        response
     }
 
     /// Converts the error to a response that closes the connection, without reading the rest of the request.

@@ -28,6 +28,54 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, pretty: bool) -> Vec<u8> {
     out
 }
 
+/// Encodes an array as [`encode`] does, but needs only one of its elements at a time.
+pub fn encode_array(elements: impl IntoIterator<Item: Serialize>, pretty: bool) -> Vec<u8> {
+    let mut array = ArrayEncoder::new(pretty);
+    elements.into_iter().for_each(|element| array.push(&element));
+    array.finish()
+}
+
+/// Encodes an array in parts.
+pub struct ArrayEncoder {
+    pretty: bool,
+    is_empty: bool,
+    out: Vec<u8>,
+}
+
+impl ArrayEncoder {
+    /// Starts an array.
+    pub fn new(pretty: bool) -> Self {
+        ArrayEncoder { pretty, is_empty: true, out: vec![b'['] }
+    }
+
+    /// Adds an element.
+    pub fn push(&mut self, element: &impl Serialize) {
+        self.append(&encode(&[element], self.pretty));
+    }
+
+    /// Adds the elements of an array that was encoded with the same value of `pretty`.
+    pub fn append(&mut self, array: &[u8]) {
+        let elements = array[1..array.trim_ascii_end().len() - 1].trim_ascii_end();
+        if !elements.is_empty() && !std::mem::take(&mut self.is_empty) {
+            self.out.push(b',');
+        }
+        self.out.extend_from_slice(elements);
+    }
+
+    /// Removes and returns the output so far.
+    pub fn take(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.out)
+    }
+
+    /// Ends the array, and returns the remaining output.
+    pub fn finish(mut self) -> Vec<u8> {
+        self.out.extend((self.pretty && !self.is_empty).then_some(b'\n'));
+        self.out.push(b']');
+        self.out.extend(self.pretty.then_some(b'\n'));
+        self.out
+    }
+}
+
 /// Appends a string with its quotes and escapes.
 pub fn push_string(text: &str, out: &mut String) {
     let plain = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&');

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_compat::go;
 use agent_core::acl::ResolvedToken;
@@ -19,6 +20,17 @@ use crate::Stream;
 
 /// Takes over an HTTP connection after the response `101 Switching Protocols`.
 pub type UpgradeHandler = Box<dyn FnOnce(Box<dyn Stream>) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
+
+/// How a response reaches the sender of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// The agent itself takes the body at once. Its work does not wait for the memory of clients' responses.
+    InProcess,
+    /// A client or another agent gets the body, which must be complete before it is sent.
+    Whole,
+    /// A client or another agent gets the body, which may be streamed.
+    Streamed,
+}
 
 /// A request as handlers see it.
 #[derive(Debug)]
@@ -61,6 +73,8 @@ pub struct Request {
     pub accepts_prometheus: bool,
     /// Whether the `Accept` header starts with `text/plain`.
     pub prefers_text: bool,
+    /// How the response is delivered.
+    pub delivery: Delivery,
 }
 
 impl Request {
@@ -104,12 +118,21 @@ impl Request {
             of_peer: None,
             session: None,
             follows: None,
+            delivery: Delivery::InProcess,
             cache_control,
             accepts_prometheus: accepts_prometheus(headers),
             prefers_text: headers
                 .get(hyper::header::ACCEPT)
                 .is_some_and(|value| value.as_bytes().starts_with(b"text/plain")),
         })
+    }
+
+    /// Sets the wait time of a blocking query. Of several `wait` parameters, the first applies.
+    pub fn override_wait(&mut self, wait: Duration) {
+        // Zero would select the default.
+        let wait = format!("{}ms", wait.as_millis() + 1);
+        self.raw_query = Some(format!("wait={wait}&{}", self.raw_query.as_deref().unwrap_or_default()));
+        self.query.insert(0, ("wait".to_owned(), wait));
     }
 
     /// Whether metrics are wanted in the Prometheus text format. `?format` overrides the `Accept` header.

@@ -14,6 +14,18 @@ const SECOND: Duration = Duration::from_secs(1);
 const ECHO: RequestHead<'static> = RequestHead::Raft(Rpc::Append);
 
 #[tokio::test(start_paused = true)]
+async fn a_response_with_flow_control_takes_minutes_without_timing_out() {
+    let (pool, payload) = (pool_over_link(8_000), Bytes::from(vec![7; 1 << 20]));
+    let head = HttpHead { method: "GET", uri: "/".into(), ..HttpHead::default() }.with_streaming_above(1000);
+    let response = pool.forward_http(address(), &RequestHead::Http(head), payload.clone()).await.unwrap();
+    assert_eq!((response.body.length(), response.body.memory_bytes()), (Some(1 << 20), 256 << 10));
+
+    let body = silence::timeout(2 * SECOND, response.body.collect_limited(usize::MAX)).await;
+
+    assert!(body.unwrap().unwrap() == payload);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_large_request_and_response_take_minutes_without_timing_out() {
     let (pool, payload, started) = (pool_over_link(8_000), Bytes::from(vec![7; 2 << 20]), Instant::now());
 

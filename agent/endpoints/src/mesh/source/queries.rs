@@ -25,6 +25,7 @@ use crate::mesh::inbound::read_inbound_policy;
 use crate::mesh::require;
 use crate::mesh::settings::connection_policy;
 use crate::read::{ReadOptions, ReadResult, read};
+use crate::shared_index::wait_for_mesh_instances;
 use crate::token_resolution::{permissions_fingerprint, resolve_authorizer, wait_for_permission_change};
 
 /// A read of the replicated state on behalf of a token.
@@ -185,8 +186,8 @@ pub(in crate::mesh) async fn read_instances(
         passing: *only_passing,
         authorizer: token,
     };
-    let topics = || api.store.read(|state| state.mesh_topics(service));
-    read(api, options, topics, |state| listing.mesh_health_instances(state, service)).await
+    let found = wait_for_mesh_instances(api, options, service).await?;
+    Ok(found.with_result(api.store.read(|state| listing.mesh_health_instances(state, service))))
 }
 
 /// Returns the endpoint of an instance. The host defaults to the node's address.
