@@ -19,7 +19,7 @@ const LIMIT_MIB: u64 = 64;
 const READERS: usize = 50;
 
 /// The readers that start together. Another joins with each response, so that none times out waiting for a busy CPU.
-const BURST: usize = 8;
+const BURST: usize = 6;
 
 /// The readers stall until all have a response, or until no further response has begun for this long.
 const STALL: Duration = Duration::from_millis(500);
@@ -48,7 +48,8 @@ struct Agents {
 
 impl Agents {
     fn start() -> Agents {
-        let (directory, token) = (tempfile::tempdir().unwrap(), "7c0f6a52-3d1e-4b7a-9c55-0e8d2f41a6b3");
+        let (directory, token) =
+            (tempfile::tempdir().expect("a temporary directory"), "7c0f6a52-3d1e-4b7a-9c55-0e8d2f41a6b3");
         let tokens = format!(r#"tokens {{ initial_management = "{token}" default = "{token}" }}"#);
         let acl = format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}"#);
         let limits = format!(r#"-hcl=limits {{ memory = "{LIMIT_MIB}MiB" http_max_conns_per_client = 200 }}"#);
@@ -72,10 +73,10 @@ impl Agents {
     /// As for the limit itself, the binary counts for at most a quarter.
     fn assert_peaks_near_limit(&self, after: &str) {
         let peaks = self.all.each_ref().map(|agent| {
-            let status = fs::read_to_string(format!("/proc/{}/status", agent.id())).unwrap();
-            fs::write(format!("/proc/{}/clear_refs", agent.id()), "5").unwrap();
-            let kib =
-                |name| status.split(name).nth(1).unwrap().split_whitespace().next().unwrap().parse::<u64>().unwrap();
+            let status = fs::read_to_string(format!("/proc/{}/status", agent.id())).expect("the agent runs");
+            fs::write(format!("/proc/{}/clear_refs", agent.id()), "5").expect("the agent runs");
+            let field = |name| status.split(name).nth(1)?.split_whitespace().next()?.parse::<u64>().ok();
+            let kib = |name| field(name).expect(name);
             (kib("VmHWM:") - kib("RssFile:").saturating_sub((LIMIT_MIB / 4) << 10)) >> 10
         });
         println!("{after}: {peaks:?} MiB");
@@ -84,8 +85,9 @@ impl Agents {
 }
 
 fn begin_read(address: Ipv4Addr, path: &str) -> Connection {
-    let mut reader = Connection::open(address).unwrap().with_read_timeout(4 * AGENT_TIMEOUT).unwrap();
-    reader.send(format!("GET {path} HTTP/1.1\r\nHost: agent\r\n\r\n").as_bytes()).unwrap();
+    let mut reader =
+        Connection::open(address).expect("a connection").with_read_timeout(4 * AGENT_TIMEOUT).expect("a connection");
+    reader.send(format!("GET {path} HTTP/1.1\r\nHost: agent\r\n\r\n").as_bytes()).expect("an open connection");
     reader
 }
 
@@ -95,8 +97,8 @@ fn read_slowly(address: Ipv4Addr, path: &str) -> usize {
     let read = |number: usize| {
         // With a parameter of its own, each reader misses the caches.
         let mut reader = begin_read(address, &format!("{path}dc=dc1&reader={number}"));
-        let head = reader.read_response_head().unwrap();
-        begun.send(()).unwrap();
+        let head = reader.read_response_head().expect("a response");
+        begun.send(()).expect("the test waits");
         assert!(head.status == 200 || head.status == 503 && head.header("retry-after").is_some(), "{path}: {head:?}");
         drop(gate.read());
         head.status == 200 && (path.contains("stream&") || reader.read_body(head).is_ok())
@@ -104,14 +106,14 @@ fn read_slowly(address: Ipv4Addr, path: &str) -> usize {
     thread::scope(|scope| {
         let closed = gate.write();
         let mut readers = Vec::from_iter((0..BURST).map(|number| scope.spawn(move || read(number))));
-        heads.recv_timeout(4 * AGENT_TIMEOUT).unwrap();
+        heads.recv_timeout(4 * AGENT_TIMEOUT).expect("a response");
         for number in BURST..READERS {
             readers.push(scope.spawn(move || read(number)));
-            let _ = heads.recv_timeout(STALL);
+            heads.recv_timeout(4 * AGENT_TIMEOUT).expect("a response");
         }
         (1..BURST).map_while(|_| heads.recv_timeout(STALL).ok()).for_each(drop);
         drop(closed);
-        readers.into_iter().map(|reader| usize::from(reader.join().unwrap())).sum()
+        readers.into_iter().map(|reader| usize::from(reader.join().expect("the reader passes"))).sum()
     })
 }
 
@@ -125,8 +127,8 @@ fn large_routes(server: &Agent) -> Vec<String> {
     let patterns = ROUTES.lines().filter_map(|line| line.strip_prefix("| `GET ")?.split('`').next());
     let paths = patterns.map(|pattern| Vec::from_iter(pattern.split('/').map(fill_in)).join("/") + "?");
     let is_large = |path: &String| {
-        let head = begin_read(server.address, &format!("{path}wait=1ms")).read_response_head().unwrap();
-        head.header("content-length").is_some_and(|length| length.parse::<usize>().unwrap() > 200_000)
+        let head = begin_read(server.address, &format!("{path}wait=1ms")).read_response_head().expect("a response");
+        head.header("content-length").is_some_and(|length| length.parse::<usize>().expect("a number") > 200_000)
     };
     VARIANTS.map(str::to_owned).into_iter().chain(paths.filter(is_large)).collect()
 }
