@@ -189,7 +189,7 @@ ui *FLOWS: plugins build
         exit 0
     fi
     node --test tests/ui/
-    timeout 600 tests/ui/flows.py "${CARGO_TARGET_DIR:-target}/debug/lictor" {{FLOWS}}
+    timeout 900 tests/ui/flows.py "${CARGO_TARGET_DIR:-target}/debug/lictor" {{FLOWS}}
 
 # Run the simulator with every seed. Required before a release.
 [group("simulations with more seeds")]

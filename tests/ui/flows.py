@@ -14,6 +14,8 @@ from browser import Browser, free_ports, until
 from agent_site import DENY, MASTER, Site
 from catalog_flows import (a_node_has_its_own_page, a_node_page_says_what_acls_hide,
                            instances_show_their_id_and_long_tags)
+from access_flows import a_token_form_loses_nothing, a_token_gets_identities_and_the_longest_lifetime
+from datacenter_flows import actions_stay_at_their_hub_or_site, actions_stay_in_their_datacenter
 from draft_flows import an_edited_key_is_not_discarded_silently, an_edited_key_outlasts_the_session
 from fleet_flows import (a_failure_after_a_complete_rollout_is_shown, devices_are_approved_replaced_and_rejected, failing_sites_are_grouped_by_cause,
                          rollouts_are_controlled, sites_that_wait_for_a_window_are_shown, the_first_site_is_invited, the_hold_after_a_restore_is_shown,
@@ -414,7 +416,8 @@ OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests
 WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted,
                rollouts_are_controlled, devices_are_approved_replaced_and_rejected, the_hold_after_a_restore_is_shown, the_first_site_is_invited,
                a_node_page_says_what_acls_hide, an_edited_key_is_not_discarded_silently,
-               an_edited_key_outlasts_the_session]
+               an_edited_key_outlasts_the_session, a_token_form_loses_nothing, a_token_gets_identities_and_the_longest_lifetime,
+               actions_stay_in_their_datacenter, actions_stay_at_their_hub_or_site]
 
 
 def run(flow, lictor, browser, folder):

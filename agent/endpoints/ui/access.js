@@ -1,10 +1,12 @@
 /** The Access page: ACL tokens, policies and roles. */
-import { ask, there } from './api.js';
+import { Edit, Form } from './access-form.js';
+import { useFailure } from './actions.js';
+import { useClient } from './client.js';
 import { html, useState } from './html.js';
-import { useAnswer } from './live.js';
-import { contains, Copy, Icon, Instead, Refused, Search, Sure } from './parts.js';
+import { useAnswer, useReplicationScope } from './live.js';
+import { contains, Copy, Icon, Instead, Refused, Search, Sure, Tags } from './parts.js';
 import { useAllowed } from './rights.js';
-import { linkTo } from './route.js';
+import { linkTo, whileOnThisView } from './route.js';
 
 const KINDS = {
   tokens: { title: 'Tokens', one: 'token', path: '/v1/acl/token', id: 'AccessorID', nameOf: token => token.Description || token.AccessorID },
@@ -12,19 +14,28 @@ const KINDS = {
   roles: { title: 'Roles', one: 'role', path: '/v1/acl/role', id: 'ID', nameOf: role => role.Name },
 };
 
+const within = datacenters => (datacenters?.length ? ` in ${datacenters.join(', ')}` : '');
+
+/** The service and node identities and the templated policies of a token or role, in words. */
+const identitiesOf = ({ ServiceIdentities, NodeIdentities, TemplatedPolicies }) => [
+  ...(ServiceIdentities ?? []).map(one => `service ${one.ServiceName}${within(one.Datacenters)}`),
+  ...(NodeIdentities ?? []).map(one => `node ${one.NodeName} in ${one.Datacenter}`),
+  ...(TemplatedPolicies ?? []).map(one => `${one.TemplateName} ${one.TemplateVariables?.Name ?? ''}`.trim() + within(one.Datacenters)),
+];
+
 /** `#/access/policies/ID`, or `new` instead of the id. */
 export function Access({ route }) {
   const [named, id] = route.name.split('/');
   const kind = KINDS[named] ? named : 'tokens';
   const of = KINDS[kind];
-  if (id === 'new') return html`<${Form} key="new" kind=${kind} of=${of} record=${{}} />`;
-  return id ? html`<${One} key=${id} kind=${kind} of=${of} id=${id} />` : html`<${All} kind=${kind} of=${of} route=${route} />`;
+  if (id === 'new') return html`<${Back} kind=${kind} of=${of} /><${Form} key=${kind} kind=${kind} of=${of} record=${{}} />`;
+  return id ? html`<${One} key=${route.name} kind=${kind} of=${of} id=${id} />` : html`<${All} kind=${kind} of=${of} route=${route} />`;
 }
 
 function All({ kind, of, route }) {
   const answer = useAnswer(`/v1/acl/${kind}`);
   const [mayWrite] = useAllowed(['acl', 'write']);
-  const shown = answer.data?.filter(one => contains([of.nameOf(one), one[of.id], one.Description], route.query.get('find') ?? ''));
+  const shown = answer.data?.filter(one => contains([of.nameOf(one), one[of.id], one.Description, ...identitiesOf(one)], route.query.get('find') ?? ''));
   return html`
     <div class="headline"><h1>Access</h1><p>ACL policies grant permissions. Tokens get policies directly or through roles.</p></div>
     <div class="tools">
@@ -37,7 +48,7 @@ function All({ kind, of, route }) {
     <${Instead} answer=${answer} />
     <ul class="rows">${shown?.map(one => html`<li key=${one[of.id]}><a class="row" href=${linkTo('access', `${kind}/${one[of.id]}`)}>
       <b>${of.nameOf(one)}</b>
-      <span class="tags">${[...(one.Policies ?? []), ...(one.Roles ?? [])].map(({ Name }) => html`<i>${Name}</i>`)}${kind !== 'tokens' && one.Description}</span>
+      <span class="tags">${[...(one.Policies ?? []), ...(one.Roles ?? [])].map(({ Name }) => html`<i>${Name}</i>`)}${identitiesOf(one).map(words => html`<i>${words}</i>`)}${kind !== 'tokens' && one.Description}</span>
       ${one.ExpirationTime && html`<span class="amount">expires ${new Date(one.ExpirationTime).toLocaleString()}</span>`}
     </a></li>`)}</ul>`;
 }
@@ -45,33 +56,37 @@ function All({ kind, of, route }) {
 const Back = ({ kind, of }) => html`<a class="back" href=${linkTo('access', kind)}><${Icon} of="back" />${of.title}</a>`;
 
 function One({ kind, of, id }) {
-  const [version, again] = useState(0);
-  const answer = useAnswer(`${of.path}/${id}`, version);
+  const client = useClient();
+  const [saved, setSaved] = useState();
+  const scope = useReplicationScope();
+  const answer = useAnswer(`${of.path}/${id}`);
   const [edited, setEdited] = useState(false);
-  const [failure, setFailure] = useState();
+  const [failure, setFailure] = useFailure(`a ${of.one}`);
   const [mayWrite] = useAllowed(['acl', 'write']);
-  const record = answer.data;
+  const record = saved ?? answer.data;
   if (!record) return html`<${Back} kind=${kind} of=${of} /><${Instead} answer=${answer} />`;
-  if (edited) return html`<${Form} kind=${kind} of=${of} record=${record} onDone=${() => (setEdited(false), again(version + 1))} />`;
+  if (edited) return html`<${Back} kind=${kind} of=${of} /><${Edit} ...${{ kind, of, id }} onDone=${(result = saved) => (setEdited(false), setSaved(result))} />`;
   const remove = async () => {
-    await ask(there(`${of.path}/${id}`), { method: 'DELETE' });
-    location.hash = linkTo('access', kind);
+    const ifStillHere = whileOnThisView();
+    await client.ask(`${of.path}/${id}`, { method: 'DELETE' });
+    ifStillHere(() => (location.hash = linkTo('access', kind)));
   };
   return html`<section class="value">
     <${Back} kind=${kind} of=${of} />
     <header>
       <h1>${of.nameOf(record)}</h1><${Copy} text=${id} label="Copy ID" />
       ${mayWrite && html`<span class="actions">
-        <${Sure} label="Delete" question=${`Delete this ${of.one}?`} busy="Deleting" done=${remove} onFailure=${setFailure} />
+        <${Sure} label="Delete" question=${`Delete this ${of.one} from ${record.Local ? client.datacenter : scope}?`} busy="Deleting" done=${remove} onFailure=${setFailure} />
         <button type="button" class="main" onClick=${() => setEdited(true)}>Edit</button>
       </span>`}
     </header>
     <${Refused} what="Not deleted" failure=${failure} />
     ${kind !== 'tokens' && record.Description && html`<p>${record.Description}</p>`}
-    ${kind === 'tokens' && html`<${Rights} accessor=${id} version=${version} />`}
+    ${kind === 'tokens' && html`<${Rights} accessor=${id} />`}
     ${record.Rules && html`<pre tabindex="0">${record.Rules}</pre>`}
     ${['Roles', 'Policies'].map(member => record[member]?.length > 0 && html`<h2>${member}</h2>
       <p class="tags">${record[member].map(({ ID, Name }) => html`<a href=${linkTo('access', `${member.toLowerCase()}/${ID}`)}><i>${Name}</i></a>`)}</p>`)}
+    ${identitiesOf(record).length > 0 && html`<h2>Identities</h2><${Tags} of=${identitiesOf(record)} />`}
     ${record.ExpirationTime && html`<p class="soft">Expires on ${new Date(record.ExpirationTime).toLocaleString()}.</p>`}
   </section>`;
 }
@@ -88,68 +103,10 @@ function inWords({ Resource, Name, IsPrefix, Access: access }) {
   return Name ? [MAY[access], ` ${several} with the prefix `, html`<code>${Name}</code>`] : [MAY[access], ` all ${several}`];
 }
 
-function Rights({ accessor, version }) {
-  const rules = useAnswer(`/v1/internal/ui/rights/${accessor}`, version).data;
+function Rights({ accessor }) {
+  const rules = useAnswer(`/v1/internal/ui/rights/${accessor}`).data;
   if (!rules) return null;
   return html`<h2>Permissions</h2>
     <ul class="words">${rules.map(rule => html`<li class=${rule.Access}>${inWords(rule)}</li>`)}</ul>
     ${rules.length === 0 && html`<p class="soft">This token has no rules, so the default policy applies.</p>`}`;
-}
-
-const EXAMPLE = 'key_prefix "app/" {\n  policy = "write"\n}\nservice "web" {\n  policy = "read"\n}';
-const LIVES = { '': 'never', '1h': 'in 1 hour', '24h': 'in 1 day', '720h': 'in 30 days' };
-
-function Form({ kind, of, record, onDone }) {
-  const isNew = !record[of.id];
-  const [secret, setSecret] = useState();
-  const [failure, setFailure] = useState();
-  const save = async event => {
-    event.preventDefault();
-    const { elements } = event.target;
-    const chosen = member => [...(elements[member]?.length === undefined ? [elements[member]] : elements[member])].filter(box => box?.checked).map(box => ({ ID: box.value }));
-    const { Hash, CreateIndex, ModifyIndex, CreateTime, ExpirationTime, ...kept } = record;
-    const body = { ...kept, Description: elements.about.value };
-    if (kind !== 'tokens') body.Name = elements.name.value;
-    if (kind === 'policies') body.Rules = elements.rules.value;
-    else body.Policies = chosen('policy');
-    if (kind === 'tokens') body.Roles = chosen('role');
-    if (elements.lives?.value) body.ExpirationTTL = elements.lives.value;
-    try {
-      const { data } = await ask(there(isNew ? of.path : `${of.path}/${record[of.id]}`), { method: 'PUT', body });
-      if (isNew && data.SecretID) setSecret(data);
-      else if (isNew) location.hash = linkTo('access', `${kind}/${data[of.id]}`);
-      else onDone();
-    } catch (error) {
-      setFailure(error);
-    }
-  };
-  if (secret) return html`<section class="value">
-    <h1>Token created</h1>
-    <p class="note">Copy the secret ID and store it safely. It is shown only once: <${Copy} text=${secret.SecretID} /></p>
-    <a class="button" href=${linkTo('access', `tokens/${secret.AccessorID}`)}>Done</a>
-  </section>`;
-  return html`<form class="value" onSubmit=${save}>
-    <${Back} kind=${kind} of=${of} />
-    <header><h1>${isNew ? `New ${of.one}` : of.nameOf(record)}</h1></header>
-    ${kind !== 'tokens' && html`<label>Name<input name="name" required value=${record.Name} autocomplete="off" autocapitalize="off" spellcheck=${false} /></label>`}
-    <label>Description<input name="about" value=${record.Description} autocomplete="off" /></label>
-    ${kind === 'policies'
-      ? html`<label>Rules<textarea name="rules" rows="12" spellcheck=${false} autocapitalize="off" placeholder=${EXAMPLE}>${record.Rules}</textarea></label>`
-      : html`<${Boxes} title="Policies" name="policy" path="/v1/acl/policies" chosen=${record.Policies} />`}
-    ${kind === 'tokens' && html`<${Boxes} title="Roles" name="role" path="/v1/acl/roles" chosen=${record.Roles} />`}
-    ${kind === 'tokens' && isNew && html`<label>Expires<select name="lives">${Object.entries(LIVES).map(([value, text]) => html`<option value=${value}>${text}</option>`)}</select></label>`}
-    <${Refused} what="Not saved" failure=${failure} />
-    <footer class="actions">
-      ${isNew ? html`<a class="button" href=${linkTo('access', kind)}>Cancel</a>` : html`<button type="button" onClick=${onDone}>Cancel</button>`}
-      <button class="main">${isNew ? 'Create' : 'Save'}</button>
-    </footer>
-  </form>`;
-}
-
-function Boxes({ title, name, path, chosen }) {
-  const all = useAnswer(path).data;
-  const isChosen = ({ ID }) => chosen?.some(one => one.ID === ID);
-  return all?.length > 0 && html`<fieldset><legend>${title}</legend>
-    ${all.map(one => html`<label><input type="checkbox" name=${name} value=${one.ID} defaultChecked=${isChosen(one)} />${one.Name} <small>${one.Description}</small></label>`)}
-  </fieldset>`;
 }

@@ -20,8 +20,6 @@ export class Failure extends Error {
 /** Where the agent's paths begin, seen from this page: whoever serves many agents below one name changes nothing. */
 const ROOT = document.querySelector('meta[name=agent]').content;
 const KINDS = { 401: 'sign-in', 403: 'denied', 404: 'missing', 502: 'lost', 504: 'lost' };
-/** What is about the agent that is asked, whatever data centre the page shows. */
-const ABOUT_AGENT = /^\/v1\/(agent\/|internal\/ui\/login|catalog\/datacenters|sites|site\/|fleet\/)/;
 /** Writes below these paths need the page key. */
 const NEEDS_PAGE_KEY = /^\/v1\/((acl|sites?|fleet)\/|operator\/invitation)/;
 /** So do reads of revisions. */
@@ -35,13 +33,6 @@ let ahead_ms = 0;
 
 /** The agent's time. A phone's own clock may be anything. */
 export const now = () => Date.now() + ahead_ms;
-
-/** The same question, to the data centre that the page shows. */
-export function there(path) {
-  const datacenter = new URLSearchParams(location.hash.split('?')[1]).get('dc');
-  if (!datacenter || ABOUT_AGENT.test(path)) return path;
-  return `${path}${path.includes('?') ? '&' : '?'}dc=${encodeURIComponent(datacenter)}`;
-}
 
 /** The agent's answer as it comes, for those who read it piece by piece. */
 export async function open(path, { method = 'GET', body, signal } = {}) {
@@ -59,7 +50,7 @@ export async function open(path, { method = 'GET', body, signal } = {}) {
 
 /** Reads a whole response. Fails if the agent sends nothing for too long, because a hung agent keeps its connections. */
 async function load(url, { method = 'GET', body, signal }, wait_ms) {
-  const kind = method !== 'GET' ? 'write' : REMOTE.test(url) ? 'remote' : 'local';
+  const kind = method !== 'GET' && !url.startsWith('/v1/internal/') ? 'write' : REMOTE.test(url) ? 'remote' : 'local';
   const request = new AbortController();
   const abort = () => request.abort();
   signal?.addEventListener('abort', abort);
@@ -77,7 +68,7 @@ async function load(url, { method = 'GET', body, signal }, wait_ms) {
   } catch (error) {
     if (signal?.aborted) throw error;
     if (request.signal.aborted && kind === 'remote') throw new Failure('broken', 'The other datacenter did not respond in time.');
-    if (request.signal.aborted && kind === 'write') throw new Failure('lost', 'The agent did not respond in time. The change may still take effect.');
+    if (kind === 'write') throw Object.assign(new Failure('lost', 'The agent did not respond. The change may still take effect.'), { mayApply: true });
     throw new Failure('lost', 'The agent is unreachable.');
   } finally {
     clearTimeout(timer);

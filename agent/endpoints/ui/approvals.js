@@ -1,9 +1,10 @@
 // @ts-check
 /** Devices that wait for approval to join a hub. */
-import { ask } from './api.js';
+import { useFailure } from './actions.js';
+import { local } from './client.js';
 import { Pages } from './fleet.js';
 import { linkToFleet, useSites } from './fleet-status.js';
-import { html, useState } from './html.js';
+import { html } from './html.js';
 import { retry } from './live.js';
 import { Copy, Icon, Instead, Refused, Search, Sure, useNow } from './parts.js';
 import { useAllowed } from './rights.js';
@@ -39,10 +40,10 @@ export function PendingDevices({ sites }) {
 
 /** @param {{ site: Site, device: Device, at: number, mayAdmit: boolean, mayReject: boolean }} props */
 function PendingDevice({ site, device, at, mayAdmit, mayReject }) {
-  const [failure, setFailure] = useState();
+  const [failure, setFailure] = useFailure(`site ${site.Name}`);
   // The fingerprint limits the change to this device, even if another one has requested the name meanwhile.
   const send = (/** @type {string} */ method, /** @type {string} */ path) => () =>
-    ask(`${path}/${encodeURIComponent(site.Name)}`, { method, query: { fingerprint: device.Fingerprint } }).then(retry);
+    local.ask(`${path}/${encodeURIComponent(site.Name)}`, { method, query: { fingerprint: device.Fingerprint } }).then(retry);
   const admit = site.Device
     ? { label: 'Replace', busy: 'Replacing', question: `Revoke the current device of ${site.Name} and admit this one?`, done: send('PUT', '/v1/sites/replace') }
     : { label: 'Approve', busy: 'Approving', question: `Admit this device as ${site.Name}?`, done: send('PUT', '/v1/sites/approve'), style: 'main' };

@@ -1,8 +1,9 @@
 /** The Cluster page: servers, members, datacenters and peers. */
-import { ask, there } from './api.js';
-import { html, useState } from './html.js';
-import { useAnswer, useEvery } from './live.js';
-import { Bar, Instead, many, Refused, State, Sure, Work } from './parts.js';
+import { useFailure } from './actions.js';
+import { useClient } from './client.js';
+import { html } from './html.js';
+import { useAnswer, useDatacenters, useEvery } from './live.js';
+import { Bar, Instead, many, Refused, State, Sure } from './parts.js';
 import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
 import { duration } from './time.js';
@@ -12,9 +13,10 @@ const FAILED = 4;
 const MEMBERS_SHOWN = 300;
 
 export function Cluster() {
+  const client = useClient();
   const health = useEvery('/v1/operator/autopilot/health');
-  const members = useEvery('/v1/agent/members');
-  const [failure, setFailure] = useState();
+  const members = useEvery(!client.remote && '/v1/agent/members');
+  const [failure, setFailure] = useFailure('the cluster');
   const [mayOperate] = useAllowed(['operator', 'write']);
   const report = health.data;
   return html`
@@ -23,6 +25,7 @@ export function Cluster() {
     ${report && html`<${Servers} servers=${report.Servers} ...${{ mayOperate, setFailure }} />`}
     <${DataCentres} />
     <${Peers} />
+    ${client.remote && html`<p class="more">Only the agents of ${client.remote} know its members. See its <a href=${linkTo('nodes')}>nodes</a>.</p>`}
     ${members.data && html`<${Members} members=${members.data} ...${{ mayOperate, setFailure }} />`}`;
 }
 
@@ -42,12 +45,13 @@ function milliseconds(text) {
 }
 
 function Servers({ servers, mayOperate, setFailure }) {
+  const client = useClient();
   const newest = Math.max(...servers.map(one => one.LastIndex));
   const behind = one => newest - one.LastIndex;
   const most = Math.max(100, ...servers.map(behind));
   const contact = one => milliseconds(one.LastContact);
   const longest = Math.max(200, ...servers.map(contact));
-  const handOver = () => ask(there('/v1/operator/raft/transfer-leader'), { method: 'POST' });
+  const handOver = () => client.ask('/v1/operator/raft/transfer-leader', { method: 'POST' });
   return html`<section aria-label="Servers"><ul class="rows">
     ${servers.map(one => html`<li class="row figures" key=${one.ID}>
       <${State} of=${one.Healthy ? 'passing' : 'failing'} />
@@ -55,19 +59,21 @@ function Servers({ servers, mayOperate, setFailure }) {
       <span class="tags"><i>${one.Leader ? 'leader' : one.Voter ? 'voter' : 'non-voter'}</i>${one.Address}</span>
       <${Bar} of=${behind(one)} most=${most}>${behind(one) ? `${many(behind(one), 'write')} behind` : 'up to date'}<//>
       <${Bar} of=${contact(one)} most=${longest}>${one.Leader ? 'leader' : `last contact ${duration(contact(one))} ago`}<//>
-      ${one.Leader && mayOperate && servers.length > 1 && html`<${Work} label="Transfer leadership" busy="Transferring" done=${handOver} onFailure=${setFailure} />`}
+      ${one.Leader && mayOperate && servers.length > 1 && html`<${Sure} style="" question=${`Make another server the leader of ${client.datacenter}?`} label="Transfer leadership" busy="Transferring" done=${handOver} onFailure=${setFailure} />`}
     </li>`)}
   </ul></section>`;
 }
 
 function DataCentres() {
-  const names = useAnswer('/v1/catalog/datacenters?no-sites').data ?? [];
-  const links = useEvery(names.length > 1 && '/v1/operator/links?no-sites').data ?? [];
-  if (names.length < 2) return null;
+  const client = useClient();
+  const names = useDatacenters() ?? [];
+  const isFederated = names.length > 1 && names.includes(client.datacenter);
+  const links = useEvery(isFederated && '/v1/operator/links?no-sites').data ?? [];
+  if (!isFederated) return null;
   return html`<section aria-label="Datacenters"><h2>Datacenters</h2><ul class="causes">
-    ${names.map((name, index) => {
-      const unconnected = index === 0 ? 'this datacenter' : 'not connected to this server';
-      const trips = links.filter(link => link.Datacenter === name).map(link => link.RoundTripMs);
+    ${names.map(name => {
+      const unconnected = name === client.datacenter ? 'this datacenter' : 'not connected to this server';
+      const trips = links.filter(link => link.Datacenter === name && link.RoundTripMs >= 0).map(link => link.RoundTripMs);
       return html`<li><a class="card" href=${linkTo('services', '', { dc: name })}>
         <b>${name}</b><span>${trips.length > 0 ? `${Math.min(...trips).toFixed(1)} ms round trip` : unconnected}</span>
       </a></li>`;
@@ -97,6 +103,7 @@ function roundTrip(a, b) {
 }
 
 function Members({ members, mayOperate, setFailure }) {
+  const client = useClient();
   const places = useEvery('/v1/coordinate/nodes', 15_000).data ?? [];
   const agent = useAnswer('/v1/agent/self').data;
   const placeOf = new Map(places.map(({ Node, Coord }) => [Node, Coord]));
@@ -105,7 +112,7 @@ function Members({ members, mayOperate, setFailure }) {
   const distance = one => (isKnown(one) ? roundTrip(placeOf.get(own), placeOf.get(one.Name)) : 0);
   const sorted = [...members].sort((a, b) => (b.Status === FAILED) - (a.Status === FAILED) || distance(a) - distance(b) || a.Name.localeCompare(b.Name));
   const most = Math.max(1, ...members.map(distance));
-  const forget = name => ask(`/v1/agent/force-leave/${encodeURIComponent(name)}`, { method: 'PUT', query: { prune: '' } });
+  const forget = name => client.ask(`/v1/agent/force-leave/${encodeURIComponent(name)}`, { method: 'PUT', query: { prune: '' } });
   return html`<section aria-label="Members"><h2>${many(members.length, 'member')} (nearest first)</h2><ul class="rows">
     ${sorted.slice(0, MEMBERS_SHOWN).map(one => html`<li class="row figures" key=${one.Name}>
       <${State} of=${one.Status === FAILED ? 'failing' : one.Status === LEFT ? 'unchecked' : 'passing'} />
@@ -114,7 +121,7 @@ function Members({ members, mayOperate, setFailure }) {
       ${one.Status === FAILED || one.Status === LEFT
         ? html`<span class="amount">${one.Status === LEFT ? 'left' : 'failed'}</span>`
         : html`<${Bar} of=${distance(one)} most=${most}>${one.Name === own ? 'this agent' : isKnown(one) ? `${distance(one).toFixed(1)} ms` : 'not measured yet'}<//>`}
-      ${one.Status === FAILED && mayOperate && html`<${Sure} label="Remove" question="Remove this member from the cluster?" busy="Removing" done=${() => forget(one.Name)} onFailure=${setFailure} />`}
+      ${one.Status === FAILED && mayOperate && html`<${Sure} label="Remove" question=${`Remove this member from ${client.datacenter}?`} busy="Removing" done=${() => forget(one.Name)} onFailure=${setFailure} />`}
     </li>`)}
   </ul></section>`;
 }

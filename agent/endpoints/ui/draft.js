@@ -1,5 +1,5 @@
 // @ts-check
-/** Asks before unsaved changes to a key are discarded. A page has at most one editor. */
+/** Asks before unsaved changes are discarded. A page has at most one editor. */
 import { useLayoutEffect } from './html.js';
 
 let isUnsaved = false;
@@ -9,7 +9,7 @@ const askBeforeUnload = event => event.preventDefault();
 
 export const hasDraft = () => isUnsaved;
 
-export const mayDiscardDraft = () => !isUnsaved || confirm('Discard your unsaved changes to this key?');
+export const mayDiscardDraft = () => !isUnsaved || confirm('Discard your unsaved changes?');
 
 export function releaseDraft() {
   isUnsaved = false;

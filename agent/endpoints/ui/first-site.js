@@ -1,6 +1,6 @@
 // @ts-check
 /** The Fleet page of a datacenter without sites: creates an invitation, and shows the command that uses it. */
-import { ask } from './api.js';
+import { local } from './client.js';
 import { html, useState } from './html.js';
 import { retry } from './live.js';
 import { Copy, Refused } from './parts.js';
@@ -14,7 +14,7 @@ export function FirstSite() {
     const name = new FormData(event.target).get('site');
     setState({ busy: true });
     try {
-      const { data } = await ask('/v1/operator/invitation', { method: 'PUT', body: { Site: true, Names: name } });
+      const { data } = await local.ask('/v1/operator/invitation', { method: 'PUT', body: { Site: true, Names: name } });
       setState({ command: `lictor init -start -join=${data.Invitation} -datacenter=${name}` });
       // The datacenter is now a hub, whose sites are polled more often.
       retry();

@@ -1,6 +1,7 @@
 // @ts-check
 /** The state of a hub's fleet: its queries, and the problems that the Fleet and Services pages show. */
 import { useRef } from './html.js';
+import { local } from './client.js';
 import { useEvery, useLive } from './live.js';
 import { many } from './parts.js';
 import { linkTo } from './route.js';
@@ -53,7 +54,7 @@ const pollInterval = summary => (summary?.IsHub ? HUB_POLL_MS : 30_000);
  * The stable revision, the latest rollout and the hold. A site that recovers or leaves its window wakes no blocking query.
  * @returns {{ data?: Delivery, error?: Failure }}
  */
-export const useDelivery = (isWanted = true) => useEvery(isWanted && `${ROLLOUT}?stale`, HUB_POLL_MS);
+export const useDelivery = (isWanted = true) => useEvery(isWanted && `${ROLLOUT}?stale`, HUB_POLL_MS, local);
 
 /**
  * The fleet's summary and latest rollout, if this datacenter is a hub. Every page shows them in its title, so they are
@@ -61,7 +62,7 @@ export const useDelivery = (isWanted = true) => useEvery(isWanted && `${ROLLOUT}
  * @returns {{ summary?: Summary, delivery?: Delivery, answers: { data?: unknown, error?: Failure }[] }}
  */
 export function useFleet() {
-  const sites = useEvery('/v1/sites/summary?stale', pollInterval);
+  const sites = useEvery('/v1/sites/summary?stale', pollInterval, local);
   const summary = sites.data?.IsHub ? sites.data : undefined;
   const status = useDelivery(Boolean(summary));
   return { summary, delivery: status.data, answers: summary ? [sites, status] : [sites] };

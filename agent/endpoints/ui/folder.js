@@ -1,33 +1,36 @@
 /** Deletes or copies all keys under a prefix, in batches that the user can cancel. */
-import { ask, there } from './api.js';
+import { useFailure } from './actions.js';
+import { useClient } from './client.js';
 import { html, useRef, useState } from './html.js';
 import { pathOf, remove, write } from './key.js';
 import { many, Refused } from './parts.js';
-import { linkTo } from './route.js';
+import { linkTo, whileOnThisView } from './route.js';
 import { bytesOf } from './value.js';
 
 const AT_ONCE = 8;
 
 export function WholeFolder({ folder }) {
+  const client = useClient();
   const [task, setTask] = useState();
   const [target, setTarget] = useState(folder);
   const [done, setDone] = useState();
-  const [failure, setFailure] = useState();
+  const [failure, setFailure] = useFailure(`folder ${folder}`);
   const stopped = useRef(false);
   const begin = async what => {
     setFailure();
-    await ask(there(`${pathOf(folder)}?keys`)).then(({ data }) => setTask({ what, names: data }), setFailure);
+    await client.ask(`${pathOf(folder)}?keys`).then(({ data, partial }) => setTask({ what, names: data, partial }), setFailure);
   };
   const goal = target.replace(/\/?$/, '/');
   const work = async () => {
+    const ifStillHere = whileOnThisView();
     stopped.current = false;
     setFailure();
     try {
       for (let at = 0; at < task.names.length && !stopped.current; at += AT_ONCE) {
         setDone(at);
-        await Promise.all(task.names.slice(at, at + AT_ONCE).map(name => TASKS[task.what].step(name, folder, goal)));
+        await Promise.all(task.names.slice(at, at + AT_ONCE).map(name => TASKS[task.what].step(client, name, folder, goal)));
       }
-      if (!stopped.current) location.hash = linkTo('keys', task.what === 'copy' ? goal : folder.replace(/[^/]*\/$/, ''));
+      if (!stopped.current) ifStillHere(() => (location.hash = linkTo('keys', task.what === 'copy' ? goal : folder.replace(/[^/]*\/$/, ''))));
       setTask();
     } catch (error) {
       setFailure(error);
@@ -42,7 +45,8 @@ export function WholeFolder({ folder }) {
   const { label, past } = TASKS[task.what];
   const all = many(task.names.length, 'key');
   return html`<section class="note" aria-label=${`${label} ${folder}`}>
-    <p>${label} <b>${all}</b> under <code>${folder}</code>${task.what === 'delete' && '? This cannot be undone.'}</p>
+    <p>${label} <b>${all}</b> under <code>${folder}</code> in <b>${client.datacenter}</b>${task.what === 'delete' && '? This cannot be undone.'}</p>
+    ${task.partial && html`<p>ACLs hide other keys of this folder, which are not included.</p>`}
     ${task.what === 'copy' && html`<label>Destination folder<input value=${target} onInput=${event => setTarget(event.target.value)} /></label>`}
     <${Refused} what="Stopped" failure=${failure} />
     ${done !== undefined
@@ -55,16 +59,16 @@ export function WholeFolder({ folder }) {
   </section>`;
 }
 
-const read = name => ask(there(pathOf(name))).then(({ data: [entry] }) => entry, error => (error.kind === 'missing' ? undefined : Promise.reject(error)));
+const read = (client, name) => client.ask(pathOf(name)).then(({ data: [entry] }) => entry, error => (error.kind === 'missing' ? undefined : Promise.reject(error)));
 
 const TASKS = {
-  delete: { label: 'Delete', past: 'deleted', step: async name => read(name).then(entry => entry && remove(entry)) },
+  delete: { label: 'Delete', past: 'deleted', step: async (client, name) => read(client, name).then(entry => entry && remove(client, entry)) },
   copy: {
     label: 'Copy',
     past: 'copied',
-    step: async (name, folder, target) => {
-      const entry = await read(name);
-      if (entry) await write(target + name.slice(folder.length), bytesOf(entry.Value), { Flags: entry.Flags });
+    step: async (client, name, folder, target) => {
+      const entry = await read(client, name);
+      if (entry) await write(client, target + name.slice(folder.length), bytesOf(entry.Value), { Flags: entry.Flags });
     },
   },
 };

@@ -1,11 +1,14 @@
 /** Views, edits, creates and deletes one key. Every write uses check-and-set. */
-import { ask, Failure, there } from './api.js';
+import { useFailure } from './actions.js';
+import { Failure } from './api.js';
+import { useClient } from './client.js';
 import { mayDiscardDraft, releaseDraft, useDraft } from './draft.js';
 import { html, useEffect, useMemo, useRef, useState } from './html.js';
-import { retry, useAnswer, useLive } from './live.js';
+import { retry, useLive } from './live.js';
 import { Copy, Icon, Instead, many, Refused, Work } from './parts.js';
 import { useAllowed } from './rights.js';
-import { linkTo } from './route.js';
+import { linkTo, whileOnThisView } from './route.js';
+import { Lock } from './session.js';
 import { bytesOf, changedLines, dumpOf, kindOf, readValue, sizeOf, writeValue } from './value.js';
 
 const LINES_SHOWN = 40;
@@ -18,29 +21,31 @@ export const folderOf = key => key.slice(0, key.lastIndexOf('/') + 1);
 export const pathOf = key => `/v1/kv/${encodeURIComponent(key)}`;
 
 /** Writes a key if it is still what `ModifyIndex` says; zero means that there must be none. */
-export async function write(name, value, { ModifyIndex = 0, Flags = 0 } = {}) {
-  const { data } = await ask(there(pathOf(name)), { method: 'PUT', query: { cas: ModifyIndex, flags: Flags }, body: new Blob([value]) });
+export async function write(client, name, value, { ModifyIndex = 0, Flags = 0 } = {}) {
+  const { data } = await client.ask(pathOf(name), { method: 'PUT', query: { cas: ModifyIndex, flags: Flags }, body: new Blob([value]) });
   if (!data) throw new Failure('changed', ModifyIndex ? 'another client modified the key' : 'a key with this name already exists');
 }
 
 /** Deletes a key if it is still what `ModifyIndex` says. */
-export async function remove({ Key: name, ModifyIndex }) {
-  const { data } = await ask(there(pathOf(name)), { method: 'DELETE', query: { cas: ModifyIndex } });
+export async function remove(client, { Key: name, ModifyIndex }) {
+  const { data } = await client.ask(pathOf(name), { method: 'DELETE', query: { cas: ModifyIndex } });
   if (!data) throw new Failure('changed', 'another client modified the key');
 }
 
 /** Brings a deleted key back, unless there is one of its name again. */
-export async function restore({ Key: name, Value, Flags }) {
-  await write(name, bytesOf(Value), { Flags });
-  location.hash = linkTo('keys', name);
+export async function restore(client, { Key: name, Value, Flags }) {
+  const ifStillHere = whileOnThisView();
+  await write(client, name, bytesOf(Value), { Flags });
+  ifStillHere(() => (location.hash = linkTo('keys', name)));
 }
 
 const Back = ({ folder }) => html`<a class="back" href=${linkTo('keys', folder)}><${Icon} of="back" />${folder || 'Keys'}</a>`;
 
 export function Key({ name, onDeleted }) {
+  const client = useClient();
   const answer = useLive(pathOf(name));
   const [edited, setEdited] = useState();
-  const [failure, setFailure] = useState();
+  const [failure, setFailure] = useFailure(`key ${name}`);
   const [mayWrite] = useAllowed(['key', 'write', name]);
   // If another client deletes the key, the editor stays open. Index 0 makes a save create the key again.
   const entry = answer.data?.[0] ?? (edited && { ModifyIndex: 0, Flags: edited.Flags });
@@ -54,18 +59,20 @@ export function Key({ name, onDeleted }) {
   }
   const { bytes, text } = value;
   const discard = async () => {
-    await remove(entry);
+    const ifStillHere = whileOnThisView();
+    await remove(client, entry);
     onDeleted(entry);
-    location.hash = linkTo('keys', folder);
+    ifStillHere(() => (location.hash = linkTo('keys', folder)));
   };
   const replace = async event => {
     const [file] = event.target.files;
-    if (file) await write(name, file, entry).then(() => setFailure(), setFailure);
+    if (file) await write(client, name, file, entry).then(() => setFailure(), setFailure);
   };
   return html`<section class="value" aria-label=${`Value of ${name}`}>
     <${Back} folder=${folder} />
     <header>
       <h1>${name.slice(folder.length)}</h1>
+      <span class="soft">in ${client.datacenter}</span>
       <${Copy} text=${name} label="Copy name" />
       ${!edited && html`<span class="actions">
         ${mayWrite && html`<${Work} class="danger" label="Delete" busy="Deleting" done=${discard} onFailure=${setFailure} />`}
@@ -74,7 +81,7 @@ export function Key({ name, onDeleted }) {
         ${mayWrite && text !== undefined && html`<button type="button" class="main" onClick=${() => setEdited(entry)}>Edit</button>`}
       </span>`}
     </header>
-    ${entry.Session && html`<${Locked} session=${entry.Session} />`}
+    ${entry.Session && html`<${Lock} key=${entry.Session} id=${entry.Session} />`}
     <${Refused} what="Nothing was changed" failure=${failure} />
     ${edited
       ? html`<${Editor} name=${name} first=${edited} newest=${entry} onDone=${() => setEdited()} />`
@@ -84,11 +91,6 @@ export function Key({ name, onDeleted }) {
             <span>index ${entry.ModifyIndex}</span>
           </footer>`}
   </section>`;
-}
-
-function Locked({ session }) {
-  const found = useAnswer(`/v1/session/info/${session}`, session).data?.[0];
-  return html`<p class="note">Locked by ${found?.Name || 'a session'}${found && html` on <b>${found.Node}</b>`}: <${Copy} text=${session} /></p>`;
 }
 
 /** The link lives as long as it is shown: the browser keeps the bytes for it. */
@@ -116,11 +118,12 @@ function useRested(text) {
 
 /** Edits a copy of `first`; `newest` is what the agent has now. */
 function Editor({ name, first, newest, onDone }) {
+  const client = useClient();
   const [base, setBase] = useState(first);
   const before = useMemo(() => readValue(base.Value), [base]);
   const [text, setText] = useState(before.text);
   const [saving, setSaving] = useState(false);
-  const [failure, setFailure] = useState();
+  const [failure, setFailure] = useFailure(`key ${name}`);
   const field = useRef();
   useEffect(() => field.current.focus(), []);
   const rested = useRested(text);
@@ -133,7 +136,7 @@ function Editor({ name, first, newest, onDone }) {
   const save = async () => {
     setSaving(true);
     try {
-      await write(name, writeValue({ ...before, text }), base);
+      await write(client, name, writeValue({ ...before, text }), base);
       // The query for a deleted key is waiting for its next retry.
       if (!base.ModifyIndex) retry();
       onDone();
@@ -145,7 +148,7 @@ function Editor({ name, first, newest, onDone }) {
   const onKeyDown = event => {
     if (!(event.ctrlKey || event.metaKey) || event.key !== 's') return;
     event.preventDefault();
-    if (!same) save();
+    if (!same && !saving) save();
   };
   const take = theirs => {
     if (theirs && !newest.ModifyIndex) return onDone();
@@ -164,7 +167,7 @@ function Editor({ name, first, newest, onDone }) {
       </p>
     </div>`}
     <textarea ref=${field} aria-label="Value" rows=${rows} wrap=${text.length > LONG ? 'off' : 'soft'} spellcheck=${false}
-      autocapitalize="off" value=${text} onInput=${event => setText(event.target.value)} onKeyDown=${onKeyDown} />
+      autocapitalize="off" readonly=${saving} value=${text} onInput=${event => setText(event.target.value)} onKeyDown=${onKeyDown} />
     ${wrong && html`<p class="note warning">Not valid JSON: ${wrong}</p>`}
     <${Refused} what="Not saved" failure=${failure} />
     <${Difference} changed=${changed} />
@@ -184,23 +187,24 @@ const Difference = ({ changed }) =>
 const NAMES = { '+': 'added', '-': 'removed' };
 
 export function Create({ folder }) {
+  const client = useClient();
   const [name, setName] = useState(folder);
   const [text, setText] = useState('');
-  const [failure, setFailure] = useState();
+  const [failure, setFailure] = useFailure(`key ${name}`);
   useDraft(name !== folder || text !== '');
   const save = async event => {
     event.preventDefault();
+    const ifStillHere = whileOnThisView();
     try {
-      await write(name, writeValue({ text }));
-      releaseDraft();
-      location.hash = linkTo('keys', name);
+      await write(client, name, writeValue({ text }));
+      ifStillHere(() => (releaseDraft(), (location.hash = linkTo('keys', name))));
     } catch (error) {
       setFailure(error);
     }
   };
   return html`<form class="value" onSubmit=${save}>
     <${Back} folder=${folder} />
-    <header><h1>New key</h1></header>
+    <header><h1>New key</h1><span class="soft">in ${client.datacenter}</span></header>
     <label>Name
       <input required value=${name} autocomplete="off" autocapitalize="off" spellcheck=${false} onInput=${event => setName(event.target.value)} />
     </label>

@@ -1,9 +1,11 @@
 /** The key/value store: folders on one side, a key on the other; on a phone one after the other. */
+import { useFailure } from './actions.js';
+import { useClient } from './client.js';
 import { html, useEffect, useState } from './html.js';
 import { WholeFolder } from './folder.js';
 import { Create, folderOf, Key, pathOf, restore } from './key.js';
 import { useAnswer, useLive } from './live.js';
-import { Icon, Instead, Search } from './parts.js';
+import { Icon, Instead, Refused, Search } from './parts.js';
 import { useAllowed } from './rights.js';
 import { linkTo, viewOf } from './route.js';
 
@@ -11,23 +13,32 @@ const KEYS_SHOWN = 300;
 const UNDO_MS = 12_000;
 
 export function Keys({ route }) {
+  const client = useClient();
   const { name } = route;
   const folder = folderOf(name);
   const creates = route.query.has('new');
   const reads = !creates && name !== folder;
   const [deleted, setDeleted] = useState();
+  const [failure, setFailure] = useFailure(`key ${deleted?.Key}`);
+  const undo = () => {
+    setDeleted();
+    setFailure();
+    // After a failure, the page has the only copy of the value.
+    restore(client, deleted).catch(error => (setDeleted(deleted), setFailure(error)));
+  };
   useEffect(() => {
-    const timer = deleted && setTimeout(setDeleted, UNDO_MS);
+    const timer = deleted && !failure && setTimeout(setDeleted, UNDO_MS);
     return () => clearTimeout(timer);
-  }, [deleted]);
-  return html`<div class=${`keys ${reads || creates ? 'reading' : 'browsing'}`}>
+  }, [deleted, failure]);
+  return html`<${Refused} what="Not restored" failure=${failure} />
+  <div class=${`keys ${reads || creates ? 'reading' : 'browsing'}`}>
     <${Folder} route=${route} folder=${folder} reads=${reads} />
     ${creates && html`<${Create} key=${viewOf(route)} folder=${folder} />`}
-    ${reads && html`<${Key} key=${viewOf(route)} name=${name} onDeleted=${setDeleted} />`}
+    ${reads && html`<${Key} key=${viewOf(route)} name=${name} onDeleted=${entry => (setDeleted(entry), setFailure())} />`}
     ${!creates && !reads && html`<p class="aside">Choose a key to read its value.</p>`}
     ${deleted && html`<div class="toast" role="status">
-      Deleted ${deleted.Key}
-      <button type="button" onClick=${() => (restore(deleted), setDeleted())}>Undo</button>
+      Deleted ${deleted.Key} in ${client.datacenter}
+      <button type="button" onClick=${undo}>Undo</button>
     </div>`}
   </div>`;
 }

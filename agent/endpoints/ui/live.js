@@ -6,18 +6,20 @@
  * none. Endpoints without blocking queries are polled. The polls also detect a hung agent within 20 seconds, whereas a
  * blocking query times out only after a minute.
  */
-import { ask, now, there } from './api.js';
+import { ask, now } from './api.js';
+import { local, useClient } from './client.js';
 import { useEffect, useState } from './html.js';
 
 const RESPITE_MS = 1000;
+const LEADERLESS_MS = 5000;
 const RETRY_MS_MAX = 30_000;
 const REMEMBERED_MAX = 24;
 
 /** By path: the answer, who wants it, and what ends the waiting. */
 const questions = new Map();
 
-/** The time of the agent's last response, whether it knew a leader, and the components that show this. */
-const connection = { contact: now(), led: true, listeners: new Set() };
+/** The time of the agent's last response, the datacenters whose last response knew no leader, and the components that show this. */
+const connection = { contact: now(), leaderless: new Set(), listeners: new Set() };
 
 /** The newest answer to a question: `{ data }`, `{ error }`, both when it got stale, or neither at first. */
 export const useLive = question => useFollowed(question);
@@ -26,31 +28,59 @@ export const useLive = question => useFollowed(question);
  * Like `useLive`, but polls while the page is visible.
  * @param {string | false | undefined} question
  * @param {number | ((data: any) => number)} every_ms The interval, or a function that derives it from the last data.
+ * @param {import('./client.js').Client} [client] Replaces the page's client.
  */
-export const useEvery = (question, every_ms = 5000) => useFollowed(question, every_ms);
+export const useEvery = (question, every_ms = 5000, client = undefined) => useFollowed(question, every_ms, client);
 
-function useFollowed(question, every_ms) {
-  const path = question && there(question);
+function useFollowed(question, every_ms, chosen) {
+  const ofPage = useClient();
+  const client = chosen ?? ofPage;
+  const path = question && client.url(question);
   const key = `${every_ms ? 'poll' : 'block'} ${path}`;
   const [, again] = useState(0);
-  useEffect(() => (path ? follow(key, { path, every_ms }, () => again(count => count + 1)) : undefined), [key]);
+  useEffect(() => (path ? follow(key, { path, every_ms, remote: client.remote }, () => again(count => count + 1)) : undefined), [key]);
   return questions.get(key)?.answer ?? {};
 }
 
 /** Every service and node at a glance, also while no server leads. */
 export const useOverview = () => useLive('/v1/internal/ui/overview?stale');
 
-/** An answer that is asked for again whenever `version` changes; the old one stays until then. */
-export function useAnswer(question, version) {
-  const path = question && there(question);
+/** The federated datacenters, nearest first. */
+export const useDatacenters = () => useAnswer('/v1/catalog/datacenters?no-sites', 0, { client: local }).data;
+
+/** Names the datacenters in which the change of a replicated record, such as a policy, takes effect. */
+export function useReplicationScope() {
+  const { datacenter } = useClient();
+  const all = useDatacenters();
+  return all && (all.length < 2 || !all.includes(datacenter)) ? datacenter : `${datacenter} and every datacenter that shares it`;
+}
+
+/**
+ * An answer that is asked for again whenever `version` changes; the old one stays until then. A failed request is retried.
+ * @param {string | false | undefined} question
+ * @param {unknown} [version]
+ * @param {{ client?: import('./client.js').Client, method?: string, body?: string }} [options]
+ */
+export function useAnswer(question, version, { client, ...options } = {}) {
+  const ofPage = useClient();
+  const path = question && (client ?? ofPage).url(question);
+  const key = `${path} ${options.body}`;
   const [answer, set] = useState({});
   useEffect(() => {
-    let wanted = true;
-    const keep = news => wanted && set(old => ({ path, data: old.path === path ? old.data : undefined, ...news }));
-    if (path) ask(path).then(({ data, partial }) => keep({ data, partial, error: undefined }), error => keep({ error }));
-    return () => (wanted = false);
-  }, [path, version]);
-  return answer.path === path ? answer : {};
+    const stopped = new AbortController();
+    const { signal } = stopped;
+    const keep = news => signal.aborted || set(old => ({ key, data: old.key === key ? old.data : undefined, ...news }));
+    const load = retry_ms => ask(path, { ...options, signal }).then(({ data, partial }) => keep({ data, partial }), async error => {
+      keep({ error });
+      if (error.kind !== 'lost' && error.kind !== 'broken') return;
+      await pause(retry_ms, {});
+      await seen(signal);
+      if (!signal.aborted) load(Math.min(retry_ms * 2, RETRY_MS_MAX));
+    });
+    if (path) load(RESPITE_MS);
+    return () => stopped.abort();
+  }, [key, version]);
+  return answer.key === key ? answer : {};
 }
 
 /**
@@ -58,6 +88,7 @@ export function useAnswer(question, version) {
  * whose earlier data is still shown.
  */
 export function useConnection() {
+  const { remote } = useClient();
   const [, again] = useState(0);
   useEffect(() => {
     const listener = () => again(count => count + 1);
@@ -69,7 +100,7 @@ export function useConnection() {
   return {
     lost: retries.length > 0 ? { since: connection.contact, next: Math.min(...retries) } : undefined,
     stale: failed.find(({ answer }) => answer.data !== undefined)?.answer.error,
-    led: connection.led,
+    led: !connection.leaderless.has(remote),
   };
 }
 
@@ -117,7 +148,7 @@ async function run(question) {
     try {
       accept(question, await ask(question.path, { index: question.index, signal: turn.signal }));
       retry_ms = RESPITE_MS;
-      await pause(intervalOf(question), question);
+      await pause(Math.max(intervalOf(question), connection.leaderless.has(question.remote) ? LEADERLESS_MS : 0), question);
     } catch (error) {
       if (!turn.signal.aborted) {
         // A poll that the agent rejects keeps its interval, so that it still detects a hung agent.
@@ -136,12 +167,14 @@ async function run(question) {
 
 const intervalOf = ({ every_ms = RESPITE_MS, answer }) => (typeof every_ms === 'function' ? every_ms(answer?.data) : every_ms);
 
-function accept(question, { index, led = connection.led, ...answer }) {
+function accept(question, { index, led, ...answer }) {
+  const { leaderless } = connection;
   const isNew = question.every_ms || !question.answer?.data || question.answer.error || index !== question.index;
-  // An index that went back means another history: start over.
-  if (!question.every_ms) question.index = index < question.index ? 0 : index;
-  const leaderChanged = led !== connection.led;
-  Object.assign(connection, { led, contact: now() });
+  // An index that went back means another history: start over. The return of a leader would not end a blocking query.
+  if (!question.every_ms) question.index = index < question.index || led === false ? 0 : index;
+  const leaderChanged = led === leaderless.has(question.remote);
+  if (leaderChanged) leaderless[led ? 'delete' : 'add'](question.remote);
+  connection.contact = now();
   if (isNew) publish(question, answer);
   if (leaderChanged) notify(connection);
 }

@@ -1,7 +1,9 @@
 /** The application shell: navigation, sign-in state and connection status. */
+import { LateFailures } from './actions.js';
+import { Client, local, PageClient, useClient } from './client.js';
 import { hasDraft, mayDiscardDraft } from './draft.js';
-import { html, render, useEffect, useRef, useState } from './html.js';
-import { forgetAll, retry, useAnswer, useConnection, useOverview } from './live.js';
+import { html, render, useEffect, useMemo, useRef, useState } from './html.js';
+import { forgetAll, retry, useAnswer, useConnection, useDatacenters, useOverview } from './live.js';
 import { SignIn, signOut } from './login.js';
 import { Icon, Instead, useNow, worst } from './parts.js';
 import { visitor } from './visitor.js';
@@ -56,21 +58,29 @@ function Door() {
   const denied = () => ((visitor.SignedIn = false), next());
   if (wants || error?.kind === 'sign-in') return html`<${SignIn} onDone=${next} onCancel=${wants && next} />`;
   if (data) Object.assign(visitor, data);
-  if (error && error.kind !== 'lost') return html`<main><${Instead} answer=${{ error }} /></main>`;
-  return (data || error) && html`<${App} key=${data?.SignedIn} onSignIn=${() => setWants(true)} onSignOut=${() => signOut().finally(next)} onDenied=${denied} />`;
+  if (error && (!data || error.kind !== 'lost')) return html`<main><${Instead} answer=${{ error }} /></main>`;
+  return data && html`<${Routed} key=${data.SignedIn} onSignIn=${() => setWants(true)} onSignOut=${() => signOut().finally(next)} onDenied=${denied} />`;
 }
 
-function App({ onSignIn, onSignOut, onDenied }) {
+/** The only place where the address selects a datacenter. */
+function Routed(props) {
   const route = useRoute();
+  const remote = route.query.get('dc') ?? '';
+  const client = useMemo(() => new Client(remote), [remote]);
+  return html`<${PageClient.Provider} value=${client}><${App} route=${route} ...${props} /><//>`;
+}
+
+function App({ route, onSignIn, onSignOut, onDenied }) {
+  const { remote } = useClient();
   const { lost, stale, led } = useConnection();
   // A datacenter that is not a hub yet has the page too, to invite its first site.
   const mayReadFleet = Boolean(useFleet().answers[0].data);
   const { data: overview, error } = useOverview();
   // The session has ended, or the token is gone. An edited key stays on the screen, so that it can be copied.
   useEffect(() => {
-    if (error?.kind === 'denied' && visitor.SignedIn && !hasDraft()) onDenied();
+    if (error?.kind === 'denied' && !remote && visitor.SignedIn && !hasDraft()) onDenied();
   }, [error, route]);
-  const agent = useAnswer('/v1/agent/self', Boolean(lost)).data?.Config;
+  const agent = useAnswer('/v1/agent/self', Boolean(lost), { client: local }).data?.Config;
   const main = useRef();
   const page = PAGES.find(({ page }) => page === route.page) ?? PAGES[0];
 
@@ -90,8 +100,8 @@ function App({ onSignIn, onSignOut, onDenied }) {
     <header class="top">
       <div class="site">
         <a href=${linkTo('services')} aria-label="Overview"><${Mark} route=${route} lost=${lost} isCurrent=${!stale && led} site=${agent?.NodeName} /></a>
-        <a href=${linkTo('agent')} aria-current=${page.page === 'agent' ? 'page' : undefined}><b>${agent?.NodeName ?? 'lictor'}</b></a>
-        <${DataCentre} own=${agent?.Datacenter} route=${route} />
+        <a href=${linkTo('agent', '', { dc: '' })} aria-current=${page.page === 'agent' ? 'page' : undefined}><b>${agent?.NodeName ?? 'lictor'}</b></a>
+        <${DataCentre} />
       </div>
       <nav aria-label="Pages">
         ${PAGES.filter(({ title, isThere }) => title && isThere?.({ overview, mayReadFleet }) !== false).map(({ page: name, title, query }) => html`<a key=${name} href=${linkTo(name, '', query)} aria-current=${name === (page.parent ?? page.page) ? 'page' : undefined}>
@@ -104,9 +114,10 @@ function App({ onSignIn, onSignOut, onDenied }) {
         : html`<button type="button" class="bare" onClick=${() => mayDiscardDraft() && onSignIn()}>Sign in</button>`)}
     </header>
     ${lost && html`<${Lost} ...${lost} />`}
-    ${!lost && !led && html`<div class="lost" role="status"><p><b>No cluster leader.</b> Writes are unavailable, and this data may be stale.</p></div>`}
+    ${!lost && !led && html`<div class="lost" role="status"><p><b>${remote ? `${remote} is unreachable, or has no leader.` : 'No cluster leader.'}</b> Writes are unavailable, and this data may be stale.</p></div>`}
     ${!lost && led && stale && html`<div class="lost" role="status"><p><b>This data could not be refreshed.</b> ${stale.message}</p></div>`}
-    <main id="main" ref=${main} tabindex="-1" class=${lost ? 'old' : ''}>${page.show(route)}</main>
+    <${LateFailures} />
+    <main key=${remote} id="main" ref=${main} tabindex="-1" class=${lost ? 'old' : ''}>${page.show(route)}</main>
   `;
 }
 
@@ -114,10 +125,10 @@ function App({ onSignIn, onSignOut, onDenied }) {
 const MARKS = { passing: 'm9 16.5 5 5 9-11', warning: 'M16 8v9M16 23.5v.1', failing: 'm10 10 12 12m0-12L10 22', lost: 'M9 16h14' };
 
 /** Which datacenter the page shows: a menu once there are several. A hub's sites are opened from the Fleet page. */
-function DataCentre({ own, route }) {
-  const known = useAnswer('/v1/catalog/datacenters?no-sites').data ?? [];
-  const chosen = route.query.get('dc') ?? own;
-  const all = [...new Set([...known, chosen])].filter(Boolean);
+function DataCentre() {
+  const known = useDatacenters() ?? [];
+  const [own, chosen] = [local.datacenter, useClient().datacenter];
+  const all = [...new Set([own, ...known, chosen])].filter(Boolean);
   if (all.length < 2) return html`<small>${own}</small>`;
   return html`<select aria-label="Datacenter" value=${chosen} onChange=${event => (location.hash = linkTo('services', '', { dc: event.target.value === own ? '' : event.target.value }))}>
     ${all.map(name => html`<option value=${name}>${name}</option>`)}

@@ -1,5 +1,6 @@
 // @ts-check
 /** Plots of the values that a plugin or script check has measured. */
+import { useClient } from './client.js';
 import { html, useEffect, useRef, useState } from './html.js';
 import { useEvery } from './live.js';
 import { formatValue, HEIGHT, plot, WIDTH } from './plot.js';
@@ -23,7 +24,7 @@ export function Measurements({ check, node }) {
   const element = useRef(null);
   const last = useRef({ answer: {}, failedSources: 0 }).current;
   const isVisible = useVisible(element);
-  const paths = sources(check, node);
+  const paths = sources(check, node, useClient().remote);
   const answer = useEvery(isVisible && paths[last.failedSources]);
   const [, again] = useState(0);
   useEffect(() => {
@@ -46,11 +47,12 @@ export function Measurements({ check, node }) {
  * The paths that may have a check's values, in the order to try them: this agent, then the servers.
  * @param {string} check
  * @param {string | undefined} node
+ * @param {string} remote
  */
-function sources(check, node) {
+function sources(check, node, remote) {
   if (node === undefined) return [`/v1/agent/measurements?${new URLSearchParams({ check })}`];
-  const dc = new URLSearchParams(location.hash.split('?')[1]).get('dc') ?? '';
-  return [`/v1/agent/measurements?${new URLSearchParams({ check, node, dc })}`, `/v1/internal/ui/measurements?${new URLSearchParams({ check, node })}`];
+  const query = new URLSearchParams({ check, node });
+  return [...(remote ? [] : [`/v1/agent/measurements?${query}`]), `/v1/internal/ui/measurements?${query}`];
 }
 
 /** @param {{ current: Element }} element */

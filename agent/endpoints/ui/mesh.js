@@ -1,7 +1,8 @@
 /** The Mesh page: intentions, the traffic of this agent's proxies, and config entries with warnings. */
-import { ask, there } from './api.js';
-import { html, useState } from './html.js';
-import { useEvery, useLive, useOverview } from './live.js';
+import { useFailure } from './actions.js';
+import { useClient } from './client.js';
+import { html } from './html.js';
+import { useEvery, useLive, useOverview, useReplicationScope } from './live.js';
 import { contains, Instead, Refused, Search, Sure, Work } from './parts.js';
 import { useAllowed } from './rights.js';
 
@@ -13,27 +14,29 @@ const inWords = (name, namespace, peer) =>
   `${name === ALL ? 'every service' : name}${namespace === 'default' ? '' : ` in ${namespace}`}${peer ? ` of peer ${peer}` : ''}`;
 
 /** Writes the rule for these two services, or removes it. */
-const change = (method, source, destination, body) => {
+const change = (client, method, source, destination, body) => {
   const names = new URLSearchParams({ source, destination });
-  return ask(there(`${PATH}/exact?${names}`), { method, body });
+  return client.ask(`${PATH}/exact?${names}`, { method, body });
 };
 
 export function Mesh({ route }) {
   const answer = useLive(PATH);
-  const [failure, setFailure] = useState();
+  const [failure, setFailure] = useFailure('an intention');
   const [mayWrite] = useAllowed(['intention', 'write', ALL]);
+  const scope = useReplicationScope();
   const all = answer.data;
   const shown = all?.filter(one => contains([one.SourceName, one.DestinationName, one.Description], route.query.get('find') ?? ''));
   return html`
     <div class="headline">
       <h1>Intentions</h1>
       <p>${all?.length === 0 ? 'No intentions yet. The default policy applies to all connections.' : 'Intentions allow or deny connections between services. The most specific one applies.'}</p>
+      ${mayWrite && html`<p>An intention that you change here changes in ${scope}.</p>`}
     </div>
     ${mayWrite && html`<${Add} onFailure=${setFailure} />`}
     <${Refused} what="Request failed" failure=${failure} />
     ${all?.length > 0 && html`<div class="tools"><${Search} route=${route} what="Find a service" /></div>`}
     <${Instead} answer=${answer} />
-    <ul class="rows">${shown?.map(one => html`<${Rule} key=${one.ID} ...${{ one, mayWrite, onFailure: setFailure }} />`)}</ul>
+    <ul class="rows">${shown?.map(one => html`<${Rule} key=${JSON.stringify([one.SourcePeer, one.SourceNS, one.SourceName, one.DestinationNS, one.DestinationName])} ...${{ one, scope, mayWrite, onFailure: setFailure }} />`)}</ul>
     ${!route.query.get('dc') && html`<${Traffic} />`}
     <${Warnings} />`;
 }
@@ -67,7 +70,8 @@ function Warnings() {
   </section>`;
 }
 
-function Rule({ one, mayWrite, onFailure }) {
+function Rule({ one, scope, mayWrite, onFailure }) {
+  const client = useClient();
   const { SourceName, SourceNS, SourcePeer, DestinationName, DestinationNS, Action } = one;
   const other = Action === 'allow' ? 'deny' : 'allow';
   const names = [`${SourceNS}/${SourceName}`, `${DestinationNS}/${DestinationName}`];
@@ -78,20 +82,21 @@ function Rule({ one, mayWrite, onFailure }) {
     <span class="tags">${one.Description}</span>
     <span class="amount">${{ allow: 'allowed', deny: 'denied' }[Action] ?? 'checked per request'}</span>
     ${mayChange && html`<span class="actions">
-      <${Work} label=${other === 'allow' ? 'Allow' : 'Deny'} busy="Changing" done=${() => change('PUT', ...names, { Action: other, Description: one.Description, Meta: one.Meta })} onFailure=${onFailure} />
-      <${Sure} label="Remove" question="Remove this intention?" busy="Removing" done=${() => change('DELETE', ...names)} onFailure=${onFailure} />
+      <${Work} label=${other === 'allow' ? 'Allow' : 'Deny'} busy="Changing" done=${() => change(client, 'PUT', ...names, { Action: other, Description: one.Description, Meta: one.Meta })} onFailure=${onFailure} />
+      <${Sure} label="Remove" question=${`Remove this intention from ${scope}?`} busy="Removing" done=${() => change(client, 'DELETE', ...names)} onFailure=${onFailure} />
     </span>`}
   </li>`;
 }
 
 function Add({ onFailure }) {
+  const client = useClient();
   const services = useOverview().data?.Services ?? [];
   const add = async event => {
     event.preventDefault();
     const { source, destination, action } = event.target.elements;
     onFailure();
     try {
-      await change('PUT', source.value.trim(), destination.value.trim(), { Action: action.value });
+      await change(client, 'PUT', source.value.trim(), destination.value.trim(), { Action: action.value });
       event.target.reset();
     } catch (error) {
       onFailure(error);

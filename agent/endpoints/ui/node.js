@@ -6,10 +6,11 @@ import { byCondition, Copy, Icon, Instead, State, useOrder, worst } from './part
 import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
 import { Check, endpointOf, Identity } from './service.js';
+import { Invalidate } from './session.js';
 
 /** @typedef {{ CheckID: string, ServiceID: string, Status: string }} HealthCheck */
 /** @typedef {{ ID: string, Service: string, Address: string, Port: number, Tags: string[] | null }} Instance */
-/** @typedef {{ ID: string, Name: string, TTL: string, Behavior: string }} Session */
+/** @typedef {import('./session.js').Session} Session */
 /**
  * @typedef {{ ID: string, Node: string, Address: string, Services: Instance[], Checks: HealthCheck[],
  *   Meta: Record<string, string> | null, TaggedAddresses: Record<string, string> | null }} CatalogNode
@@ -102,15 +103,16 @@ const remark = text => html`<p class="soft">${text}</p>`;
 function Sessions({ node }) {
   /** @type {{ data?: Session[] }} */
   const answer = useEvery(`/v1/session/node/${encodeURIComponent(node)}?stale`);
-  const [mayRead] = useAllowed(['session', 'read', node]);
+  const [mayRead, mayWrite] = useAllowed(['session', 'read', node], ['session', 'write', node]);
   return html`<section aria-label="Sessions">
     <h2>Sessions</h2>
     <${Instead} answer=${answer} />
     ${answer.data?.length === 0 && remark(explainAbsence(mayRead, 'No sessions.', "this node's sessions"))}
-    <ul class="rows">${answer.data?.map(one => html`<li key=${one.ID} class="row">
+    <ul class="rows">${answer.data?.map(one => html`<li key=${one.ID} class="row session">
       <b>${one.Name || '(unnamed)'}</b>
       <span class="said">TTL: ${one.TTL || 'none'}, behavior: ${one.Behavior}</span>
       <${Copy} text=${one.ID} />
+      ${mayWrite && html`<div class="actions"><${Invalidate} session=${one} label="Invalidate" /></div>`}
     </li>`)}</ul>
   </section>`;
 }

@@ -195,7 +195,7 @@ export function Instead({ answer, children }) {
 }
 
 /** Says what could not be done, and why. */
-export const Refused = ({ what, failure }) => failure && html`<p class="note failing" role="alert">${what}: ${failure.message}</p>`;
+export const Refused = ({ what, failure }) => failure && html`<p class="note failing" role="alert">${failure.mayApply ? 'Not confirmed' : what}: ${failure.message}</p>`;
 
 /** A button that works: it says so, cannot be pressed twice, and hands on what went wrong. */
 export function Work({ label, busy, done, onFailure, ...more }) {
@@ -219,7 +219,7 @@ export function Sure({ label, question, busy, done, onFailure, style = 'danger' 
   }, [asked]);
   if (!asked) return html`<button type="button" ref=${element} class=${style} onClick=${() => set(true)}>${label}</button>`;
   return html`<span class="sure" ref=${element} role="group" aria-label=${question}>
-    ${question} <${Work} class=${style} ...${{ label, busy, done, onFailure }} /><button type="button" onClick=${() => set(false)}>Cancel</button>
+    ${question} <${Work} class=${style} done=${() => done().then(() => set(false))} ...${{ label, busy, onFailure }} /><button type="button" onClick=${() => set(false)}>Cancel</button>
   </span>`;
 }
 

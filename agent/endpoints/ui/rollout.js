@@ -1,10 +1,11 @@
 // @ts-check
 /** The latest rollout of a hub: its stages, its failed sites, and the buttons to pause, resume and undo it. */
-import { ask } from './api.js';
+import { useFailure } from './actions.js';
+import { local } from './client.js';
 import { localTime } from './delivery.js';
 import { deliveryIssue, describeRollout, linkToFleet, linkToRollout, ROLLOUT, useDelivery } from './fleet-status.js';
 import { HoldPage } from './hold.js';
-import { html, useState } from './html.js';
+import { html } from './html.js';
 import { retry } from './live.js';
 import { Icon, Instead, IssueCard, many, Refused, State, Sure, useNow, Work } from './parts.js';
 import { RevisionChanges } from './revision.js';
@@ -156,13 +157,13 @@ function StageRow({ stage, place, rollout }) {
 /** @param {{ rollout: RolloutView }} props */
 function Actions({ rollout: { ID: id, Phase: phase, From: from, Failure: gateFailure, UpdatedOutsideWindow: outside } }) {
   const [mayStop, mayResume] = useAllowed(['rollout', 'write'], ['fleet', 'write']);
-  const [failure, onFailure] = useState();
+  const [failure, onFailure] = useFailure('the rollout');
   if (!mayStop) return null;
   const removesEverything = phase === 'complete' && from === 0;
   const question = (removesEverything ? 'Remove every item from all sites' : `Return all sites to ${revisionName(from)}`)
     + (outside ? ', even outside their maintenance windows?' : '?');
   // With the ID, an outdated page cannot change a later rollout.
-  const send = (/** @type {string} */ action) => ({ onFailure, done: () => ask(`${ROLLOUT}/${action}`, { method: 'PUT', query: { id } }).then(retry) });
+  const send = (/** @type {string} */ action) => ({ onFailure, done: () => local.ask(`${ROLLOUT}/${action}`, { method: 'PUT', query: { id } }).then(retry) });
   return html`<${Refused} what="Not changed" failure=${failure} />
     <div class="buttons">
       ${phase === 'running' && html`<${Work} label="Pause" busy="Pausing" ...${send('pause')} />`}

@@ -6,16 +6,28 @@
  */
 import { mayDiscardDraft } from './draft.js';
 import { useEffect, useState } from './html.js';
+import { visitor } from './visitor.js';
+
+/** The pages about the agent itself and its fleet, which no other datacenter has. */
+const LOCAL_PAGES = ['agent', 'approvals', 'fleet', 'history', 'rollout'];
 
 const parse = () => {
-  const [path, query = ''] = location.hash.replace(/^#\/?/, '').split('?');
+  const [path, search = ''] = location.hash.replace(/^#\/?/, '').split('?');
   const cut = path.indexOf('/');
   const page = cut < 0 ? path : path.slice(0, cut);
-  return { page: page || 'services', name: cut < 0 ? '' : decodeURIComponent(path.slice(cut + 1)), query: new URLSearchParams(query) };
+  const query = new URLSearchParams(search);
+  if (LOCAL_PAGES.includes(page) || query.get('dc') === visitor.Datacenter) query.delete('dc');
+  return { page: page || 'services', name: cut < 0 ? '' : decodeURIComponent(path.slice(cut + 1)), query };
 };
 
 /** Identifies a view regardless of its search and filters. An editor stays open until this changes. */
 export const viewOf = ({ page, name, query }) => JSON.stringify([page, name, query.get('dc'), query.has('new')]);
+
+/** Returns a function that runs the last step of an action, such as a redirect, unless the user has navigated meanwhile. */
+export function whileOnThisView() {
+  const view = viewOf(parse());
+  return step => viewOf(parse()) === view && step();
+}
 
 export function useRoute() {
   const [route, set] = useState(parse);

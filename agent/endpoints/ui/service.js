@@ -1,5 +1,6 @@
 /** The page of one service: its instances and their checks. */
-import { ask, there } from './api.js';
+import { useFailure } from './actions.js';
+import { local, useClient } from './client.js';
 import { html, useState } from './html.js';
 import { useAnswer, useLive } from './live.js';
 import { mayHaveValues, Measurements } from './measurements.js';
@@ -28,7 +29,8 @@ const keyOfInstance = one => `${one.Node}/${one.ID}`;
 function Known({ name, service }) {
   const { Instances: instances, Given: given, Condition: condition, Since: since } = service;
   const at = useNow();
-  const agent = useAnswer('/v1/agent/self').data;
+  const { remote } = useClient();
+  const agent = useAnswer('/v1/agent/self', 0, { client: local }).data;
   const [mayWrite] = useAllowed(['service', 'write', name]);
   const span = spanOf(since, at);
   const all = many(instances.length, 'instance');
@@ -38,11 +40,11 @@ function Known({ name, service }) {
     <div class="headline">
       <h1><${State} of=${condition} />${name}</h1>
       <p>
-        Discovery returns ${given === instances.length ? all : html`<b>${given || 'none'} of ${all}</b>`} for <${Copy} text=${`${name}.service.${domain}`} />
+        Discovery returns ${given === instances.length ? all : html`<b>${given || 'none'} of ${all}</b>`} for <${Copy} text=${`${name}.service.${remote && `${remote}.`}${domain}`} />
       </p>
     </div>
     <${Columns} names=${['Instance', '']} span=${span} shown=${true} />
-    ${ordered.map(one => html`<${Instance} key=${keyOfInstance(one)} ...${{ one, at, span, mayWrite }} isOwn=${one.Node === agent?.Config.NodeName} />`)}`;
+    ${ordered.map(one => html`<${Instance} key=${keyOfInstance(one)} ...${{ one, at, span, mayWrite }} isOwn=${!remote && one.Node === agent?.Config.NodeName} />`)}`;
 }
 
 export function endpointOf(address, port) {
@@ -92,27 +94,29 @@ const quote = text => `'${text.replaceAll("'", "'\\''")}'`;
 
 /** An agent answers for its own services: for those of others there is the command to run there. */
 function Actions({ one, isOwn }) {
-  const [failure, setFailure] = useState();
+  const client = useClient();
+  const [failure, setFailure] = useFailure(`service ${one.ID}`);
   const rests = one.Condition === 'maintenance';
+  // The catalog's writes take their datacenter from the body, and ignore `dc`.
   if (one.IsAway) return html`<footer class="actions">
     <span>${one.Node} is unreachable. If it returns, it registers its services again.</span>
     <${Refused} what="Not removed" failure=${failure} />
-    <${Sure} label="Remove" question="Remove this instance?" busy="Removing" onFailure=${setFailure}
-      done=${() => ask(there('/v1/catalog/deregister'), { method: 'PUT', body: { Node: one.Node, ServiceID: one.ID } })} />
+    <${Sure} label="Remove" question=${`Remove this instance from ${client.datacenter}?`} busy="Removing" onFailure=${setFailure}
+      done=${() => client.ask('/v1/catalog/deregister', { method: 'PUT', body: { Datacenter: client.datacenter, Node: one.Node, ServiceID: one.ID } })} />
   </footer>`;
   if (!isOwn) return html`<footer class="actions"><span>
-    To ${rests ? 'end' : 'begin'} maintenance, run on ${one.Node}:
+    To ${rests ? 'end' : 'begin'} maintenance, run on ${one.Node} in ${client.datacenter}:
     <${Copy} text=${`lictor maint ${rests ? '-disable' : '-enable'} -service=${quote(one.ID)}`} />
     To deregister the instance: <${Copy} text=${`lictor services deregister -id=${quote(one.ID)}`} />
   </span></footer>`;
   const maintain = async event => {
     event.preventDefault();
     const query = { enable: !rests, reason: event.target.elements.reason?.value ?? '' };
-    await ask(`/v1/agent/service/maintenance/${encodeURIComponent(one.ID)}`, { method: 'PUT', query }).then(() => setFailure(), setFailure);
+    await client.ask(`/v1/agent/service/maintenance/${encodeURIComponent(one.ID)}`, { method: 'PUT', query }).then(() => setFailure(), setFailure);
   };
   return html`<form class="actions" onSubmit=${maintain}>
     <${Refused} what="Not changed" failure=${failure} />
-    ${!rests && html`<label>Reason (shown in the health check)<input name="reason" autocomplete="off" /></label>`}
+    ${!rests && html`<label>Reason for maintenance in ${client.datacenter} (shown in the health check)<input name="reason" autocomplete="off" /></label>`}
     <button>${rests ? 'End maintenance' : 'Begin maintenance'}</button>
   </form>`;
 }

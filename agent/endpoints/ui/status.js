@@ -1,5 +1,6 @@
 // @ts-check
 /** Problems that the catalog does not show: this agent's shortages, plugins, discoverers and templates, and a hub's sites. */
+import { local } from './client.js';
 import { fleetIssues, fleetPhrases, useFleet } from './fleet-status.js';
 import { useEvery } from './live.js';
 import { many } from './parts.js';
@@ -61,7 +62,7 @@ const KINDS = [
 
 /** The shortages, plugins, discoverers and templates of the agent that serves the page. */
 export function useAgentParts() {
-  const answers = KINDS.map(({ path }) => useEvery(path, POLL_MS));
+  const answers = KINDS.map(({ path }) => useEvery(path, POLL_MS, local));
   const groups = KINDS.map(({ title, noun, describe }, place) => ({ title, noun, parts: /** @type {Part[]} */ (answers[place].data?.map(describe) ?? []) }));
   return { groups, answers };
 }

@@ -30,7 +30,11 @@ pub(super) async fn sign_in_status(api: &Api, request: &Request) -> Result<Respo
     if authorizer.is_token_unknown() || request.session.is_none() && sees_nothing() {
         return Err(ApiError::new(StatusCode::UNAUTHORIZED, "sign in first"));
     }
-    let view = json!({"AccessControl": api.access.settings.enabled, "SignedIn": request.session.is_some()});
+    let view = json!({
+        "AccessControl": api.access.settings.enabled,
+        "SignedIn": request.session.is_some(),
+        "Datacenter": api.identity.datacenter,
+    });
     Ok(Response::json(request, false, &view))
 }
 

@@ -38,7 +38,7 @@ const READABLE_PREFIXES: [&str; 22] = [
 ];
 
 /// Path prefixes that a session may use with any method.
-const WRITABLE_PREFIXES: [&str; 8] = [
+const WRITABLE_PREFIXES: [&str; 9] = [
     "/v1/agent/force-leave/",
     "/v1/agent/service/maintenance/",
     "/v1/catalog/deregister",
@@ -47,6 +47,7 @@ const WRITABLE_PREFIXES: [&str; 8] = [
     "/v1/internal/ui/",
     "/v1/kv/",
     "/v1/operator/raft/transfer-leader",
+    "/v1/session/destroy/",
 ];
 
 /// The path prefixes of the ACL routes that are open to a web UI session.
