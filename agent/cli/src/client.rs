@@ -18,28 +18,59 @@ use super::progress::Progress;
 /// How much of an uploaded file is read at a time.
 const UPLOAD_CHUNK_BYTES: usize = 256 << 10;
 
-/// A flag that records whether the command's latest request failed to connect. If the command fails, the flag
-/// determines which hint is printed. Clones share the flag.
+/// What a command's requests have shown besides their results, for the hints that follow its output. Clones share it.
 #[derive(Clone, Default)]
-pub struct AgentReachability(Arc<AtomicBool>);
+pub struct Observations(Arc<Observed>);
 
-impl AgentReachability {
+#[derive(Default)]
+struct Observed {
+    is_unreachable: AtomicBool,
+    is_denied: AtomicBool,
+    is_filtered: AtomicBool,
+    has_token: AtomicBool,
+}
+
+impl Observations {
     /// Whether the latest request failed to connect.
     pub fn is_unreachable(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.0.is_unreachable.load(Ordering::Relaxed)
+    }
+
+    /// Whether the latest request was denied.
+    pub fn is_denied(&self) -> bool {
+        self.0.is_denied.load(Ordering::Relaxed)
+    }
+
+    /// Whether the requests carry a token.
+    pub fn has_token(&self) -> bool {
+        self.0.has_token.load(Ordering::Relaxed)
+    }
+
+    /// Whether ACLs have filtered a response since the last call.
+    pub fn take_filtered(&self) -> bool {
+        self.0.is_filtered.swap(false, Ordering::Relaxed)
     }
 
     fn record_result<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
-        self.0.store(matches!(result, Err(Error::Connect(_))), Ordering::Relaxed);
+        self.0.is_unreachable.store(matches!(result, Err(Error::Connect(_))), Ordering::Relaxed);
+        self.0.is_denied.store(result.as_ref().is_err_and(|error| error.status() == Some(403)), Ordering::Relaxed);
         result
+    }
+
+    fn record_response(&self, result: Result<RawResponse, Error>) -> Result<RawResponse, Error> {
+        let response = self.record_result(result)?;
+        self.0.is_denied.store(response.status == 403, Ordering::Relaxed);
+        let is_filtered = response.headers.contains_key("x-consul-results-filtered-by-acls");
+        self.0.is_filtered.fetch_or(is_filtered, Ordering::Relaxed);
+        Ok(response)
     }
 }
 
-struct ReachabilityTrackingTransport(HttpTransport, AgentReachability);
+struct ObservingTransport(HttpTransport, Observations);
 
-impl Transport for ReachabilityTrackingTransport {
+impl Transport for ObservingTransport {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
-        Box::pin(async { self.1.record_result(self.0.send(call).await) })
+        Box::pin(async { self.1.record_response(self.0.send(call).await) })
     }
 }
 
@@ -48,7 +79,7 @@ impl Transport for ReachabilityTrackingTransport {
 pub struct Client {
     api: agent_api::Client,
     http: HttpTransport,
-    reachability: AgentReachability,
+    observations: Observations,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -57,14 +88,20 @@ impl Client {
     ///
     /// # Errors
     /// A certificate file is unusable, or the runtime could not be started.
-    pub fn new(config: Config, reachability: &AgentReachability) -> Result<Self, String> {
+    pub fn new(config: Config, observations: &Observations) -> Result<Self, String> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|error| format!("could not start the HTTP client: {error}"))?;
+        observations.0.has_token.store(!config.token.is_empty(), Ordering::Relaxed);
         let http = runtime.block_on(HttpTransport::new(config))?;
-        let api = agent_api::Client::new(ReachabilityTrackingTransport(http.clone(), reachability.clone()));
-        Ok(Client { api, http, reachability: reachability.clone(), runtime })
+        let api = agent_api::Client::new(ObservingTransport(http.clone(), observations.clone()));
+        Ok(Client { api, http, observations: observations.clone(), runtime })
+    }
+
+    /// What the requests have shown besides their results.
+    pub fn observations(&self) -> &Observations {
+        &self.observations
     }
 
     /// The typed client. Pass its requests to [`Client::block_on`].
@@ -111,7 +148,7 @@ impl Client {
     /// # Errors
     /// Fails in the same cases as [`Client::send_expecting_200`], and also if writing to `file` fails.
     pub fn download(&self, call: Call, mut file: &File, progress: &Progress) -> Result<u64, String> {
-        let mut response = self.reachability.record_result(self.block_on(self.http.stream(call)))?;
+        let mut response = self.observations.record_result(self.block_on(self.http.stream(call)))?;
         progress.start("Downloading", response.remaining().unwrap_or(0));
         while let Some(chunk) = self.block_on(response.chunk())? {
             file.write_all(&chunk).map_err(|error| format!("write: {}", go::format_io_error(&error)))?;
@@ -138,7 +175,7 @@ impl Client {
             read.transpose()
         });
         let response = self.block_on(self.http.upload(call, futures_util::stream::iter(chunks), length));
-        self.reachability.record_result(response)?.ok()
+        self.observations.record_response(response)?.ok()
     }
 
     /// Passes each chunk of the response to `each`, until the response ends or the connection closes.
@@ -146,7 +183,7 @@ impl Client {
     /// # Errors
     /// Fails in the same cases as [`Client::send_expecting_200`].
     pub async fn stream_response_chunks(&self, call: Call, mut each: impl FnMut(&[u8])) -> Result<(), String> {
-        let mut response = self.reachability.record_result(self.http.stream(call).await)?;
+        let mut response = self.observations.record_result(self.http.stream(call).await)?;
         while let Ok(Some(chunk)) = response.chunk().await {
             each(&chunk);
         }
@@ -155,7 +192,7 @@ impl Client {
 
     /// Switches a connection to another protocol. See [`HttpTransport::upgrade`].
     pub(crate) async fn upgrade(&self, call: Call, protocol: &'static str) -> Result<Box<dyn Stream>, Error> {
-        self.reachability.record_result(self.http.upgrade(call, protocol).await)
+        self.observations.record_result(self.http.upgrade(call, protocol).await)
     }
 
     /// Subscribes to a read as server-sent events. See [`HttpTransport::events`].
@@ -163,6 +200,6 @@ impl Client {
     /// # Errors
     /// Fails in the same cases as [`Client::send_expecting_200`], except that status 404 returns `None`.
     pub async fn open_event_stream(&self, call: Call) -> Result<Option<Events>, Error> {
-        self.reachability.record_result(self.http.events(call).await)
+        self.observations.record_result(self.http.events(call).await)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use super::client::{AgentReachability, Client};
+use super::client::{Client, Observations};
 use super::options::{self, RequestScope};
 use super::terminal;
 use agent_compat::goflag::{FlagSpec, ParsedFlags};
@@ -60,6 +60,20 @@ impl Command {
             .iter()
             .any(|group| self.name.starts_with(group))
     }
+
+    /// Whether the usage line has positional arguments.
+    pub fn takes_arguments(&self) -> bool {
+        self.positional_arguments().next().is_some()
+    }
+
+    /// The number of positional arguments before the child command, if this command runs one.
+    pub fn child_position(&self) -> Option<usize> {
+        self.positional_arguments().position(|word| word.contains("child..."))
+    }
+
+    fn positional_arguments(&self) -> impl Iterator<Item = &str> {
+        self.arguments.split_whitespace().filter(|word| *word != "[options]")
+    }
 }
 
 /// A command failure: the message for standard error, and the exit code.
@@ -92,8 +106,8 @@ pub struct Invocation<'a> {
     pub variable: &'a dyn Fn(&str) -> Option<String>,
     /// The command's help, for usage errors.
     pub help: &'a str,
-    /// Records whether the command's latest request reached the agent or failed to connect.
-    pub reachability: &'a AgentReachability,
+    /// What the command's requests have shown besides their results.
+    pub observations: &'a Observations,
 }
 
 impl Invocation<'_> {
@@ -108,7 +122,7 @@ impl Invocation<'_> {
     /// The settings are invalid.
     pub fn client(&self) -> Result<Client, Failure> {
         let failed = |error| Failure::new(format!("Error connecting to Consul agent: {error}"));
-        Client::new(options::client_config_from_flags(&self.flags, self.variable).map_err(failed)?, self.reachability)
+        Client::new(options::client_config_from_flags(&self.flags, self.variable).map_err(failed)?, self.observations)
             .map_err(failed)
     }
 

@@ -105,7 +105,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
         invocation.eprint_line(warning);
     }
     let client = build_client_config(&consul_settings(&settings), invocation.variable).map_err(Failure::new)?;
-    let client = Client::new(client, invocation.reachability).map_err(Failure::new)?;
+    let client = Client::new(client, invocation.observations).map_err(Failure::new)?;
     let options = LogOptions::console(Level::parse(&settings.log_level).unwrap_or(Level::Error), CONFD_EXECUTABLE_NAME);
     let log = CliLogger::open(&options).map_err(Failure::new)?;
     let confd = Confd {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_api::{Address, Config};
 use agent_compat::goflag::FlagSpec;
-use agent_core::doctor::{Problem, Report, Severity, SkippedCheck, all_check_names};
+use agent_core::doctor::{Problem, Report, ReportWithNotes, Severity, SkippedCheck, all_check_names};
 
 use super::client::{Call, Client};
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -88,7 +88,9 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
         other => return Err(Failure::new(format!("Invalid format {other:?}: expected pretty or json"))),
     };
     let omitted = skipped_checks(run)?;
-    let mut report = fetch_report(run)?;
+    let ReportWithNotes { mut report, notes } = fetch_report(run)?;
+    // The report itself says what ACLs have hidden.
+    run.observations.take_filtered();
     report.problems.retain(|problem| !omitted.contains(&problem.check));
     report.skipped.retain(|skipped| !omitted.contains(&skipped.check));
     let output = match is_json {
@@ -96,6 +98,9 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
         false => format_report(&report),
     };
     run.print_line(&output);
+    if !omitted.iter().any(|check| check == "acl") {
+        notes.iter().for_each(|note| run.eprint_line(&format!("Note: {note}")));
+    }
     Ok(report)
 }
 
@@ -107,12 +112,12 @@ fn client_with_recovery_token(run: &Invocation) -> Option<Client> {
         return None;
     }
     let token = agent_compat::text::decode(&std::fs::read(AGENT_TOKEN_FILE).ok()?).ok()?.trim().to_owned();
-    Client::new(Config { token, ..config }, run.reachability).ok()
+    Client::new(Config { token, ..config }, run.observations).ok()
 }
 
-fn fetch_report(run: &Invocation) -> Result<Report, Failure> {
+fn fetch_report(run: &Invocation) -> Result<ReportWithNotes, Failure> {
     let fetch = |client: Client| {
-        let request = client.api().json::<Report>(Call::get("/v1/agent/doctor"));
+        let request = client.api().json::<ReportWithNotes>(Call::get("/v1/agent/doctor"));
         client.block_on(async { tokio::time::timeout(TIMEOUT, request).await })
     };
     let mut response = fetch(run.client()?);

@@ -2,7 +2,7 @@
 //!
 //! Maintenance checks are recognized by their IDs.
 
-use agent_compat::go::quote;
+use agent_compat::go::{parse_bool, quote};
 use agent_compat::goflag::FlagSpec;
 use serde_json::json;
 
@@ -48,6 +48,11 @@ fn maint(run: &mut Invocation) -> Result<(), Failure> {
         } else {
             Err(Failure::new("Service requires either -enable or -disable"))
         };
+    }
+    if service.is_empty() && reason.is_empty() && run.args().iter().any(|word| parse_bool(word).is_none()) {
+        return Err(Failure::new(
+            "Unexpected argument: select a service with -service=ID, or omit it for the whole node",
+        ));
     }
     set_maintenance_mode(run, enable, &service, reason)
 }

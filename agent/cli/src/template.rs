@@ -153,7 +153,7 @@ fn run_template_runner(
     let failed = |reason: String| Failure { message: reason, code: EXIT_RUNNER_FAILED };
     let client = build_client_config(&settings.consul, run.variable).map_err(failed)?;
     let variables = agent_environment_variables(&client);
-    let client = Client::new(client, run.reachability).map_err(failed)?;
+    let client = Client::new(client, run.observations).map_err(failed)?;
     let log = CliLogger::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
     let runner = Runner {
         settings: Arc::new(settings),

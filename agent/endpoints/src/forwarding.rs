@@ -19,6 +19,7 @@ use agent_compat::go::encode_query;
 use agent_core::acl::ResolvedToken;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::Content;
+use agent_http::message::authorize::permission_denied_error;
 use agent_http::message::request::Delivery;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
@@ -47,7 +48,7 @@ impl ClientApi {
         // Only agents may use the endpoint that polls for view updates. Reject an HTTP client's request for it, because
         // after forwarding, the server would assume that this agent had sent the request itself.
         if request.path == agent_cluster::views::wire::VIEW_POLL_PATH {
-            return Err(ApiError::denied());
+            return Err(permission_denied_error("this route is only for agents"));
         }
         let servers = &self.servers;
         let options = match request.method {

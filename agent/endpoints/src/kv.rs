@@ -291,7 +291,11 @@ async fn list_entries_under_prefix(
         return Ok(found.add_read_headers(Box::pin(list.into_response(api, request)).await?));
     }
     let found = encode_list(api, request, &list, found).await?;
-    Ok(if lists::is_empty_json_collection(&found.value) { found.not_found() } else { found.into_response() })
+    Ok(if lists::is_empty_json_collection(&found.value) {
+        mark_if_restricted(request, found.not_found())
+    } else {
+        found.into_response()
+    })
 }
 
 async fn list_keys_under_prefix(
@@ -305,7 +309,17 @@ async fn list_keys_under_prefix(
     let found = read_list(api, request, options, || names.topics_to_watch(Topic::KvPrefix), &list).await?;
     // An empty list is a 404, except for the empty prefix, because the root of the KV store always exists.
     let is_missing = lists::is_empty_json_collection(&found.value) && !names.written.is_empty();
-    Ok(if is_missing { found.not_found() } else { found.into_response() })
+    Ok(if is_missing { mark_if_restricted(request, found.not_found()) } else { found.into_response() })
+}
+
+/// Marks an empty list as filtered if the token cannot read every key under the prefix. The mark does not depend on the
+/// stored keys, because a client could otherwise find their names one letter at a time.
+fn mark_if_restricted(request: &Request, mut response: Response) -> Response {
+    if request.authorizer.resolved_token().is_some_and(|token| !token.rights.reads_all_keys(request.path_after_route()))
+    {
+        response.set_header("x-consul-results-filtered-by-acls", "true");
+    }
+    response
 }
 
 /// Responds with the raw value, with headers that prevent a browser from executing it.

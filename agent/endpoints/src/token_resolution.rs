@@ -239,7 +239,7 @@ fn apply_token_permissions(
 ) -> Result<(), ApiError> {
     let is_accepted = found.is_ok() || route.right == RoutePermission::Nothing;
     request.authorizer.restrict_to_permissions(found);
-    if is_accepted { Ok(()) } else { Err(request.permission_error()) }
+    if is_accepted { Ok(()) } else { Err(UnknownToken.into()) }
 }
 
 /// Whether a read must be authorized again before it returns. This is true for a blocking query, and for a read of the

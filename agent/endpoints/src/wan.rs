@@ -8,7 +8,7 @@ use agent_core::fleet::{WanPoolExclusionReason, registry};
 use agent_core::state::State;
 use agent_core::wan::records;
 use agent_dns::DnsResponder;
-use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::authorize::{Access, Resource, permission_denied_error};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
@@ -112,7 +112,7 @@ async fn list_wan_connections(api: &ServerApi, request: &Request) -> Result<Resp
 /// Answers a DNS query that another datacenter has forwarded. The request carries the DNS token of that datacenter.
 async fn answer_forwarded_dns_query(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     if !request.is_remote_origin {
-        return Err(ApiError::denied());
+        return Err(permission_denied_error("this route is only for other datacenters"));
     }
     let query = postcard::from_bytes(&request.body);
     let (head, wan_addresses, packet) =

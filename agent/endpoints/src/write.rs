@@ -17,7 +17,7 @@ impl ServerApi {
     pub async fn authorize_and_write(&self, request: &Request, command: Command) -> Result<Reply, ApiError> {
         let written = self
             .write_if_authorized(request, command, |writer, state, command| writer.authorize_command(state, command));
-        written.await?.map_err(|_| ApiError::denied())
+        written.await?.map_err(|missing| request.authorizer.denial(&missing))
     }
 
     /// Proposes a command if `authorize` accepts it. The decision still holds when the command is applied, even if a

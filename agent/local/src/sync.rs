@@ -10,14 +10,17 @@ mod running_probes;
 mod tests;
 mod writer;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use agent_cluster::catalog::Catalog;
+use agent_core::digest::Digest;
 use agent_core::local::{Definitions, Input, LocalState, LocalView, LogLine, LogSeverity, Output, Refusal, Settings};
 use agent_core::state::tables::Status;
 use agent_http::message::ApiError;
 use agent_runtime::task::{SpawnBoxed, spawn};
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -35,6 +38,9 @@ const REQUEST_QUEUE_CAPACITY: usize = 256;
 
 /// The capacity of the queue of background task results. Tasks wait when the queue is full.
 const TASK_RESULT_QUEUE_CAPACITY: usize = 256;
+
+/// The number of deregistered services that the agent remembers.
+const DEREGISTERED_SERVICES_MAX: usize = 256;
 
 /// The dependencies of the event loop.
 pub struct SyncDependencies {
@@ -97,6 +103,8 @@ pub struct LocalHandle {
     view: Arc<ArcSwap<LocalView>>,
     version: watch::Receiver<u64>,
     disk_shortage: watch::Receiver<Option<String>>,
+    /// The digests of the service IDs that were last deregistered through the API, oldest first.
+    deregistered: Arc<Mutex<VecDeque<Digest>>>,
 }
 
 impl LocalHandle {
@@ -116,6 +124,20 @@ impl LocalHandle {
     /// are saved.
     pub fn disk_shortage(&self) -> watch::Receiver<Option<String>> {
         self.disk_shortage.clone()
+    }
+
+    /// Remembers a deregistration, so that a repetition can be told from a request that is meant for another agent.
+    pub fn record_deregistration(&self, id: &str) {
+        let mut deregistered = self.deregistered.lock();
+        if deregistered.len() == DEREGISTERED_SERVICES_MAX {
+            deregistered.pop_front();
+        }
+        deregistered.push_back(Digest::of(id.as_bytes()));
+    }
+
+    /// Whether a service with this ID was recently deregistered.
+    pub fn was_deregistered(&self, id: &str) -> bool {
+        self.deregistered.lock().contains(&Digest::of(id.as_bytes()))
     }
 
     /// The latest snapshot. Never waits.
@@ -144,7 +166,7 @@ pub async fn start(deps: SyncDependencies) -> Result<(LocalHandle, JoinHandle<()
     let view = Arc::new(ArcSwap::from_pointee(LocalView::default()));
     let (published, version) = watch::channel(0);
     let (shortage, disk_shortage) = watch::channel(None);
-    let handle = LocalHandle { requests, view: view.clone(), version, disk_shortage };
+    let handle = LocalHandle { requests, view: view.clone(), version, disk_shortage, deregistered: Arc::default() };
     let (answer, loaded) = oneshot::channel();
     let task = spawn(SyncLoop::run(deps, incoming, view, published, shortage, answer));
     match loaded.await.unwrap_or(Err(LocalStateError::Stopped)) {

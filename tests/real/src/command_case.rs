@@ -109,7 +109,10 @@ impl CliHarness {
         if run.is_lictor_only && self.binary == Binary::Consul {
             return None;
         }
-        let got = self.run(&run.line);
+        let mut got = self.run(&run.line);
+        if run.ours.is_none() && !run.is_lictor_only {
+            got.retain(|line| !line.starts_with("! Hint: "));
+        }
         let expected = match (&mut run.ours, self.binary) {
             (Some((_, ours)), Binary::Lictor | Binary::Peer) => ours,
             (Some(_), Binary::Consul) | (None, _) => &mut run.expected,

@@ -228,6 +228,9 @@ fn run_acl_matrix(name: &str, asked: &AclTestSetup) -> (Vec<String>, usize, Stri
             let wanted = if *binary == Binary::Consul { theirs } else { ours.or(theirs) };
             let same = |wanted: &str| match wanted.strip_suffix('*') {
                 Some(beginning) => got.starts_with(beginning.trim_end()),
+                None if *binary == Binary::Lictor && wanted.contains("denied") && !wanted.contains("denied:") => {
+                    cases::is_explained_denial(wanted, &got)
+                }
                 None => wanted == got,
             };
             let is_same = wanted.is_some_and(same);

@@ -46,6 +46,7 @@ mod mesh;
 mod mesh_ca;
 mod mesh_http;
 mod migration;
+mod misleading_commands;
 mod mistake_hints;
 mod mixed_versions;
 mod monitoring;

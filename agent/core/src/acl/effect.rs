@@ -8,8 +8,9 @@
 #[cfg(test)]
 mod tests;
 
+use super::record::ANONYMOUS_ACCESSOR_ID;
 use super::rules::ResourceKind;
-use super::{Access, Permissions, Resource};
+use super::{Access, Permissions, ResolvedToken, Resource};
 use crate::health::spec::{CheckKind, CheckSpec};
 use crate::local::{Input, LocalView};
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVER_SERVICE, SERVICE_MAINTENANCE_PREFIX};
@@ -19,15 +20,43 @@ use crate::state::{Command, Proposal, State, apply};
 
 /// The permission that a request lacks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "Permission denied: Missing {}:{} on {name}",
-    .kind.resource_keyword(),
-    if *.access == Access::Write { "write" } else { "read" }
-)]
+#[error("Permission denied: Missing {} on {name}", self.permission())]
 pub struct MissingPermission {
     access: Access,
     kind: ResourceKind,
     name: String,
+}
+
+impl MissingPermission {
+    /// The lack of this access to this resource.
+    #[must_use]
+    pub fn new(access: Access, resource: Resource<'_>) -> Self {
+        let (kind, name) = resource.rule_kind_and_name();
+        MissingPermission { access, kind, name: name.to_owned() }
+    }
+
+    /// The denial of a request with this token, in the form that current Consul versions use.
+    #[must_use]
+    pub fn message_for(&self, token: Option<&ResolvedToken>) -> String {
+        let subject = match token {
+            Some(token) if token.rights.is_intersection() => "the token or the site connection's policy".to_owned(),
+            Some(token) if token.accessor == ANONYMOUS_ACCESSOR_ID => "anonymous token".to_owned(),
+            Some(token) if !token.accessor.is_empty() => format!("token with AccessorID '{}'", token.accessor),
+            _ => "the token".to_owned(),
+        };
+        let has_name = !self.name.is_empty() || self.kind == ResourceKind::Key;
+        let resource = if has_name { format!(" on {:?}", self.name) } else { String::new() };
+        format!("Permission denied: {subject} lacks permission '{}'{resource}", self.permission())
+    }
+
+    fn permission(&self) -> String {
+        let access = match self.access {
+            Access::Read => "read",
+            Access::List => "list",
+            Access::Write => "write",
+        };
+        format!("{}:{access}", self.kind.resource_keyword())
+    }
 }
 
 type Decision = Result<(), MissingPermission>;
@@ -299,8 +328,7 @@ impl<'a> WriteAuthorizer<'a> {
         if self.rights.allows(access, resource) {
             return Ok(());
         }
-        let (kind, name) = resource.rule_kind_and_name();
-        Err(MissingPermission { access, kind, name: name.to_owned() })
+        Err(MissingPermission::new(access, resource))
     }
 }
 

@@ -109,6 +109,18 @@ impl Permissions {
         names.flat_map(|name| [format!("{name}\0"), name]).all(|name| self.allows(access, resource(&name)))
     }
 
+    /// Whether every key that starts with `prefix` can be read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reads_all_keys(&self, prefix: &str) -> bool {
+        self.intersection_parts().iter().all(|part| {
+            let mut denials =
+                part.written.entries().filter(|(kind, _, grant)| (*kind, *grant) == (ResourceKind::Key, Grant::Deny));
+            part.allows(Access::Read, Resource::Key(&format!("{prefix}\0")))
+                && !denials.any(|(_, name, _)| name.starts_with(prefix))
+        })
+    }
+
     /// Whether there is a rule of this kind. If there is none, access may fall back to other rules, as `mesh` falls
     /// back to `operator`.
     #[must_use]

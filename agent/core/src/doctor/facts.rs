@@ -86,6 +86,8 @@ pub struct ConfigSummary {
     pub has_tls_port: bool,
     /// Whether the certificate for HTTPS and encrypted DNS comes from a file.
     pub has_https_file: bool,
+    /// `fleet.dns_policy`, which may be empty; `None` if DNS is disabled.
+    pub dns_policy: Option<String>,
     /// The data directory and the backup directory.
     pub directories: Vec<PathBuf>,
     /// The time between scheduled backups.

@@ -66,6 +66,36 @@ pub struct Report {
     pub skipped: Vec<SkippedCheck>,
 }
 
+/// The response of `/v1/agent/doctor`.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ReportWithNotes {
+    #[serde(flatten)]
+    pub report: Report,
+    /// Advice about ACL settings that may be intended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+/// Explains that DNS needs a token, and lists the commands that provide one. `site_policy` is `fleet.dns_policy`.
+#[doc(hidden)]
+#[must_use]
+pub fn dns_token_commands(site_policy: &str) -> (String, Vec<String>) {
+    let remedy = match site_policy {
+        "" => "With a management token, run on this host:".to_owned(),
+        name => format!("Assign a policy named {name:?} at the hub, or run here with the site's management token:"),
+    };
+    let commands = [
+        "token=$(lictor acl token create -templated-policy=builtin/dns | awk '/^SecretID/ { print $2 }')",
+        "lictor acl set-agent-token dns \"$token\"",
+    ];
+    (
+        format!("DNS answers NXDOMAIN until it has a token that can read services and nodes.\n{remedy}"),
+        commands.map(str::to_owned).into(),
+    )
+}
+
 /// A problem and its remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]

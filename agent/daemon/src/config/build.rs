@@ -107,7 +107,10 @@ pub(super) fn build_config(
     warnings.extend(shared.warning_for_shared_api_port([network.ports.http, network.ports.https]));
     let data_dir = optional_path_setting(document, "data_dir").map(own_directory);
     if data_dir.is_none() && !dev {
-        return Err(ConfigError::new("data_dir cannot be empty"));
+        return Err(ConfigError::new("data_dir cannot be empty").with_hint(
+            "set data_dir, or pass -data-dir=DIRECTORY to the agent. To try lictor without storing data, run \
+             `lictor agent -dev`. To set up this host, run `lictor init`.",
+        ));
     }
     let config = Config {
         identity: read_node_identity(document, warnings)?,

@@ -88,6 +88,11 @@ impl ConfigError {
         ConfigError { message: message.to_string(), hints: Vec::new() }
     }
 
+    fn with_hint(mut self, hint: impl Into<String>) -> Self {
+        self.hints.push(hint.into());
+        self
+    }
+
     /// The message for the operator: Consul's text, followed by any hints.
     pub fn message_with_hints(&self) -> String {
         self.hints.iter().fold(self.message.clone(), |text, hint| format!("{text}\nHint: {hint}"))
@@ -294,11 +299,15 @@ fn decode(source: &str, text: &str, format: Format) -> Result<ConfigDocument, Co
         Format::Json => hcl::parse_json(text),
     };
     let mut value = parsed.map_err(|error| {
-        let reason = match (format, serde_json::from_str::<serde::de::IgnoredAny>(text)) {
-            (Format::Json, Err(error)) => json_error(text, &error),
-            (Format::Json, Ok(_)) | (Format::Hcl, _) => error.to_string(),
-        };
-        ConfigError::new(format!("failed to parse {source}: {reason}"))
+        let failed = |reason: String| ConfigError::new(format!("failed to parse {source}: {reason}"));
+        match (format, serde_json::from_str::<serde::de::IgnoredAny>(text)) {
+            (Format::Json, Err(error)) => failed(json_error(text, &error)).with_hint(format!(
+                "the syntax error is at line {}, column {}.",
+                error.line(),
+                error.column()
+            )),
+            (Format::Json, Ok(_)) | (Format::Hcl, _) => failed(error.to_string()),
+        }
     })?;
     for key in ["template", "templates"] {
         hcl::key_order::encode_in_written_order(&mut value, text, &[key, "config"]);

@@ -19,6 +19,7 @@ impl Config {
             exposed_api: network.http.iter().chain(open_https).filter(is_exposed).map(ToString::to_string).collect(),
             is_networked: !network.bind.is_loopback() || gossip.bind.is_some_and(|address| !address.is_loopback()),
             allows_plain_gossip: !gossip.verify_incoming || !gossip.verify_outgoing,
+            dns_policy: (!network.dns.is_empty()).then(|| self.fleet.dns_policy.clone()),
             has_remote_scripts: self.checks.scripts_from_http,
             has_tls_port: self.has_tls_port(),
             has_https_file: !self.https_tls.cert_file.is_empty(),

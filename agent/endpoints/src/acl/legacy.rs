@@ -4,6 +4,7 @@ use agent_cluster::acl::UnknownToken;
 use agent_core::acl::record::{MANAGEMENT_POLICY_ID, Record};
 use agent_core::acl::rules::{RuleSyntax, translate_legacy_rules as translated, validate};
 use agent_core::state::tables::Collection;
+use agent_http::message::authorize::permission_denied_error;
 use agent_http::message::decode::{parse_json_body, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -93,7 +94,8 @@ pub(super) async fn destroy(api: &ServerApi, request: &Request) -> Result<Respon
 
 pub(super) async fn clone_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let token = find_token_by_secret(api, secret_in_path(request)?).ok_or_else(ApiError::denied)?;
+    let token = find_token_by_secret(api, secret_in_path(request)?)
+        .ok_or_else(|| permission_denied_error("the token to clone does not exist"))?;
     put(api, request, "", &legacy_token_json(&token)).await
 }
 

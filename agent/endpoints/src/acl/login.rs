@@ -6,6 +6,7 @@ use agent_core::acl::login::granted_token_fields;
 use agent_core::acl::record::Record;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
+use agent_http::message::authorize::permission_denied_error;
 use agent_http::message::decode::{field_of, parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -34,7 +35,7 @@ pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response
     })?;
     let now_ms = api.env.clock.wall_ms();
     if members.is_empty() {
-        return Err(ApiError::denied());
+        return Err(permission_denied_error("no binding rule of the auth method matches this login"));
     }
     let mut token = Record::new(Collection::AclToken, &api.env.uuid(), &api.env.uuid());
     token.members = members;
@@ -60,7 +61,7 @@ pub(super) async fn logout(api: &ServerApi, request: &Request) -> Result<Respons
     let found = api.store.read(|state| Record::by_name(state, Collection::AclToken, token));
     let found = found.filter(|_| !token.is_empty()).ok_or(UnknownToken)?;
     if found.string_field("AuthMethod").is_empty() {
-        return Err(ApiError::denied());
+        return Err(permission_denied_error("the token was not created by a login"));
     }
     write_documents(api, vec![delete_document_op(Collection::AclToken, &found.id)]).await?;
     Ok(Response::json(request, api.limits.pretty, &true))

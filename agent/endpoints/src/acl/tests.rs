@@ -118,7 +118,7 @@ async fn protected_routes_return_no_data_to_a_token_without_permissions() {
             let (status, body) = world.ask(Some(&nothing), route.method.clone(), &target, "").await;
             let is_empty = matches!(body.as_str(), "" | "[]" | "{}" | "null" | r#"{"Node":null,"Services":null}"#)
                 || route.pattern.starts_with("/v1/internal/ui/") && is_empty_ui_response(&body);
-            if (200..300).contains(&status) && !is_empty {
+            if (200..300).contains(&status) && !is_empty || body == "Permission denied" {
                 wrong.push(format!("{} {target}: {status} {body}", route.method));
             }
         }
@@ -135,13 +135,15 @@ async fn list_responses_are_filtered_by_acls_and_a_header_reports_the_filtering(
     let some = world.create_token_with_rules("some", rules).await;
     for (target, expected) in [
         ("/v1/kv/?keys", r#"["a/b"]"#),
-        ("/v1/kv/a/c", "Permission denied"),
         ("/v1/catalog/services", r#"{"db":[]}"#),
         ("/v1/catalog/node/n1", "null"),
         ("/v1/agent/services", "{}"),
     ] {
         assert_eq!(world.ask(Some(&some), Method::GET, target, "").await.1, expected, "{target}");
     }
+    let (status, denial) = world.ask(Some(&some), Method::GET, "/v1/kv/a/c", "").await;
+    assert!(status == 403 && denial.starts_with("Permission denied: token with AccessorID '"), "{denial}");
+    assert!(denial.ends_with(r#"' lacks permission 'key:read' on "a/c""#) && !denial.contains(&some), "{denial}");
     let (status, entries) = world.ask(Some(&some), Method::GET, "/v1/kv/a/?recurse", "").await;
     assert!(status == 200 && entries.contains("a/b") && !entries.contains("a/c"), "{entries}");
     let (status, _) = world.ask(Some(&some), Method::GET, "/v1/kv/a/c?recurse", "").await;
@@ -166,7 +168,9 @@ async fn a_transaction_reports_denied_operations_and_filters_its_results() {
     let body = format!("[{},{},{}]", operation("set", "a/c"), operation("set", "b"), operation("get", "a/b"));
     // This is the response of Consul 1.8.7.
     let refused = r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"Permission denied"}]}"#;
-    assert_eq!(world.ask(Some(&some), Method::PUT, "/v1/txn", &body).await, (409, refused.to_owned()));
+    let (status, errors) = world.ask(Some(&some), Method::PUT, "/v1/txn", &body).await;
+    assert!(status == 409 && real::cases::is_explained_denial(refused, &errors), "{errors}");
+    assert!(errors.contains(r#"'key:write' on \"b\""#), "{errors}");
     let body = format!("[{}]", operation("get-tree", "a/"));
     let (status, seen) = world.ask(Some(&some), Method::PUT, "/v1/txn", &body).await;
     assert!(status == 200 && seen.contains("a/c") && !seen.contains("a/b"), "{seen}");
@@ -271,7 +275,6 @@ async fn a_tunnel_to_a_proxy_in_a_peer_cluster_requires_service_read_permission(
     use crate::mesh::proxy::open_outbound_tunnel;
     use agent_cluster::rpc::frame::ProxyAddress;
     use agent_core::wan::target::RemoteTarget;
-    use agent_http::message::authorize::PERMISSION_DENIED_MESSAGE;
 
     let world = AclTestAgent::new().await;
     let reader = world.create_token_with_rules("db", r#"service "db" { policy = "read" }"#).await;
@@ -285,7 +288,7 @@ async fn a_tunnel_to_a_proxy_in_a_peer_cluster_requires_service_read_permission(
     };
     assert_eq!(open("db", &reader).await, "No path to datacenter", "it may, and has nobody to ask");
     for (service, token) in [("web", reader.as_str()), ("db", "")] {
-        assert_eq!(open(service, token).await, PERMISSION_DENIED_MESSAGE, "{service}");
+        assert!(open(service, token).await.ends_with(&format!("lacks permission 'service:read' on {service:?}")));
     }
     assert_eq!(open("db", "unknown").await, "ACL not found");
 }

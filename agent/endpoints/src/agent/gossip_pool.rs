@@ -57,7 +57,15 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
         {
             Box::pin(server.wan.fetch_secondary_tokens(&invitation, &api.access)).await.map_err(ApiError::internal)?;
         }
-        server.wan.join(request.path_after_route()).await.map_err(ApiError::internal)?;
+        let hint = match is_invitation || api.agent_tls.uses_certificate_files() {
+            true => "",
+            false => {
+                "Hint: the first join needs an invitation, not an address. Run `lictor invite -wan` in the other \
+                 datacenter, and `lictor join -wan INVITATION` here."
+            }
+        };
+        let joined = server.wan.join(request.path_after_route()).await;
+        joined.map_err(|error| ApiError::internal(format!("{error}{hint}")))?;
         return Ok(Response::empty(StatusCode::OK));
     }
     if is_invitation {

@@ -140,10 +140,17 @@ async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> 
     if request.path_after_route().is_empty() {
         return Err(ApiError::internal("ServiceID missing"));
     }
-    api.local
-        .send(attach_request_permissions(request, Input::RemoveService { id: request.path_after_route().to_owned() })?)
-        .await?;
-    Ok(Response::empty(hyper::StatusCode::OK))
+    let id = request.path_after_route();
+    let exists = api.local.view().services.contains_key(id);
+    api.local.send(attach_request_permissions(request, Input::RemoveService { id: id.to_owned() })?).await?;
+    if exists {
+        api.local.record_deregistration(id);
+    }
+    let mut response = Response::empty(hyper::StatusCode::OK);
+    if api.local.was_deregistered(id) {
+        response.set_header("x-lictor-was-registered", "true");
+    }
+    Ok(response)
 }
 
 /// Parses the `enable` and `reason` parameters of a maintenance request.

@@ -12,9 +12,8 @@ use agent_core::fleet::release::ReleasePart;
 use agent_core::state::State;
 use agent_fleet_rules::access::{RequiredPermission, RevisionItemAuthorizer, has_policy_changes};
 use agent_fleet_rules::rollout::operations::RolloutError;
-use agent_http::message::authorize::{Access, PERMISSION_DENIED_MESSAGE, Resource};
+use agent_http::message::authorize::{Access, Resource, permission_denied_error};
 use agent_http::message::{ApiError, Request};
-use hyper::StatusCode;
 
 use super::blob::spawn_blocking_if_large;
 use super::rollout::api_error;
@@ -24,11 +23,6 @@ use crate::ServerApi;
 #[derive(Clone)]
 pub(super) struct UnprivilegedCaller(Arc<ResolvedToken>);
 
-/// Returns a 403 error with the given reason.
-pub(super) fn permission_denied_error(reason: impl std::fmt::Display) -> ApiError {
-    ApiError::new(StatusCode::FORBIDDEN, format!("{PERMISSION_DENIED_MESSAGE}: {reason}"))
-}
-
 impl UnprivilegedCaller {
     /// Identifies a caller that lacks `acl:write`. Returns `None` if the caller has `acl:write` or is not restricted by
     /// ACLs, and so needs no further checks.
@@ -37,7 +31,10 @@ impl UnprivilegedCaller {
     /// `acl:write` nor a rule of that kind is denied.
     pub fn of(request: &Request, role: ResourceKind) -> Result<Option<UnprivilegedCaller>, ApiError> {
         match request.permissions_to_enforce()?.filter(|token| !token.rights.allows(Access::Write, Resource::Acl)) {
-            Some(token) if !token.rights.has_rule(role) => Err(ApiError::denied()),
+            Some(token) if !token.rights.has_rule(role) => Err(permission_denied_error(format!(
+                "the token lacks permission '{}:write' or 'acl:write'",
+                role.resource_keyword()
+            ))),
             token => Ok(token.cloned().map(UnprivilegedCaller)),
         }
     }

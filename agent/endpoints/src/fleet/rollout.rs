@@ -14,12 +14,12 @@ use agent_core::watch::Topic;
 use agent_fleet_rules::history;
 use agent_fleet_rules::report::SiteGroup;
 use agent_fleet_rules::rollout::operations::{self, Action, RolloutError, StartRequest};
-use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::authorize::{Access, Resource, permission_denied_error};
 use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::access::{UnprivilegedCaller, permission_denied_error, policies_differ};
+use super::access::{UnprivilegedCaller, policies_differ};
 use crate::ServerApi;
 use crate::fleet::history::update_documents_and_record_history;
 use crate::read::{ReadOptions, read};

@@ -7,7 +7,6 @@ use agent_http::message::decode::{field_of, parse_first_json_value, string_field
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
-use super::require;
 use crate::ServerApi;
 use crate::read::{ReadOptions, ReadResult, check_namespace};
 use crate::routes::{Route, route};
@@ -53,7 +52,7 @@ pub(super) async fn read_chain(
     options: &ReadOptions,
     question: ChainRequest<'_>,
 ) -> Result<ReadResult<Chain>, ApiError> {
-    require(token, Access::Read, Resource::Service(question.service))?;
+    token.require(Access::Read, Resource::Service(question.service))?;
     let trust_domain = Box::pin(api.mesh_ca().get_or_create()).await?.content.known.trust_domain;
     let here = api.identity.datacenter.as_str();
     let datacenter = if question.datacenter.is_empty() { here } else { question.datacenter };

@@ -165,9 +165,7 @@ pub(super) async fn read_entry(
     kind: Kind,
     name: &str,
 ) -> Result<ReadResult<Option<Entry>>, ApiError> {
-    if !may_read(token, kind, name) {
-        return Err(ApiError::denied());
-    }
+    super::require_entry_read_access(token, kind, name)?;
     let id = Entry::id(kind, name);
     let topics = || vec![Topic::document(Collection::ConfigEntry, &id)];
     let ask = |state: &State| {
@@ -176,7 +174,7 @@ pub(super) async fn read_entry(
     };
     let found = read(api, options, topics, ask).await?;
     match &found.value {
-        Some(entry) if !may_read(token, kind, &entry.name) => Err(ApiError::denied()),
+        Some(entry) => super::require_entry_read_access(token, kind, &entry.name).map(|()| found),
         _ => Ok(found),
     }
 }

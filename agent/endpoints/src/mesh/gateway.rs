@@ -26,9 +26,7 @@ pub(super) const ROUTES: &[Route] = &[
 async fn list_gateway_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_name_from_path(request, "gateway name")?;
-    if !request.authorizer.allows(Access::Read, Resource::Service(name)) {
-        return Err(ApiError::denied());
-    }
+    request.require(Access::Read, Resource::Service(name))?;
     let query = |state: &State| {
         let of_kind = |kind: Kind| state.gateway_links(kind, name).into_iter().map(move |link| (kind, link));
         let value: Vec<(Kind, GatewayLink)> = Kind::GATEWAYS.into_iter().flat_map(of_kind).collect();

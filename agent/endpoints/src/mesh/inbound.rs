@@ -7,7 +7,6 @@ use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
-use super::require;
 use super::settings::connection_policy_for_request;
 use crate::ServerApi;
 use crate::read::{ReadOptions, ReadResult};
@@ -32,10 +31,8 @@ pub(super) async fn read_inbound_policy(
     settings: ConnectionPolicy,
     service: &str,
 ) -> Result<ReadResult<InboundPolicy>, ApiError> {
-    require(token, Access::Write, Resource::Service(service))?;
-    if !super::may_read(token, Kind::ServiceIntentions, service) {
-        return Err(ApiError::denied());
-    }
+    token.require(Access::Write, Resource::Service(service))?;
+    super::require_entry_read_access(token, Kind::ServiceIntentions, service)?;
     let (index, policy) =
         (InboundPolicy::last_change_index, |state: &State| InboundPolicy::from_state(state, &settings, service));
     // At a hub, building a policy reads every site's record, so it must not be built for each change.

@@ -1,6 +1,7 @@
 //! `/v1/connect/intentions`: the rules that allow or deny connections between services.
 
 use agent_api::definition::{Fields, Source};
+use agent_core::acl::effect::MissingPermission;
 use agent_core::digest::Digest;
 use agent_core::filter::{Filter, RecordKind};
 use agent_core::mesh::intention::{Intention, authorize_l4_connection};
@@ -95,6 +96,10 @@ fn may_read_intention(request: &Request, one: &Intention) -> bool {
         .any(|name| request.authorizer.allows(Access::Read, Resource::Intention(name)))
 }
 
+fn read_denial(request: &Request, one: &Intention) -> ApiError {
+    request.authorizer.denial(&MissingPermission::new(Access::Read, Resource::Intention(&one.destination.name)))
+}
+
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let options = ReadOptions::parse(api, request)?;
@@ -187,7 +192,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let found = read(api, &options, intention_topics, ask).await?;
     match &found.value {
         None => Ok(found.add_read_headers(Response::text(StatusCode::NOT_FOUND, "Intention not found"))),
-        Some(one) if !may_read_intention(request, one) => Err(request.permission_error()),
+        Some(one) if !may_read_intention(request, one) => Err(read_denial(request, one)),
         Some(one) => Ok(found.json(api, request, &intention_view(one))),
     }
 }
@@ -252,12 +257,13 @@ async fn show_exact_intention(api: &ServerApi, request: &Request) -> Result<Resp
     barrier(api, Consistency::Default).await?;
     let (source, destination, found) = find_exact_intention(api, request)?;
     // Authorize before returning 404, so that the status does not reveal whether the intention exists.
-    if !may_read_intention(request, &Intention { source, destination, ..Intention::default() }) {
-        return Err(request.permission_error());
+    let requested = Intention { source, destination, ..Intention::default() };
+    if !may_read_intention(request, &requested) {
+        return Err(read_denial(request, &requested));
     }
     match found {
         None => Err(ApiError::not_found("Intention not found")),
-        Some(one) if !may_read_intention(request, &one) => Err(request.permission_error()),
+        Some(one) if !may_read_intention(request, &one) => Err(read_denial(request, &one)),
         Some(one) => Ok(Response::json(request, api.limits.pretty, &intention_view(&one))),
     }
 }

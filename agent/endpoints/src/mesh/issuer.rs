@@ -18,7 +18,6 @@ use serde_json::json;
 
 use super::ca::read_ca;
 use super::exported_services::response_index;
-use super::require;
 use crate::in_process_api::build_request;
 use crate::read::ReadOptions;
 use crate::token_resolution::resolve_authorizer;
@@ -65,7 +64,7 @@ impl LeafIssuer for LocalLeafIssuer<'_> {
 
     async fn sign(&self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, ApiError> {
         self.apply_rate_limit(RateLimitKind::Write)?;
-        require(&resolve_authorizer(self.api, self.token).await?, Access::Write, Resource::Service(service))?;
+        resolve_authorizer(self.api, self.token).await?.require(Access::Write, Resource::Service(service))?;
         Ok(self.api.mesh_ca().sign(service, public_key).await?)
     }
 }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use agent_cluster::mesh::config_entry::{create_bootstrap_entries, warn_about_unsupported_fields};
 use agent_core::mesh::{Entry, Kind, permission};
-use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request};
 
 use super::ServerApi;
@@ -64,15 +64,10 @@ fn may_read(token: &Authorizer, kind: Kind, name: &str) -> bool {
 
 /// Fails unless the request's token may write or delete a config entry.
 fn require_entry_write_access(api: &ServerApi, request: &Request, entry: &Entry) -> Result<(), ApiError> {
-    let allows: &permission::PermissionCheck<'_> = &|access, resource| request.authorizer.allows(access, resource);
-    if api.store.read(|state| permission::may_write(allows, state, entry)) {
-        Ok(())
-    } else {
-        Err(request.permission_error())
-    }
+    request.authorizer.require_rule(|allows| api.store.read(|state| permission::may_write(allows, state, entry)))
 }
 
-/// Fails unless a resolved token has a permission.
-fn require(authorizer: &Authorizer, access: Access, resource: Resource<'_>) -> Result<(), ApiError> {
-    if authorizer.allows(access, resource) { Ok(()) } else { Err(ApiError::denied()) }
+/// Fails unless a token may read a config entry.
+fn require_entry_read_access(token: &Authorizer, kind: Kind, name: &str) -> Result<(), ApiError> {
+    token.require_rule(|allows| permission::may_read(allows, kind, name))
 }

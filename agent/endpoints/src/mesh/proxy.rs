@@ -10,7 +10,7 @@ use agent_core::mesh::chain::Destination;
 use agent_core::peering::PEERING_DISABLED_MESSAGE;
 use agent_core::state::catalog::HealthInstance;
 use agent_core::wan::target::RemoteTarget;
-use agent_http::message::authorize::{Access, Authorizer, PERMISSION_DENIED_MESSAGE, Resource};
+use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use agent_proxy::Endpoint;
 use agent_runtime::dial::connect_unless_forbidden;
@@ -105,10 +105,9 @@ pub async fn open_outbound_tunnel(
             Some(found) => found,
             None => api.access.resolve(&api.store, &proxy.token).await,
         };
-        let rights = rights.map_err(|error| error.to_string())?;
-        if !rights.is_none_or(|known| known.rights.allows(Access::Read, Resource::Service(&proxy.service))) {
-            return Err(PERMISSION_DENIED_MESSAGE.to_owned());
-        }
+        let mut authorizer = Authorizer::new(String::new());
+        authorizer.restrict_to_permissions(rights);
+        authorizer.require(Access::Read, Resource::Service(&proxy.service)).map_err(|error| error.to_string())?;
         proxy.token = Cow::Borrowed("");
     }
     api.wan.open_proxy_tunnel(to, &proxy).await.map_err(|error| error.to_string())

@@ -25,11 +25,8 @@ async fn list_config_entry_changes(api: &ServerApi, request: &Request) -> Result
     let reads_all =
         || Entry::iter(&api.store.snapshot(), None).all(|entry| may_read(&request.authorizer, entry.kind, &entry.name));
     // Accept a token with `acl = "write"`, such as the replication token, because it can grant itself any permission.
-    if request.authorizer.allows(Access::Write, Resource::Acl) || reads_all() {
-        Ok(response)
-    } else {
-        Err(request.permission_error())
-    }
+    request.authorizer.require_rule(|allows| allows(Access::Write, Resource::Acl) || reads_all())?;
+    Ok(response)
 }
 
 /// Returns the primary datacenter if a write to a config entry must be forwarded there. A write to an existing entry

@@ -70,10 +70,10 @@ fn not_found() -> ApiError {
     ApiError::not_found("Query not found")
 }
 
-/// Whether the request has `access` to a query. An unnamed query is open to any client that knows its ID.
-fn can_access_query(request: &Request, access: Access, query: &Query) -> bool {
+/// Checks that the request has `access` to a query. An unnamed query is open to any client that knows its ID.
+fn require_query_access(request: &Request, access: Access, query: &Query) -> Result<(), ApiError> {
     let is_named = !query.name.is_empty() || query.is_template();
-    !is_named || request.authorizer.allows(access, Resource::Query(&query.name))
+    if is_named { request.require(access, Resource::Query(&query.name)) } else { Ok(()) }
 }
 
 /// Returns the query with its token redacted, unless the request has `acl = "write"`.
@@ -92,7 +92,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let found = read(api, &options, topics, ask).await?;
     let is_seen = |query: &&Query| match query.name.is_empty() && !query.is_template() {
         true => request.authorizer.allows(Access::Write, Resource::Acl),
-        false => can_access_query(request, Access::Read, query),
+        false => request.authorizer.allows(Access::Read, Resource::Query(&query.name)),
     };
     let seen: Vec<Query> = found.value.iter().filter(is_seen).map(|query| redacted_query(request, query)).collect();
     Ok(found.json(api, request, &seen))
@@ -121,9 +121,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     };
     let found = read(api, &options, topics, ask).await?;
     let query = found.value.as_ref().ok_or_else(not_found)?;
-    if !can_access_query(request, Access::Read, query) {
-        return Err(ApiError::denied());
-    }
+    require_query_access(request, Access::Read, query)?;
     Ok(found.json(api, request, &[redacted_query(request, query)]))
 }
 
@@ -175,14 +173,12 @@ fn find_query_for_write(api: &ServerApi, request: &Request) -> Result<Query, Api
     let query = api.store.read(|state| Query::by_id(state, id));
     let query =
         query.ok_or_else(|| ApiError::internal(format!("Cannot modify non-existent prepared query: '{id}'")))?;
-    if can_access_query(request, Access::Write, &query) { Ok(query) } else { Err(ApiError::denied()) }
+    require_query_access(request, Access::Write, &query).map(|()| query)
 }
 
 /// Writes a query, with a check-and-set on the index `cas`.
 async fn validate_and_store_query(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> Result<(), ApiError> {
-    if !can_access_query(request, Access::Write, query) {
-        return Err(ApiError::denied());
-    }
+    require_query_access(request, Access::Write, query)?;
     if !query.session.is_empty() {
         if uuid_error(&query.session).is_some() {
             return Err(ApiError::internal("invalid session: index error: UUID must be 36 characters"));

@@ -1,7 +1,7 @@
 //! Dispatches a request: finds its route, checks access, and runs the handler or forwards the request.
 
 use agent_cluster::acl::{TokenPurpose, is_delegated_token};
-use agent_http::message::authorize::Resource;
+use agent_http::message::authorize::{Resource, permission_denied_error};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response, path};
 use agent_raft::Consensus;
@@ -87,7 +87,7 @@ pub(crate) async fn dispatch_forwarded_request(api: &ServerApi, request: &mut Re
         return finalize_response(request, answered);
     }
     if request.is_remote_origin && route.reach == ServingLocation::Ours {
-        return ApiError::denied().response();
+        return permission_denied_error("this route is not available to other datacenters").response();
     }
     match route.handler {
         Handler::Server(handler) => {
@@ -112,7 +112,7 @@ async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
         (ServingLocation::Peers, Handler::Server(handler)) => {
             crate::mesh::exported_services::answer_query_from_peer(api, request, handler, peer).await
         }
-        _ => Err(ApiError::denied()),
+        _ => Err(permission_denied_error("this route is not available to peers")),
     }
 }
 

@@ -4,7 +4,7 @@
 
 use agent_cluster::acl::TokenPurpose;
 use agent_compat::go::encode_query;
-use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_http::message::authorize::{Access, Authorizer, Resource, permission_denied_error};
 use agent_http::message::{ApiError, Request};
 use bytes::Bytes;
 use hyper::header::HeaderMap;
@@ -70,7 +70,7 @@ async fn authorize_snapshot_restore(api: &Api, request: &Request) -> Result<(), 
         || serde_json::from_slice::<Value>(response.body_bytes()).is_ok_and(|list| list[0]["Allow"] == true);
     match response.status {
         StatusCode::OK if is_allowed() => Ok(()),
-        StatusCode::OK => Err(ApiError::denied()),
+        StatusCode::OK => Err(permission_denied_error("the token lacks permission 'acl:write'")),
         // A 401 means that ACLs are disabled.
         StatusCode::UNAUTHORIZED => Ok(()),
         status => Err(ApiError::new(status, String::from_utf8_lossy(response.body_bytes()).into_owned())),

@@ -8,6 +8,7 @@ use agent_cluster::views::wire;
 use agent_core::subscription::publisher::{InstanceSetVersion, Publisher};
 use agent_core::subscription::{NAME_BYTES_MAX, PollRequest, Subject};
 use agent_core::watch::Topic;
+use agent_http::message::authorize::permission_denied_error;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn_blocking;
@@ -88,7 +89,7 @@ impl PublisherState {
 async fn answer_subscriber_poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     // Only agents may poll: for HTTP clients, this route would bypass `http_config.block_endpoints`.
     if request.agent.is_none() {
-        return Err(ApiError::denied());
+        return Err(permission_denied_error("this route is only for agents"));
     }
     let poll = postcard::from_bytes::<PollRequest>(&request.body).ok();
     let poll = poll.filter(|poll| poll.subject.name().len() <= NAME_BYTES_MAX);

@@ -10,7 +10,7 @@ use agent_cluster::load_shedding::Charge;
 use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::state::command::{KvOp, KvWrite, Proposal, TxnFailure, TxnOp, TxnResult};
 use agent_core::state::{Command, Reply, apply};
-use agent_http::message::authorize::{Access, PERMISSION_DENIED_MESSAGE, Resource};
+use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response, decode, json};
 use agent_runtime::task::spawn_blocking;
 use hyper::StatusCode;
@@ -60,7 +60,9 @@ async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Respon
         require_unchanged_permissions(api, request)?;
     }
     let failures = match token.filter(|_| failures.is_empty() && !writes) {
-        Some(token) => find_denied_operations(WriteAuthorizer::new(&token.rights), &api.store.snapshot(), &ops),
+        Some(token) => {
+            find_denied_operations(request, WriteAuthorizer::new(&token.rights), &api.store.snapshot(), &ops)
+        }
         None => failures,
     };
     let outcome = if !failures.is_empty() {
@@ -69,7 +71,7 @@ async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Respon
         warnings.retain(|warning| api.store.read(|state| warning.is_new(state)));
         let written = api.write_if_authorized(request, Command::Txn(ops), |writer, state, command| {
             let Command::Txn(ops) = command else { unreachable!("the command is a transaction") };
-            let denied = find_denied_operations(writer, state, ops);
+            let denied = find_denied_operations(request, writer, state, ops);
             if denied.is_empty() { Ok(()) } else { Err(denied) }
         });
         let outcome = outcome_from_reply(written.await?.unwrap_or_else(Reply::TxnRefused))?;
@@ -144,12 +146,15 @@ fn kv_write_of(op: &TxnOp) -> Option<&KvWrite> {
 /// Returns a failure for each operation that the token may not perform. Results are not checked here: `filter_results`
 /// later removes those that the token may not read.
 fn find_denied_operations(
+    request: &Request,
     writer: WriteAuthorizer<'_>,
     state: &agent_core::state::State,
     ops: &[TxnOp],
 ) -> Vec<TxnFailure> {
-    let denied = (0..).zip(writer.authorize_transaction(state, ops)).filter(|(_, decision)| decision.is_err());
-    denied.map(|(op_index, _)| TxnFailure { op_index, what: PERMISSION_DENIED_MESSAGE.to_owned() }).collect()
+    let denied = (0..).zip(writer.authorize_transaction(state, ops)).filter_map(|(op_index, decision)| {
+        Some(TxnFailure { op_index, what: request.authorizer.denial(&decision.err()?).to_string() })
+    });
+    denied.collect()
 }
 
 /// Removes the results that the token may not read.

@@ -1,14 +1,25 @@
 //! The permission checks that handlers apply to a request's token. The rules are in [`agent_core::acl`].
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_core::acl::ResolvedToken;
+use agent_core::acl::effect::MissingPermission;
 pub use agent_core::acl::{Access, Resource};
+use agent_core::mesh::permission::PermissionCheck;
 use agent_core::secret::Secret;
+use hyper::StatusCode;
+
+use super::ApiError;
 
 /// The error message for a denied request.
 pub const PERMISSION_DENIED_MESSAGE: &str = "Permission denied";
+
+/// Returns a 403 error for a denial that no single permission explains.
+pub fn permission_denied_error(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::new(StatusCode::FORBIDDEN, format!("{PERMISSION_DENIED_MESSAGE}: {reason}"))
+}
 
 /// The error for a token that does not exist or has expired.
 ///
@@ -95,6 +106,35 @@ impl Authorizer {
             refused.store(true, Ordering::Relaxed);
         }
         allows
+    }
+
+    /// Checks that the token has this permission.
+    ///
+    /// # Errors
+    /// 403 if the permission is denied or the token is unknown.
+    pub fn require(&self, access: Access, resource: Resource<'_>) -> Result<(), ApiError> {
+        if self.allows(access, resource) { Ok(()) } else { Err(self.denial(&MissingPermission::new(access, resource))) }
+    }
+
+    /// Checks a rule that combines several permissions.
+    ///
+    /// # Errors
+    /// 403 with the last permission that the rule found missing.
+    pub fn require_rule(&self, rule: impl FnOnce(&PermissionCheck<'_>) -> bool) -> Result<(), ApiError> {
+        let denial = Cell::new(None);
+        match rule(&|access, resource| self.require(access, resource).map_err(|error| denial.set(Some(error))).is_ok())
+        {
+            true => Ok(()),
+            false => Err(denial.take().unwrap_or_else(ApiError::denied)),
+        }
+    }
+
+    /// The error for a permission that the token lacks.
+    pub fn denial(&self, missing: &MissingPermission) -> ApiError {
+        match self.is_token_unknown() {
+            true => UnknownToken.into(),
+            false => ApiError::new(StatusCode::FORBIDDEN, missing.message_for(self.resolved_token().map(Arc::as_ref))),
+        }
     }
 
     /// Whether any permission check has failed.

@@ -178,7 +178,7 @@ impl Request {
     /// # Errors
     /// 403 if the permission is denied or the token is unknown.
     pub fn require(&self, access: Access, resource: Resource<'_>) -> Result<(), ApiError> {
-        if self.authorizer.allows(access, resource) { Ok(()) } else { Err(self.permission_error()) }
+        self.authorizer.require(access, resource)
     }
 
     /// Returns the permissions that restrict this request; `None` if it is unrestricted.
@@ -186,14 +186,10 @@ impl Request {
     /// # Errors
     /// 403 for an unknown token.
     pub fn permissions_to_enforce(&self) -> Result<Option<&Arc<ResolvedToken>>, ApiError> {
-        if self.authorizer.is_token_unknown() {
-            Err(self.permission_error())
-        } else {
-            Ok(self.authorizer.resolved_token())
-        }
+        if self.authorizer.is_token_unknown() { Err(UnknownToken.into()) } else { Ok(self.authorizer.resolved_token()) }
     }
 
-    /// The error for a failed permission check.
+    /// The error for a failed permission check. Unlike [`Authorizer::denial`], it does not name the permission.
     pub fn permission_error(&self) -> ApiError {
         if self.authorizer.is_token_unknown() { UnknownToken.into() } else { ApiError::denied() }
     }

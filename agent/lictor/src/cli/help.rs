@@ -1,11 +1,25 @@
 //! Builds the help texts from the command table, in Consul's layout. Prints nothing itself.
 
+use std::collections::BTreeMap;
+
 use agent_cli::command::Command;
 use agent_cli::options;
 use agent_compat::goflag::{self, FlagSpec};
 use agent_daemon::config;
 
 use super::commands;
+
+/// The top-level commands by topic, in the order in which a new user needs them.
+const TOPICS: [(&str, &[&str]); 8] = [
+    ("Get started", &["agent", "init", "members", "services", "catalog", "kv", "doctor"]),
+    ("Checks, templates and automation", &["plugin", "template", "confd", "watch", "lock", "event", "notify"]),
+    ("One agent", &["validate", "reload", "maint", "monitor", "info", "debug"]),
+    ("Clusters", &["invite", "join", "leave", "force-leave", "operator", "snapshot", "import-consul", "rtt"]),
+    ("Security", &["acl", "login", "logout", "tls", "keygen", "keyring", "revoke"]),
+    ("Service mesh", &["connect", "intention", "config", "peering"]),
+    ("Fleets", &["site", "fleet", "rollout", "release"]),
+    ("Other", &["docs", "version"]),
+];
 
 /// Returns every flag of a command: the shared flags, then the command's own flags.
 pub fn flags(command: &Command) -> Vec<FlagSpec> {
@@ -24,7 +38,11 @@ fn command_specific_flags(command: &Command) -> Vec<FlagSpec> {
 
 /// The listing of top-level commands.
 pub(crate) fn top_level_help(program: &str) -> String {
-    let rows = format_subcommand_rows("");
+    let (all, mut rows) = (subcommand_rows(""), String::new());
+    for (topic, names) in TOPICS {
+        rows.push_str(&format!("\n  {topic}\n"));
+        rows.extend(names.iter().filter_map(|name| all.get(name)).map(String::as_str));
+    }
     let more = format!("For help on a command, run: {program} <command> -h");
     format!("Usage: {program} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n{rows}\n{more}\n")
 }
@@ -41,7 +59,8 @@ pub(crate) fn command_help(program: &str, command: &Command) -> String {
         text.push('\n');
     }
     if command.run.is_none() {
-        text.push_str(&format!("Subcommands:\n{}", format_subcommand_rows(command.name)));
+        text.push_str("Subcommands:\n");
+        text.extend(subcommand_rows(command.name).into_values());
     }
     text.push_str(&goflag::help_section("HTTP API Options", &command.http.flags()));
     text.push_str(&goflag::help_section("Command Options", &command_specific_flags(command)));
@@ -56,7 +75,7 @@ pub(crate) fn misplaced_flags_error(program: &str, command: &Command) -> String 
 
 /// Formats the name and synopsis of each direct subcommand of `group`, or of each top-level command if `group` is
 /// empty.
-fn format_subcommand_rows(group: &str) -> String {
+fn subcommand_rows(group: &str) -> BTreeMap<&'static str, String> {
     let prefix = if group.is_empty() { String::new() } else { format!("{group} ") };
     let below: Vec<(&str, &str)> = commands::all()
         .into_iter()
@@ -64,5 +83,5 @@ fn format_subcommand_rows(group: &str) -> String {
         .filter(|(name, _)| !name.contains(' '))
         .collect();
     let width = below.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    below.iter().map(|(name, synopsis)| format!("    {name:width$}    {synopsis}\n")).collect()
+    below.into_iter().map(|(name, synopsis)| (name, format!("    {name:width$}    {synopsis}\n"))).collect()
 }

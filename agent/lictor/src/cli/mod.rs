@@ -5,6 +5,7 @@
 //! output. The output streams and exit codes match Consul's.
 
 mod agent;
+mod arguments;
 mod autocomplete;
 pub mod commands;
 mod container;
@@ -20,13 +21,12 @@ mod services;
 mod typos;
 mod unsupported;
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
-use agent_cli::client::AgentReachability;
+use agent_cli::client::Observations;
 use agent_cli::{CONFD_NAME, CONSUL_TEMPLATE_NAME, command, version_text};
-use agent_compat::goflag;
 use agent_runtime::interfaces::ipv4_of;
 use command::{Command, Failure, Invocation};
 
@@ -54,7 +54,7 @@ pub fn main() -> ExitCode {
         CONFD_NAME => args.insert(0, "confd".to_owned()),
         _ => {}
     }
-    let shell = CliEnvironment { program: &program, hints: std::io::stderr().is_terminal(), variable: &variable };
+    let shell = CliEnvironment { program: &program, variable: &variable };
     let code = run(&args, &shell, &mut std::io::stdout(), &mut std::io::stderr());
     ExitCode::from(code)
 }
@@ -63,9 +63,6 @@ pub fn main() -> ExitCode {
 pub struct CliEnvironment<'a> {
     /// The name under which the program was invoked, for usage lines.
     pub program: &'a str,
-    /// Whether to add hints to errors, for interactive use. Hints are optional because scripts match the plain error
-    /// messages.
-    pub hints: bool,
     /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
 }
@@ -159,47 +156,43 @@ fn execute_command(
     out: &mut dyn Write,
     err: &mut dyn Write,
 ) -> u8 {
-    let table = help::flags(command);
-    let help = help::command_help(shell.program, command);
-    let parsed = match command.takes_flags_anywhere() {
-        true => goflag::parse_interspersed(&table, args),
-        false => goflag::parse(&table, args),
+    let CliEnvironment { program, variable } = *shell;
+    let help = &help::command_help(program, command);
+    let observations = &Observations::default();
+    let result = arguments::parse(command, args).and_then(|flags| {
+        let run = command.run.ok_or_else(|| Failure::new(help))?;
+        let warnings = arguments::warnings(command, args, &flags);
+        run(&mut Invocation { program, flags, out, err, variable, help, observations }).map(|()| warnings)
+    });
+    let (code, mut lines) = match result {
+        Ok(warnings) => (0, warnings.iter().map(|warning| format!("Warning: {warning}")).collect()),
+        Err(Failure { message, code }) => (code, vec![message]),
     };
-    let reachability = &AgentReachability::default();
-    let failure = match (parsed, command.run) {
-        (Ok(flags), Some(run)) => {
-            let CliEnvironment { program, hints: _, variable } = *shell;
-            match run(&mut Invocation { program, flags, out, err, variable, help: &help, reachability }) {
-                Ok(()) => return 0,
-                Err(failure) => failure,
-            }
-        }
-        (Err(goflag::FlagError::Help), _) => Failure::new(goflag::usage_after_error(&table).trim_end()),
-        (Err(error), _) => {
-            let usage = goflag::usage_after_error(&table);
-            let message = format!("{error}\n{}{}", usage.trim_end(), typos::flag_hint(&error, &table));
-            Failure { message, code: command.flag_error_code }
-        }
-        (Ok(_), None) => Failure::new(help),
-    };
-    if !failure.message.is_empty() {
-        let hint = if shell.hints && reachability.is_unreachable() {
-            unreachable_agent_hint(shell.program)
-        } else {
-            String::new()
-        };
+    lines.extend(request_hints(program, observations, code != 0));
+    for line in lines.iter().filter(|line| !line.is_empty()) {
         // A closed standard error does not affect the exit code.
-        let _ = writeln!(err, "{}{hint}", agent_cli::terminal::escape_text(&failure.message));
+        let _ = writeln!(err, "{}", agent_cli::terminal::escape_text(line));
     }
-    failure.code
+    code
 }
 
-/// The remedy for an unreachable agent.
-fn unreachable_agent_hint(program: &str) -> String {
-    format!(
-        "\nIs an agent running at that address? Start one with `{program} agent -dev`, or specify another address \
-         with -http-addr."
-    )
+/// Explains an unreachable agent, a denial or an incomplete result.
+fn request_hints(program: &str, observations: &Observations, has_failed: bool) -> Vec<String> {
+    let mut lines = Vec::new();
+    if has_failed && observations.is_unreachable() {
+        lines.push(format!(
+            "Hint: is an agent running at that address? Start one with `{program} agent -dev`, or specify another \
+             address with -http-addr."
+        ));
+    }
+    let is_filtered = observations.take_filtered();
+    if is_filtered {
+        lines.push("Warning: the result may be incomplete, because ACLs hide what the token cannot read.".to_owned());
+    }
+    if !observations.has_token() && (is_filtered || has_failed && observations.is_denied()) {
+        lines.push("Hint: no ACL token was given. Set CONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN_FILE.".to_owned());
+    }
+    lines
 }
 
 #[cfg(test)]

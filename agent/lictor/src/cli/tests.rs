@@ -24,12 +24,7 @@ fn run(line: &[&str], address: &str) -> (u8, String, String) {
     let args: Vec<String> = line.iter().map(|&word| word.to_owned()).collect();
     let variable = |name: &str| (name == "CONSUL_HTTP_ADDR").then(|| address.to_owned());
     let (mut out, mut err) = (Vec::new(), Vec::new());
-    let code = super::run(
-        &args,
-        &super::CliEnvironment { program: "lictor", hints: false, variable: &variable },
-        &mut out,
-        &mut err,
-    );
+    let code = super::run(&args, &super::CliEnvironment { program: "lictor", variable: &variable }, &mut out, &mut err);
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
 }
 
@@ -157,7 +152,7 @@ fn a_refused_connection_is_reported_with_the_same_message_as_in_go() {
     let expected = format!(
         "Error querying Consul agent: Get \"http://{address}/v1/kv/x\": dial tcp {address}: connect: connection refused\n"
     );
-    assert_eq!((code, err), (1, expected));
+    assert!(code == 1 && err.strip_prefix(&expected).is_some_and(|hint| hint.contains("lictor agent -dev")), "{err}");
 }
 
 #[test]
@@ -168,13 +163,23 @@ fn a_non_default_namespace_is_rejected_before_any_request() {
 }
 
 #[test]
-fn hints_are_printed_only_when_enabled() {
-    let args = ["kv", "get", "-http-addr=unix:///nowhere/agent.sock", "x"].map(str::to_owned);
-    for hints in [true, false] {
-        let shell = super::CliEnvironment { program: "lictor", hints, variable: &|_| None };
-        let (mut out, mut err) = (Vec::new(), Vec::new());
-        super::run(&args, &shell, &mut out, &mut err);
-        assert_eq!(String::from_utf8(err).unwrap().contains("lictor agent -dev"), hints);
+fn the_help_lists_every_command_once_and_starts_with_those_for_a_newcomer() {
+    let help = run(&["--help"], "").1;
+    let mut listed: Vec<_> = help.lines().filter_map(|line| line.strip_prefix("    ")?.split(' ').next()).collect();
+    assert_eq!(listed[..2], ["agent", "init"]);
+    listed.sort_unstable();
+    let names = super::commands::all().into_iter().map(|command| command.name);
+    assert_eq!(listed, Vec::from_iter(names.filter(|name| !name.contains(' '))));
+}
+
+#[test]
+fn a_missing_data_directory_has_a_remedy_and_a_json_syntax_error_has_a_line() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("agent.json");
+    for (config, expected) in [("{}", "-data-dir"), ("{\n\"server\": true,\n}", "line 3, column 1")] {
+        std::fs::write(&file, config).unwrap();
+        let (code, _, err) = run(&["validate", file.to_str().unwrap()], "");
+        assert!(code == 1 && err.contains(expected), "{err}");
     }
 }
 

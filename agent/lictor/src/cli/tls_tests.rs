@@ -85,7 +85,7 @@ fn run_cli_over_https(address: SocketAddr, flags: &[String], verify: bool) -> (u
     let mut args = vec!["catalog".to_owned(), "datacenters".to_owned(), format!("-http-addr=https://{address}")];
     args.extend_from_slice(flags);
     let variable = |name: &str| (name == "CONSUL_HTTP_SSL_VERIFY" && !verify).then(|| "false".to_owned());
-    let shell = crate::cli::CliEnvironment { program: "lictor", hints: false, variable: &variable };
+    let shell = crate::cli::CliEnvironment { program: "lictor", variable: &variable };
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let code = crate::cli::run(&args, &shell, &mut out, &mut err);
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())

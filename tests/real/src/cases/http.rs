@@ -72,6 +72,7 @@ fn compare(step: &Value, response: &Response, kept: &mut Captures) -> Result<(),
         }
     }
     if let Some(expected) = step["says"].as_str()
+        && !super::is_explained_denial(expected, &text)
         && normalize_cycle_order(&expand_captures(expected, kept)) != normalize_cycle_order(text.trim_end_matches('\n'))
     {
         return Err(format!("body {text:?}"));

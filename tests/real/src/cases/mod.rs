@@ -25,6 +25,12 @@ pub fn case_files(kind: &str, extension: &str) -> Vec<PathBuf> {
     files
 }
 
+/// Whether `got` is the recorded text with a reason after each "Permission denied". Consul 1.8.7 gave no reasons.
+pub fn is_explained_denial(recorded: &str, got: &str) -> bool {
+    let pattern = regex::escape(recorded).replace("Permission denied", "Permission denied: [^{}]+");
+    recorded != got && regex::Regex::new(&format!("^{pattern}$")).is_ok_and(|pattern| pattern.is_match(got))
+}
+
 /// Polls a future once and returns its output. Use this for futures that block the thread instead of yielding.
 ///
 /// # Panics

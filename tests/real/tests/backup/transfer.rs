@@ -47,7 +47,7 @@ fn snapshots_can_be_saved_and_restored_through_any_kind_of_agent() {
         assert_eq!(begin_upload(&anonymous, 1 << 30).read_response().unwrap().status, 403, "rejected without a body");
         assert_eq!(anonymous.call_for_status("PUT snapshot/part?id=1&size=1&records=1&offset=0 x"), 403);
         let error = lab.try_run(&anonymous, "snapshot restore backup.snap").unwrap_err();
-        assert!(error.contains("403 (Permission denied)"), "{error}");
+        assert!(error.contains("lacks permission 'acl:write'"), "{error}");
     }
 }
 

@@ -65,3 +65,19 @@ fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_ini
     let error = server1.run_ok("rm -r /var/lib/lictor/*; ! lictor init -start 2>&1");
     assert!(error.contains("lacks the data that belongs to it"), "{error}");
 }
+
+#[test]
+fn init_and_doctor_give_the_commands_for_a_dns_token_that_survives_a_restart() {
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let server = internet.add(Machine::boot("server1", Some(&image)), 2);
+    let printed = server.run_ok("lictor init -start");
+    let commands = Vec::from_iter(printed.lines().skip_while(|line| !line.contains("builtin/dns")).take(2)).join("\n");
+    let report = server.run_ok("lictor doctor -skip=disk -skip=failure-tolerance 2>&1");
+    assert!(report.contains("NXDOMAIN") && report.contains(&commands), "{report}");
+
+    server.run_ok(&format!("export CONSUL_HTTP_TOKEN_FILE=/etc/lictor.d/management.token\n{commands}"));
+    kill_agent(&server);
+    server.run_ok("lictor init -start");
+    retry_script_until_success(&server, "dig @127.0.0.1 -p 8600 +short consul.service.consul SRV | grep 8300");
+    assert!(!server.run_ok("lictor doctor -skip=disk -skip=failure-tolerance 2>&1").contains("NXDOMAIN"));
+}

@@ -6,10 +6,13 @@
 //! the host's administrator.
 
 mod denials;
+mod dns_token;
 mod local;
 mod servers;
 
-use agent_core::doctor::{ComponentFailure, Facts, FederationFacts, GossipFacts, HubAddresses, Report, diagnose};
+use agent_core::doctor::{
+    ComponentFailure, Facts, FederationFacts, GossipFacts, HubAddresses, Report, ReportWithNotes, diagnose,
+};
 use agent_core::migration::unmigrated_nodes;
 use agent_core::state::State;
 use agent_core::wan;
@@ -27,7 +30,8 @@ pub(crate) const ROUTES: &[Route] = &[
 
 async fn show_doctor_report(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let is_recovery = api.access.resolve_recovery_token(request.authorizer.token()).is_some();
-    let report = run_checks(api, &request.authorizer, is_recovery).await?;
+    let (report, note) = tokio::join!(run_checks(api, &request.authorizer, is_recovery), dns_token::note(api));
+    let report = ReportWithNotes { report: report?, notes: Vec::from_iter(note) };
     Ok(Response::json(request, api.limits.pretty, &report))
 }
 

@@ -13,7 +13,7 @@ use agent_core::fleet::registry::{self, Device};
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::fleet::{PinnedCa, hub};
 use agent_fleet_rules::history::{self, Change};
-use agent_http::message::authorize::Authorizer;
+use agent_http::message::authorize::{Authorizer, permission_denied_error};
 use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
@@ -120,7 +120,7 @@ async fn send_site_conversion_request(
 pub(super) async fn handle_site_conversion_request(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     if !request.is_remote_origin || is_delegated_token(request.authorizer.token()) {
-        return Err(ApiError::denied());
+        return Err(permission_denied_error("only a federated datacenter can request the conversion"));
     }
     let DatacenterIdentity { datacenter, ca, addresses, .. } = decode_typed_body(&request.body)?;
     check_site_eligibility(&datacenter, &api.identity.datacenter, &api.access.settings.primary)

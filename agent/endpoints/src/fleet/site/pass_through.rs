@@ -9,6 +9,7 @@ use agent_cluster::acl::{is_delegated_token, is_site_request_token};
 use agent_compat::go::encode_query;
 use agent_core::fleet::registry::SiteChangeError;
 use agent_core::wan::target::RemoteTarget;
+use agent_http::message::authorize::permission_denied_error;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
@@ -32,7 +33,7 @@ pub(super) async fn forward_to_site(
 ) -> Result<Response, ApiError> {
     // Reject requests from other WAN-federated datacenters, which must not reach a hub's sites.
     if request.is_remote_origin {
-        return Err(ApiError::denied());
+        return Err(permission_denied_error("a site's agents are reachable only from its hub"));
     }
     let is_diagnostic = diagnostics::ENDPOINTS.contains(&endpoint);
     if !is_diagnostic && !FORWARDED_ENDPOINTS.contains(&endpoint) {
@@ -135,8 +136,11 @@ pub(crate) async fn serve_hub_request(server: Arc<ServerApi>, mut request: Reque
     if request.path.starts_with(diagnostics::SITE_PATH_PREFIX) {
         return Box::pin(diagnostics::collect_diagnostics(&server, &mut request)).await;
     }
-    let route = route_of(&request.method, &request.path).ok_or_else(ApiError::denied)?;
-    let Handler::Here(handler) = route.handler else { return Err(ApiError::denied()) };
+    let route = route_of(&request.method, &request.path)
+        .ok_or_else(|| permission_denied_error("this route is not available through the hub"))?;
+    let Handler::Here(handler) = route.handler else {
+        return Err(permission_denied_error("this route is not available through the hub"));
+    };
     request.rest_at = request.path.len();
     crate::token_resolution::resolve_token_on_server(&server, &mut request, route).await?;
     check_route_access(&server, &request, route)?;

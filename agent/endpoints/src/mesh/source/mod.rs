@@ -32,9 +32,9 @@ use agent_runtime::env::{BoxFuture, Stream};
 
 use self::queries::{ChainQuery, ConfigEntryQuery, InboundPolicyQuery, InstancesQuery, IntentionsQuery, Query};
 use super::ca::read_ca;
+use super::issuer;
 use super::proxy::SILENCE_PATH;
 use super::settings::connection_policy;
-use super::{issuer, require};
 use crate::in_process_api::InProcessApi;
 use crate::read::{Consistency, ReadOptions, barrier};
 use crate::token_resolution::{UNRESOLVED_TOKEN_MESSAGE, resolve_authorizer, resolve_authorizer_on_any_agent};
@@ -156,7 +156,7 @@ impl AgentProxySource {
         if authorizer.resolved_token().is_some_and(|token| token.is_denied_by_down_policy()) {
             return Err(ApiError::internal(format!("{UNRESOLVED_TOKEN_MESSAGE} while the servers are unreachable")));
         }
-        require(&authorizer, Access::Write, Resource::Service(service))
+        authorizer.require(Access::Write, Resource::Service(service))
     }
 }
 
@@ -252,11 +252,9 @@ impl ProxySource for AgentProxySource {
     fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Decision, Error>> {
         let Some(server) = self.server() else { return self.forwarded.authorize(connection) };
         Box::pin(async move {
-            require(
-                &resolve_authorizer(server, &self.token()).await?,
-                Access::Write,
-                Resource::Service(connection.target),
-            )?;
+            resolve_authorizer(server, &self.token())
+                .await?
+                .require(Access::Write, Resource::Service(connection.target))?;
             barrier(server, Consistency::Default).await?;
             Ok(server.store.read(|state| connection_policy(server).authorize(state, connection)))
         })

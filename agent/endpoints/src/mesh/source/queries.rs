@@ -22,7 +22,6 @@ use crate::ServerApi;
 use crate::mesh::chain::read_chain;
 use crate::mesh::config_entry::read_entry;
 use crate::mesh::inbound::read_inbound_policy;
-use crate::mesh::require;
 use crate::mesh::settings::connection_policy;
 use crate::read::{ReadOptions, ReadResult, read};
 use crate::shared_index::wait_for_mesh_instances;
@@ -144,7 +143,7 @@ impl Query for IntentionsQuery {
         options: &ReadOptions,
     ) -> Result<ReadResult<()>, ApiError> {
         let service = NamespacedName::parse(&self.0).map_err(ApiError::bad_request)?;
-        require(token, Access::Read, Resource::Intention(&service.name))?;
+        token.require(Access::Read, Resource::Intention(&service.name))?;
         let query =
             |state: &State| QueryResult { index: state.last_document_change_index(Collection::ConfigEntry), value: () };
         read(api, options, config_entry_topics, query).await

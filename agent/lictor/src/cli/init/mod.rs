@@ -122,13 +122,13 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
     let is_new = enrollment.is_some();
     let awaited_fingerprint = enrollment.and_then(|enrollment| enrollment.awaited_fingerprint);
     if options.starts && awaited_fingerprint.is_none() {
-        service::wait_until_ready(&host, invocation.reachability)?;
-        match service::wait_for_wan(&host, invocation.reachability, is_new) {
+        service::wait_until_ready(&host)?;
+        match service::wait_for_wan(&host, is_new) {
             // An established site works without its hub, or may still await approval.
             Err(error) if !is_new => invocation.eprint_line(&format!("Warning: {error}")),
             result => result?,
         }
-        let warnings = service::doctor_warnings(&host, invocation.reachability);
+        let warnings = service::doctor_warnings(&host);
         warnings.iter().for_each(|warning| invocation.eprint_line(warning));
     }
     invocation.print_line(&next_steps::instructions(&host, options.starts, awaited_fingerprint.as_deref()));

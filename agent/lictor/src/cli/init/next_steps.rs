@@ -81,6 +81,9 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
         let token = if is_site_server { MANAGEMENT_TOKEN_FILE } else { AGENT_TOKEN_FILE };
         steps.push(("To check this agent:".to_owned(), vec![export(token), "lictor doctor".to_owned()]));
     }
+    if !host.config.network.dns.is_empty() {
+        steps.push(agent_core::doctor::dns_token_commands(&host.config.fleet.dns_policy));
+    }
     // A configured template directory shows that this node belongs to a site. `init` configures a template directory on
     // every node of a site, and on no other node.
     if !host.config.fleet.template_directories.is_empty() && host.config.release_keys.is_empty() {

@@ -134,8 +134,8 @@ fn identity_section(plan: &Plan) -> String {
 fn acl_section(plan: &Plan) -> String {
     format!(
         "# A request without a token is denied. The agent obtains the tokens for its own work with its certificate.\n\
-         acl {{\n  enabled        = true\n  default_policy = \"deny\"\n{}}}\n",
-        if plan.kind.primary().is_some() { "\n  enable_token_replication = true\n" } else { "" }
+         acl {{\n  enabled        = true\n  default_policy = \"deny\"\n\n  enable_token_persistence = true\n{}}}\n",
+        if plan.kind.primary().is_some() { "  enable_token_replication = true\n" } else { "" }
     )
 }
 

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use agent_api::{Address, Target};
-use agent_cli::client::{AgentReachability, Call, Client};
+use agent_cli::client::{Call, Client, Observations};
 use agent_core::ca::invitation::looks_like_invitation;
 use agent_core::doctor;
 use agent_runtime::env::ListenAddress;
@@ -161,9 +161,9 @@ fn start_in_background(host: &InitializedHost) -> io::Result<u32> {
 
 /// Waits until the agent answers HTTP requests, knows a leader and accepts the generated tokens. Returns at once if the
 /// agent has no HTTP port.
-pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &AgentReachability) -> Result<(), InitError> {
+pub(super) fn wait_until_ready(host: &InitializedHost) -> Result<(), InitError> {
     let Some(address) = host.config.network.http.first() else { return Ok(()) };
-    let api = LocalApi { host, address, reachability };
+    let api = LocalApi { host, address };
     let manager = ServiceManagerKind::detect(host);
     let has_exited = || manager == ServiceManagerKind::None && !recorded_pid(host).is_some_and(is_alive);
     let is_ready = poll_until(AGENT_READY_TIMEOUT, || has_exited() || api.is_ready());
@@ -182,13 +182,9 @@ pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &AgentReach
 }
 
 /// Waits until a site or secondary is connected. `is_new` says that `init` has just reached the other side itself.
-pub(super) fn wait_for_wan(
-    host: &InitializedHost,
-    reachability: &AgentReachability,
-    is_new: bool,
-) -> Result<(), InitError> {
+pub(super) fn wait_for_wan(host: &InitializedHost, is_new: bool) -> Result<(), InitError> {
     let Some(address) = host.config.network.http.first() else { return Ok(()) };
-    let api = LocalApi { host, address, reachability };
+    let api = LocalApi { host, address };
     let has_invitation = host.config.wan.join.iter().any(|entry| looks_like_invitation(entry));
     if !has_invitation
         || poll_until(if is_new { AGENT_READY_TIMEOUT } else { HUB_CONNECT_TIMEOUT }, || api.is_connected_to_hub())
@@ -200,11 +196,11 @@ pub(super) fn wait_for_wan(
 }
 
 /// Returns a warning for each missing certificate and each thing that depends on one server, as `doctor` finds them.
-pub(super) fn doctor_warnings(host: &InitializedHost, reachability: &AgentReachability) -> Vec<String> {
+pub(super) fn doctor_warnings(host: &InitializedHost) -> Vec<String> {
     let Some(address) = host.config.network.http.first().filter(|_| host.config.server.enabled) else {
         return Vec::new();
     };
-    let report = LocalApi { host, address, reachability }.get(AGENT_TOKEN_FILE, "/v1/agent/doctor");
+    let report = LocalApi { host, address }.get(AGENT_TOKEN_FILE, "/v1/agent/doctor");
     let report: doctor::Report = report.and_then(|json| serde_json::from_value(json).ok()).unwrap_or_default();
     let relevant = report.problems.iter().filter(|problem| ["server-loss", "certificates"].contains(&&*problem.check));
     relevant.map(|problem| format!("Warning: {} {}", problem.message, problem.remedy)).collect()
@@ -229,7 +225,6 @@ fn poll_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
 struct LocalApi<'a> {
     host: &'a InitializedHost,
     address: &'a ListenAddress,
-    reachability: &'a AgentReachability,
 }
 
 impl LocalApi<'_> {
@@ -258,7 +253,7 @@ impl LocalApi<'_> {
         };
         let token = fs::read_to_string(self.host.config_dir.join(token_file)).unwrap_or_default().trim().to_owned();
         let config = agent_api::Config { address: Address { https: false, target }, token, ..Default::default() };
-        let client = Client::new(config, self.reachability).ok()?;
+        let client = Client::new(config, &Observations::default()).ok()?;
         let request = client.api().json::<Value>(Call::get(path));
         client.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, request).await }).ok()?.ok()
     }

@@ -8,7 +8,7 @@ use agent_core::digest::Digest;
 /// Runs a command and returns its exit code, stdout and stderr.
 fn run(line: &[&str]) -> (u8, String, String) {
     let args: Vec<String> = line.iter().map(|&word| word.to_owned()).collect();
-    let shell = crate::cli::CliEnvironment { program: "lictor", hints: false, variable: &|_| None };
+    let shell = crate::cli::CliEnvironment { program: "lictor", variable: &|_| None };
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let code = crate::cli::run(&args, &shell, &mut out, &mut err);
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())

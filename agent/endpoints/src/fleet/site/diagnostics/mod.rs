@@ -20,7 +20,7 @@ use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS_LEVEL};
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::fold_case;
 use agent_gossip::{Member, Status};
-use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::authorize::{Access, Resource, permission_denied_error};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::silence;
 use futures_util::future::join_all;
@@ -66,7 +66,10 @@ pub(super) async fn collect_diagnostics(api: &Arc<ServerApi>, request: &mut Requ
     let authorizer = crate::token_resolution::resolve_authorizer(api, request.authorizer.token()).await?;
     request.authorizer = authorizer;
     let request = &*request;
-    let caller = request.authorizer.resolved_token().ok_or_else(ApiError::denied)?;
+    let caller = request
+        .authorizer
+        .resolved_token()
+        .ok_or_else(|| permission_denied_error("only the hub can request the diagnostics of a site"))?;
     let limits: Vec<AclRuleSet> = caller.rights.intersection_parts().iter().map(AclRuleSet::from).collect();
     let (subject, nodes) = (parse_diagnostics_kind(request)?, select_nodes(api, request)?);
     let Ok(_slot) = api.diagnostics.requests.try_acquire() else {
@@ -117,7 +120,7 @@ fn select_nodes(api: &ServerApi, request: &Request) -> Result<Vec<(String, Optio
     let may_read = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
     nodes.retain(|_, (name, _)| may_read(Resource::Agent(name.as_str())) || may_read(Resource::Node(name.as_str())));
     if !nodes.values().any(|(name, _)| may_read(Resource::Agent(name.as_str()))) {
-        return Err(ApiError::denied());
+        return Err(permission_denied_error("the token and the site's wan.hub_policy must grant agent:read on a node"));
     }
     if nodes.len() > QUERIED_NODES_MAX {
         return Err(ApiError::bad_request(format!(

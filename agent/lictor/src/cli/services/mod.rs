@@ -2,16 +2,20 @@
 //!
 //! Definitions are sent unvalidated; the agent checks their fields.
 
+mod removal;
+
 use std::path::PathBuf;
 
 use agent_api::definition::{self, Source};
-use agent_cli::client::Call;
+use agent_cli::client::{Call, Client};
 use agent_cli::command::{COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_field_text};
 use agent_cli::options::RequestScope;
-use agent_compat::go::{atoi, escape_path, quote};
+use agent_compat::go::{atoi, quote};
 use agent_compat::goflag::FlagSpec;
 use agent_daemon::config;
 use serde_json::{Map, Value, json};
+
+use removal::Removal;
 
 /// The command table rows.
 pub const COMMANDS: &[Command] = &[
@@ -26,7 +30,9 @@ pub const COMMANDS: &[Command] = &[
         name: "services deregister",
         synopsis: "Deregister services from an agent",
         arguments: "[options] [FILE...]",
-        about: "Deregisters the service given by -id, or all services defined in the given files.",
+        about: "Deregisters the service given by -id, or all services defined in the given files.\n\
+            Fails if the agent does not know the ID, but the service has another ID or is on another\n\
+            node. Succeeds if the service is already gone.",
         examples: &["services deregister -id=web", "services deregister web.hcl"],
         http: RequestScope::Servers,
         namespaced: true,
@@ -77,7 +83,7 @@ fn register(run: &mut Invocation) -> Result<(), Failure> {
     for warning in definition::warnings_of(&services, &[], Source::File) {
         run.eprint_line(&warning);
     }
-    let client = run.client()?;
+    let client = client_of_requested_datacenter(run)?;
     for service in services {
         let name = json_field_text(&service, "name");
         let call = Call::new("PUT", "/v1/agent/service/register").body(service.to_string().into_bytes());
@@ -129,15 +135,39 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
     } else {
         vec![(id, String::new())]
     };
-    let client = run.client()?;
+    let client = client_of_requested_datacenter(run)?;
+    let mut errors = Vec::new();
     for (id, name) in named {
-        let call = Call::new("PUT", format!("/v1/agent/service/deregister/{}", escape_path(&id)));
-        client
-            .send_expecting_200(call)
-            .map_err(|error| Failure::new(format!("Error registering service {}: {error}", quote(&name))))?;
+        let failed = |error| Failure::new(format!("Error registering service {}: {error}", quote(&name)));
+        match removal::deregister(&client, &id).map_err(failed)? {
+            Removal::Gone => {}
+            Removal::Unverified(cause) => {
+                run.eprint_line(&format!("Warning: could not look for service {} on other nodes: {cause}", quote(&id)));
+            }
+            Removal::Elsewhere(place) => {
+                errors.push(format!("Error deregistering service {}: {place}", quote(&id)));
+                continue;
+            }
+        }
         run.print_line(&format!("Deregistered service: {id}"));
     }
-    Ok(())
+    if errors.is_empty() { Ok(()) } else { Err(Failure::new(errors.join("\n"))) }
+}
+
+/// Returns the client, unless `-datacenter` names another datacenter: an agent changes only its own services.
+fn client_of_requested_datacenter(run: &mut Invocation) -> Result<Client, Failure> {
+    let client = run.client()?;
+    let Some(wanted) = run.flags.last("datacenter").filter(|name| !name.is_empty()) else { return Ok(client) };
+    match client.fetch_json(Call::get("/v1/agent/self")).map(|own| json_field_text(&own["Config"], "Datacenter")) {
+        Ok(own) if own.eq_ignore_ascii_case(wanted) => {}
+        Ok(own) => {
+            return Err(Failure::new(format!(
+                "Error: the agent is in datacenter {own}. Select an agent of {wanted} with -http-addr."
+            )));
+        }
+        Err(_) => run.eprint_line("Warning: -datacenter is ignored, because an agent changes only its own services."),
+    }
+    Ok(client)
 }
 
 fn id_of(service: &Value) -> String {

@@ -1,0 +1,84 @@
+//! Commands do not report a success or an empty result that is not true.
+
+use std::process::Command;
+
+use real::address::unique_address;
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
+use real::pool::poll_until;
+
+const ACLS: &str =
+    r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" } }"#;
+
+/// Returns the exit code, the standard output and the standard error of a command line.
+fn run(agent: &Agent, line: &str) -> (i32, String, String) {
+    let mut command = Command::new(Binary::Lictor.path());
+    command.args(line.split(' ')).env_clear().env("CONSUL_HTTP_ADDR", format!("{}:8500", agent.address));
+    let done = command.output().expect("the binary starts");
+    let text = |bytes| String::from_utf8(bytes).expect("text");
+    (done.status.code().expect("an exit code"), text(done.stdout), text(done.stderr))
+}
+
+fn wait_for_output(agent: &Agent, line: &str, text: &str) {
+    poll_until(AGENT_TIMEOUT, line, || run(agent, line).1.contains(text).then_some(()));
+}
+
+#[track_caller]
+fn assert_fails(agent: &Agent, line: &str, error: &str) {
+    let (code, out, err) = run(agent, line);
+    assert!(code == 1 && out.is_empty() && err.contains(error), "{line}: {code} {out}{err}");
+}
+
+#[test]
+fn deregistering_fails_for_a_name_or_at_the_wrong_agent_and_can_be_repeated() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Agent::start_member(folder.path(), "s1", unique_address(), &[], &["-server", "-bootstrap"]);
+    let client = Agent::start_member(folder.path(), "c1", unique_address(), &[server.address], &[]);
+    wait_for_output(&client, "services register -name=web -id=web-1", "Registered");
+    wait_for_output(&server, "catalog services", "web");
+
+    assert_fails(&client, "services deregister -id=web", r#"Use -id="web-1""#);
+    assert_fails(&client, "services deregister -datacenter=dc2 -id=web-1", "the agent is in datacenter dc1");
+    assert_fails(&client, "maint -enable web-1", "-service=ID");
+    for id in ["web", "web-1"] {
+        assert_fails(&server, &format!("services deregister -id={id}"), r#"as "web-1" on node c1"#);
+    }
+
+    // Another node's instance with the same ID does not make the repetition fail.
+    server.run_cli_ok(&["services", "register", "-name=web", "-id=web-1"]);
+    for id in ["web-1", "web-1", "never\"seen"] {
+        let expected = (0, format!("Deregistered service: {id}\n"), String::new());
+        assert_eq!(run(&server, &format!("services deregister -datacenter=dc1 -id={id}")), expected);
+    }
+}
+
+#[test]
+fn hidden_results_and_denials_are_explained_on_standard_error() {
+    let agent = Agent::start(Binary::Lictor, &["-dev", ACLS]);
+    wait_for_output(&agent, "kv put -token=root app/a 1", "Success");
+    wait_for_output(&agent, "catalog services -token=root", "consul");
+    for (command, argument, code, out) in [
+        ("members", "", 2, ""),
+        ("kv export", "", 0, "[]\n"),
+        ("kv get -keys", " app/", 0, ""),
+        // The warning does not reveal whether a hidden key exists.
+        ("kv get -recurse", " absent/", 0, ""),
+        ("catalog services", "", 0, ""),
+    ] {
+        let hidden = run(&agent, &format!("{command}{argument}"));
+        assert_eq!((hidden.0, hidden.1.as_str()), (code, out), "{command}");
+        assert!(hidden.2.contains("ACLs hide") && hidden.2.contains("CONSUL_HTTP_TOKEN"), "{command}: {}", hidden.2);
+        assert_eq!(run(&agent, &format!("{command} -token=root{argument}")).2, "");
+    }
+    assert_fails(&agent, "kv put app/a 2", r#"anonymous token lacks permission 'key:write' on "app/a""#);
+    assert_fails(&agent, "acl token list", "lacks permission 'acl:read')\nHint: no ACL token");
+    assert_fails(&agent, "config read -kind=service-defaults -name=web", r#"'service:read' on "web""#);
+}
+
+#[test]
+fn joining_a_datacenter_by_its_address_asks_for_an_invitation() {
+    let [mut one, mut other] =
+        ["-datacenter=a", "-datacenter=b"].map(|flag| Agent::start(Binary::Lictor, &["-dev", flag]));
+    one.wait_for_leadership();
+    other.wait_for_leadership();
+    assert_fails(&one, &format!("join -wan {}", other.address), "lictor invite -wan");
+}
