@@ -7,7 +7,7 @@ use minijinja::{Error, ErrorKind, Value};
 
 pub type Result<T = Value> = std::result::Result<T, Error>;
 
-pub const NO_OTHER_FILES: &str = "include, import and extends are not supported: copy the other file into the template";
+pub const NO_INHERITANCE: &str = "extends, and blocks in other files, are not supported: use include or a macro";
 
 /// Parts of those minijinja messages that contain only names and types. Other messages are hidden.
 const PUBLIC_DETAILS: [&str; 11] = [
@@ -35,6 +35,18 @@ pub fn invalid_quoting(message: String, arguments: &[&str]) -> Error {
     Error::new(ErrorKind::InvalidOperation, message).with_source(QuotedArguments(arguments))
 }
 
+/// Whether the error is the use of an undefined value, and not [`fatal`].
+pub fn is_undefined(error: &Error) -> bool {
+    let error = innermost(error);
+    let names_undefined = error.detail().is_some_and(|detail| detail.contains("` is undefined"));
+    error.source().is_none() && (error.kind() == ErrorKind::UndefinedError || names_undefined)
+}
+
+/// Marks the use of an undefined value as an error that `default` cannot catch through another variable.
+pub fn fatal(error: Error) -> Error {
+    error.with_source(Error::from(ErrorKind::InvalidOperation))
+}
+
 /// Returns the most precise cause that has a line.
 pub fn innermost(error: &Error) -> &Error {
     let cause = error.source().and_then(|cause| cause.downcast_ref::<Error>());
@@ -53,7 +65,7 @@ pub fn redacted_message(error: &Error, template: &str) -> String {
     // minijinja's second line number does not count the header, and `(...)` is an expression that it cannot name.
     let detail = detail.split(" (from ").next().unwrap_or(detail).replace("(...)", "");
     match kind {
-        ErrorKind::TemplateNotFound => NO_OTHER_FILES.into(),
+        ErrorKind::TemplateNotFound => NO_INHERITANCE.into(),
         ErrorKind::UndefinedError | ErrorKind::UnknownFilter | ErrorKind::UnknownTest | ErrorKind::UnknownMethod => {
             detail
         }

@@ -7,7 +7,9 @@
 mod arguments;
 mod catalog;
 mod config;
+mod environment;
 mod error;
+mod files;
 mod filters;
 mod program;
 mod python;
@@ -16,6 +18,7 @@ mod template;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod variables;
 
 use lictor_plugin::{Error, File, Rendering, Result};
 use minijinja::context;

@@ -4,9 +4,11 @@ use lictor_plugin::Problem;
 use minijinja::syntax::SyntaxConfig;
 
 use crate::config::{Config, Dialect};
-use crate::{error, tokens};
+use crate::{error, files, tokens};
 
 pub struct Source {
+    /// For one of the config's files, this is the name of its block.
+    pub name: String,
     /// The template without its header.
     pub body: String,
     pub syntax: SyntaxConfig,
@@ -24,12 +26,34 @@ impl Source {
             .map_err(|cause| Problem { message: format!("invalid #jinja2 header: {cause}"), line: Some(1) })?;
         let restores_newlines = dialect == Dialect::Ansible && config.keep_trailing_newline != Some(false);
         let final_newlines_min = if restores_newlines { count_final_newlines(body) } else { 0 };
-        let body = match dialect {
-            Dialect::Lictor => body.into(),
-            Dialect::Jinja2 | Dialect::Ansible => body.replace("\r\n", "\n").replace('\r', "\n"),
+        let header_lines = split.is_some().into();
+        Source { name: "template".into(), body: body.into(), syntax, dialect, header_lines, final_newlines_min }
+            .normalize()
+    }
+
+    /// Reads a string from Ansible's `vars`. It has no header, because other delimiters could turn a label into code.
+    pub fn of_variable(text: &str) -> Result<Source, Problem> {
+        let (dialect, final_newlines_min) = (Dialect::Ansible, count_final_newlines(text));
+        let syntax = build_syntax(&Config::default(), dialect, "").expect("the default syntax is valid");
+        let body = tokens::escape_backslashes(text, &syntax);
+        Source { name: "variable".into(), body, syntax, dialect, header_lines: 0, final_newlines_min }.normalize()
+    }
+
+    /// Reads the config's files, which have the syntax of this template.
+    pub fn read_files(&self, config: &Config) -> Result<Vec<Source>, Problem> {
+        let read = |(name, text): (&String, &String)| {
+            let (name, syntax) = (format!("{}{name}", files::BLOCK_PREFIX), self.syntax.clone());
+            Source { name, body: text.clone(), syntax, header_lines: 0, ..*self }.normalize()
         };
-        let body = tokens::normalize_spaces(body, &syntax);
-        let source = Source { body, syntax, dialect, header_lines: split.is_some().into(), final_newlines_min };
+        config.files.iter().map(read).collect()
+    }
+
+    fn normalize(self) -> Result<Source, Problem> {
+        let body = match self.dialect {
+            Dialect::Lictor => self.body,
+            Dialect::Jinja2 | Dialect::Ansible => self.body.replace("\r\n", "\n").replace('\r', "\n"),
+        };
+        let source = Source { body: tokens::normalize_spaces(body, &self.syntax), ..self };
         Ok(Source { body: tokens::respell(&source)?, ..source })
     }
 
@@ -45,6 +69,11 @@ impl Source {
     }
 
     pub fn problem(&self, body_line: Option<usize>, message: String) -> Problem {
+        // A problem's line refers to the template.
+        if self.name.starts_with(files::BLOCK_PREFIX) {
+            let line = body_line.map(|line| format!(", line {line}")).unwrap_or_default();
+            return Problem { message: format!("{}{line}: {message}", self.name), line: None };
+        }
         Problem { message, line: body_line.and_then(|line| (line + self.header_lines).try_into().ok()) }
     }
 }

@@ -31,18 +31,6 @@ fn the_default_dialect_keeps_its_whitespace_and_variables() {
 }
 
 #[test]
-fn a_value_that_ansible_would_evaluate_is_not_printed() {
-    let render = |dialect: &str, text| {
-        let config = serde_json::json!({"dialect": dialect, "vars": {"a": 1, "b": [{"c": "{{ a }}/log"}]}});
-        let config = serde_json::from_value(config).expect("a valid config");
-        template::render(config, text, context! {}).unwrap_or_else(describe)
-    };
-    assert!(render("ansible", "\n{{ b[0].c }}").starts_with("2: a variable contains an expression"));
-    assert_eq!(render("ansible", "{{ a }} {{ '{{' }}"), "1 {{");
-    assert_eq!(render("jinja2", "{{ b[0].c }}"), "{{ a }}/log");
-}
-
-#[test]
 fn maps_keep_the_order_of_the_config() {
     assert_eq!(render("", "{{ rules | join(' ') }}"), "office all");
 }
@@ -98,7 +86,8 @@ fn errors_name_the_line_and_no_value() {
         ("{{ 'a' is match('(?=' ~ secret ~ ')') }}", "look-around"),
         (r"{{ 'ë' is match('\w') }}", "only ASCII"),
         ("{{ '😀' | to_yaml }}", "use to_json"),
-        ("{% include secret %}", "not supported"),
+        ("{% include secret %}", "file (hidden) is not declared"),
+        ("{% extends secret %}", "not supported"),
         ("{% set a = [secret] %}{% do a.append(a) %}{{ a }}", "levels"),
         ("{% block a %}{{ gone }}{% endblock %}", "gone"),
         ("{% if %}", "syntax error"),
@@ -127,5 +116,30 @@ fn validation_reports_only_certain_mistakes() {
         ("{{ gone | ansible.builtin.to_json }} {{ key('a') }} {{ ${label.tills} + 1 }}", None),
     ] {
         assert_eq!(template::validate(config(""), template).err().map(describe).as_deref(), expected, "{template}");
+    }
+}
+
+#[test]
+fn declared_files_can_be_included_and_imported() {
+    let files = r#""files": {"row": "{{ '%03d' % n }};", "lib": "{% macro m() %}{{ pin }}{% endmacro %}"},"#;
+    assert_eq!(render(files, "{% for n in [1, 2] %}{% include 'row' %}{% endfor %}"), "001;002;");
+    assert_eq!(render(files, "{% from 'lib' import m with context %}{{ m() }}"), "4711");
+    assert!(template::validate(config(files), "{% include 'row' %}").is_ok());
+    assert!(template::validate(config(""), "{% include 'row' %}").is_err());
+}
+
+#[test]
+fn an_error_in_a_file_names_the_file_and_its_line() {
+    for (text, expected) in [
+        ("\n{{ 1 / 0 }}", "file a, line 2: division by zero"),
+        ("\n{% if %}", "file a, line 2: syntax error"),
+        ("{{ pin }}", "file a, line 1: `a variable in a file without context` is undefined"),
+        ("{% include 'b' %}", "file a, line 1: file b is not declared"),
+        ("{% include 'a' %}", "file a, line 1: files include or import each other more than 16 levels deep"),
+        ("{% block b %}{% endblock %}", "file a: extends, and blocks in other files, are not supported"),
+    ] {
+        let config = config(&format!(r#""files": {{"a": {text:?}}},"#));
+        let problem = template::render(config, "{% import 'a' as a %}", context! {}).expect_err(text);
+        assert!(problem.line.is_none() && problem.message.starts_with(expected), "{}", problem.message);
     }
 }

@@ -7,6 +7,57 @@ use minijinja::syntax::SyntaxConfig;
 use crate::config::Dialect;
 use crate::source::Source;
 
+/// A tag that reads another file. minijinja's parser discards `with context` and `without context`.
+pub struct FileTag {
+    /// The position of the tag's keyword.
+    pub offset: u32,
+    pub kind: FileTagKind,
+    pub has_context: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum FileTagKind {
+    Include,
+    Import,
+    From,
+}
+
+pub fn file_tags(source: &Source) -> Vec<FileTag> {
+    let (mut tags, mut current, mut previous) = (Vec::new(), None, Token::BlockEnd);
+    for (token, span) in tokenize(&source.body, false, source.syntax.clone()).map_while(Result::ok) {
+        let start = |kind| Some(FileTag { offset: span.start_offset, kind, has_context: kind == FileTagKind::Include });
+        match (&previous, &token) {
+            (Token::BlockStart, Token::Ident("include")) => current = start(FileTagKind::Include),
+            (Token::BlockStart, Token::Ident("import")) => current = start(FileTagKind::Import),
+            (Token::BlockStart, Token::Ident("from")) => current = start(FileTagKind::From),
+            (Token::Ident(word @ ("with" | "without")), Token::Ident("context")) => {
+                current = current.map(|tag| FileTag { has_context: *word == "with", ..tag });
+            }
+            (_, Token::BlockEnd) => tags.extend(current.take()),
+            _ => {}
+        }
+        previous = token;
+    }
+    tags
+}
+
+/// Doubles the backslashes within `{{ }}`. In Ansible's variables, they are ordinary characters there.
+pub fn escape_backslashes(text: &str, syntax: &SyntaxConfig) -> String {
+    // Without backslashes, the tokenizer cannot reject an escape sequence. The offsets stay the same.
+    let masked = text.replace(r"\\", "__").replace(r"\'", "__").replace(r#"\""#, "__").replace('\\', "_");
+    let (mut result, mut copied) = (String::new(), 0);
+    for (token, span) in tokenize(&masked, false, syntax.clone()).map_while(Result::ok) {
+        let end = span.end_offset as usize;
+        match token {
+            Token::VariableStart => result += &text[copied..end],
+            Token::VariableEnd => result += &text[copied..end].replace('\\', r"\\"),
+            _ => continue,
+        }
+        copied = end;
+    }
+    result + &text[copied..]
+}
+
 /// Replaces Unicode spaces inside tags, such as a no-break space. Only Jinja2 accepts them there.
 pub fn normalize_spaces(mut body: String, syntax: &SyntaxConfig) -> String {
     let is_special = |character: char| character.is_whitespace() && !character.is_ascii();

@@ -75,6 +75,15 @@ fn a_minijinja_template_can_read_services_and_keys() {
 }
 
 #[test]
+fn an_ansible_variable_can_read_a_key_whose_value_stays_data() {
+    let agent = start_agent_with_catalog();
+    put(&agent, "/v1/kv/motd", &json!("{{ 6 * 7 }}"));
+    let config = r#"{"dialect": "ansible", "vars": {"motd": "{{ key('motd') }}", "all": "{{ [motd] }}"}}"#;
+    let text = run_minijinja(&format!("{}:8500", agent.agent.address), config, "{{ all[0] }}");
+    assert_eq!(text.as_deref(), Ok(r#""{{ 6 * 7 }}""#));
+}
+
+#[test]
 fn minijinja_renders_as_jinja2_does() {
     assert_cases_match_reference("jinja2");
 }
@@ -116,7 +125,8 @@ fn assert_cases_match_reference(dialect: &str) {
     let cases = expect_success(reference.expect("run tests/setup first"));
     let cases: Vec<(String, String)> = serde_json::from_str(&cases).expect("templates and their results");
     // Not `json!`, which would sort the maps.
-    let config = format!(r#"{{"dialect": "{dialect}", "vars": {}}}"#, include_str!("../jinja/vars.json"));
+    let (vars, files) = (include_str!("../jinja/vars.json"), include_str!("../jinja/files.json"));
+    let config = format!(r#"{{"dialect": "{dialect}", "vars": {vars}, "files": {files}}}"#);
     let compare = |(template, expected): &(String, String)| {
         let found = run_minijinja("", &config, template);
         (found.as_ref() != Ok(expected)).then(|| format!("{template}\n  expected {expected:?}\n  found {found:?}\n"))

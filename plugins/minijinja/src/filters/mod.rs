@@ -15,6 +15,12 @@ use minijinja::{Environment, State, Value};
 use crate::arguments;
 use crate::config::Dialect;
 
+pub fn all() -> impl Iterator<Item = &'static arguments::Function> {
+    [collections::FILTERS, jinja::FILTERS, json::FILTERS, regex::FILTERS, scalars::FILTERS, yaml::FILTERS]
+        .into_iter()
+        .flatten()
+}
+
 pub fn register(environment: &mut Environment, dialect: Dialect) {
     let bind = |function: &'static arguments::Function| {
         move |state: &mut State, input: &Value, values: Rest<ValueOrKwargs>| {
@@ -22,9 +28,7 @@ pub fn register(environment: &mut Environment, dialect: Dialect) {
             arguments::call(function, state, dialect, &input, &values.into_values())
         }
     };
-    let filters =
-        [collections::FILTERS, jinja::FILTERS, json::FILTERS, regex::FILTERS, scalars::FILTERS, yaml::FILTERS];
-    for filter in filters.into_iter().flatten() {
+    for filter in all() {
         environment.add_filter(filter.0, bind(filter));
     }
     for test in predicates::TESTS.iter().chain(regex::TESTS) {

@@ -7,7 +7,7 @@ use sha2::Digest;
 
 use crate::arguments::{Arguments, Function};
 use crate::config::Dialect;
-use crate::error::{Result, invalid_quoting};
+use crate::error::{Result, fatal, invalid_quoting};
 use crate::python::{self, print, strings};
 
 pub const FILTERS: &[Function] = &[
@@ -61,7 +61,7 @@ fn mandatory(state: &mut State, call: &Arguments) -> Result {
     if let Some(message) = call.get("msg").and_then(Value::as_str).filter(|_| call.input.is_undefined()) {
         return Err(invalid_quoting(format!("a mandatory value is undefined: {message}"), &[message]));
     }
-    python::require_defined(state, call.input).map(|()| call.input.clone())
+    python::require_defined(state, call.input).map(|()| call.input.clone()).map_err(fatal)
 }
 
 fn type_debug(_: &mut State, call: &Arguments) -> Result {

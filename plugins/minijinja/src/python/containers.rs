@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use minijinja::value::{Enumerator, Object, ObjectRepr, Tuple};
 use minijinja::{State, Value};
 
+use super::deferred::resolve;
 use super::{Map, descend, entries, is_group, is_list, items, pairs};
 use crate::arguments::{Arguments, Function};
 use crate::error::{Result, invalid};
@@ -34,7 +35,11 @@ pub const MAP_METHODS: &[Function] = &[
     ("__setitem__", &["key", "value"], |_, call| set(call).map(|_| ().into())),
     ("pop", &["key", "default"], |_, call| {
         let removed = shared::<Map>(call.input)?.lock().shift_remove(key(call.required("key")?)?);
-        removed.or(call.get("default").cloned()).ok_or_else(|| call.error("the map does not have this key"))
+        removed
+            .as_ref()
+            .map(resolve)
+            .or(call.get("default").cloned())
+            .ok_or_else(|| call.error("the map does not have this key"))
     }),
 ];
 
@@ -66,7 +71,8 @@ pub fn collect_entries(arguments: &[Value]) -> Result<Map> {
 struct Shared<T>(Mutex<T>);
 
 impl<T> Shared<T> {
-    /// Other lists and maps must not be read while the guard exists, because they may contain this one.
+    /// Other lists and maps must not be read while the guard exists, because they may contain this one. Resolving
+    /// a deferred entry is safe, because it reads its own copies.
     fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -78,7 +84,7 @@ impl Object for Shared<Vec<Value>> {
     }
 
     fn get_value(self: &Arc<Self>, index: &Value) -> Option<Value> {
-        self.lock().get(index.as_usize()?).cloned()
+        self.lock().get(index.as_usize()?).map(resolve)
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
@@ -96,7 +102,7 @@ impl Iterator for Cursor {
     type Item = Value;
 
     fn next(&mut self) -> Option<Value> {
-        self.list.lock().get(self.index).cloned().inspect(|_| self.index += 1)
+        self.list.lock().get(self.index).map(resolve).inspect(|_| self.index += 1)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -107,7 +113,7 @@ impl Iterator for Cursor {
 
 impl Object for Shared<Map> {
     fn get_value(self: &Arc<Self>, name: &Value) -> Option<Value> {
-        self.lock().get(key(name).ok()?).cloned()
+        self.lock().get(key(name).ok()?).map(resolve)
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
@@ -168,7 +174,7 @@ fn remove(call: &Arguments, index: i64) -> Result {
     if !(-length..length).contains(&index) {
         return Err(call.error("the index is out of range"));
     }
-    Ok(list.lock().remove(index.rem_euclid(length) as usize))
+    Ok(resolve(&list.lock().remove(index.rem_euclid(length) as usize)))
 }
 
 fn position(call: &Arguments) -> Result<i64> {

@@ -1,6 +1,8 @@
 //! The behavior of Python's values that templates can observe: printing, operators and methods.
 
 pub mod containers;
+pub mod deferred;
+pub mod literal;
 pub mod operators;
 pub mod pattern;
 pub mod print;

@@ -54,5 +54,11 @@ fn float(number: f64) -> String {
 }
 
 pub fn unprintable(value: &Value) -> minijinja::Error {
-    invalid(if value.is_undefined() { "a list or map contains an undefined value" } else { "cannot print a function" })
+    if value.is_undefined() {
+        return minijinja::Error::new(
+            minijinja::ErrorKind::UndefinedError,
+            "a list or map contains an undefined value",
+        );
+    }
+    invalid("cannot print a function")
 }
