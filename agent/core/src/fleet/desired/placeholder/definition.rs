@@ -4,6 +4,7 @@
 use serde_json::{Map, Value};
 
 use super::context::PlaceholderContext;
+use super::jinja::{evaluates_config, placeholder_contexts_in_variable};
 use super::template::{Delimiters, placeholder_contexts_in_template};
 use super::{
     PLACEHOLDER_MARKER, Placeholder, PlaceholderParseError, mentions_placeholder, replace_placeholders_with_markers,
@@ -31,12 +32,16 @@ pub(super) fn mark_placeholders_in_definition(
     if let Value::Object(fields) = &mut definition.body {
         check_site_independent_fields(kind, fields)?;
         let mut delimiters = builtin_template_delimiters(kind, fields);
+        let is_jinja = kind == ItemKind::Template && evaluates_config(fields);
         for (name, value) in fields {
             match (value, delimiters.take_if(|_| name == "contents")) {
                 (Value::String(text), Some(delimiters)) => {
                     *text = replace_placeholders_with_markers(text, placeholders, |marked| {
                         placeholder_contexts_in_template(marked, delimiters)
                     })?;
+                }
+                (value, _) if is_jinja && name.eq_ignore_ascii_case("config") => {
+                    mark_placeholders_in_jinja_config(value, false, placeholders)?;
                 }
                 (value, _) => mark_placeholders_in_field(name, value, None, placeholders)?,
             }
@@ -115,6 +120,32 @@ fn mark_placeholders_in_field(
         Value::Object(fields) => fields
             .iter_mut()
             .try_for_each(|(name, inner)| mark_placeholders_in_field(name, inner, context, placeholders)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => Ok(()),
+    }
+}
+
+/// Outside `vars`, only words are accepted, because a file may have other delimiters.
+fn mark_placeholders_in_jinja_config(
+    value: &mut Value,
+    is_variable: bool,
+    placeholders: &mut Vec<Placeholder>,
+) -> Result<(), PlaceholderParseError> {
+    match value {
+        Value::String(text) if is_variable => {
+            *text = replace_placeholders_with_markers(text, placeholders, |marked| {
+                Ok(placeholder_contexts_in_variable(marked))
+            })?;
+            Ok(())
+        }
+        Value::String(text) => mark_placeholders_in_string(text, &PlaceholderContext::Word, placeholders),
+        Value::Array(items) => {
+            items.iter_mut().try_for_each(|item| mark_placeholders_in_jinja_config(item, is_variable, placeholders))
+        }
+        Value::Object(fields) => fields.iter_mut().try_for_each(|(name, inner)| {
+            check_field_name(name)?;
+            let is_variable = is_variable || (name == "vars" && !inner.is_string());
+            mark_placeholders_in_jinja_config(inner, is_variable, placeholders)
+        }),
         Value::Null | Value::Bool(_) | Value::Number(_) => Ok(()),
     }
 }

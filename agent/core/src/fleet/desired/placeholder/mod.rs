@@ -12,6 +12,7 @@
 
 mod context;
 mod definition;
+mod jinja;
 mod template;
 #[cfg(test)]
 mod tests;

@@ -133,3 +133,22 @@ fn label_quoting_respects_the_custom_delimiters_of_a_template() {
     let for_plugin = json!({"contents": "${label.x}", "renderer": "jinja"});
     assert_fails(expand_body(ItemKind::Template, &for_plugin, "{% x %}"), "must consist of letters");
 }
+
+#[test]
+fn a_label_must_be_a_word_where_the_jinja_renderer_evaluates_its_config() {
+    let expand_config = |config: Value| {
+        expand_body(ItemKind::Template, &json!({"renderer": "jinja", "config": config}), "' ~ key('a') ~ '")
+    };
+    let ansible = |text: &str| json!({"dialect": "ansible", "vars": {"a": [text]}});
+    for config in [
+        ansible("{{ '${label.x}' }}"),
+        ansible("{${label.x}}"),
+        json!({"files": {"a": "${label.x}"}}),
+        json!(r#"{"vars": {"a": "${label.x}"}}"#),
+    ] {
+        assert_fails(expand_config(config), "must consist of letters");
+    }
+    for config in [ansible("${label.x} {{ b }} ${label.x}"), json!({"vars": {"a": "{{ '${label.x}' }}"}})] {
+        assert!(expand_config(config).is_ok());
+    }
+}
