@@ -1,5 +1,5 @@
-//! Finds what the checks and templates of a definition pass to plugins, and moves script files
-//! into the checks' `config`.
+//! Finds what the checks and templates of a definition pass to plugins, and moves script files and included files
+//! into their `config`.
 //!
 //! Placeholders are never replaced in a script, because JavaScript has its own meaning for `${`, and because a
 //! substituted label value would run as code.
@@ -70,11 +70,12 @@ impl<'a> PluginUseReader<'a> {
         PluginUseReader { tree, file, expands, uses: Vec::new(), warnings: Vec::new() }
     }
 
-    /// Reads the checks in the fields of a definition.
+    /// Reads the checks and included files in the fields of a definition.
     pub(super) fn read_definition(&mut self, kind: ItemKind, fields: &mut Fields) -> Result<(), LineError> {
         match kind {
             ItemKind::Check => self.read_check(fields),
             ItemKind::Service => self.read_service(fields),
+            ItemKind::Template => self.inline_included_files(fields),
             _ => Ok(()),
         }
     }
@@ -138,6 +139,30 @@ impl<'a> PluginUseReader<'a> {
         self.uses.push(PluginUse { plugin, input, location: self.file.at(line), config, text_location });
     }
 
+    /// Moves a template's `files` into its `config`, with each file's text in place of its path.
+    fn inline_included_files(&self, template: &mut Fields) -> Result<(), LineError> {
+        let Some(position) = template.iter().position(|(name, _)| name == "files") else { return Ok(()) };
+        let (name, mut files) = template.remove(position);
+        let line = files.line;
+        if field(template, "renderer").is_none() {
+            return Err(error(line, "files needs a renderer plugin: set renderer"));
+        }
+        let not_a_map = || error(line, r#"files must map names to paths, as in { "a.j2" = "templates/a.j2" }"#);
+        let NodeContent::Object(entries) = &mut files.content else { return Err(not_a_map()) };
+        for (_, entry) in entries {
+            let line = entry.line;
+            let value = as_string_mut(entry).ok_or_else(not_a_map)?;
+            let text = self.tree.read_text(value, item_bytes_max(ItemKind::Template));
+            *value = text.map_err(|reason| error(line, reason))?;
+        }
+        let config = ensure_config_block(template, line)?;
+        if field(config, "files").is_some() {
+            return Err(error(line, "files and config.files are mutually exclusive: set only one of them"));
+        }
+        config.push((name, files));
+        Ok(())
+    }
+
     /// Sets a check's `config.source` to the text of the file that `path` names. Returns the location of that file.
     fn inline_script_file(&self, mut path: Node, check: &mut Fields) -> Result<SourceLocation, LineError> {
         let line = path.line;
@@ -149,10 +174,7 @@ impl<'a> PluginUseReader<'a> {
         if text.trim().is_empty() {
             return Err(error(line, format!("{path} is empty")));
         }
-        if field(check, "config").is_none() {
-            check.push(("config".to_owned(), Node { line, content: NodeContent::Object(Vec::new()) }));
-        }
-        let config = config_block_of_check(check).ok_or_else(|| error(line, "config must be one block in braces"))?;
+        let config = ensure_config_block(check, line)?;
         if let Some((name, _)) = config.iter().find(|(name, _)| name == "source" || name == "file") {
             return Err(error(line, format!("source and config.{name} are mutually exclusive: set only one of them")));
         }
@@ -182,12 +204,19 @@ fn blocks_in(node: &mut Node) -> Vec<&mut Fields> {
     }
 }
 
-fn config_block_of_check(check: &mut Fields) -> Option<&mut Fields> {
-    blocks_in(field(check, "config")?).pop()
+fn ensure_config_block(fields: &mut Fields, line: usize) -> Result<&mut Fields, LineError> {
+    if field(fields, "config").is_none() {
+        fields.push(("config".to_owned(), Node { line, content: NodeContent::Object(Vec::new()) }));
+    }
+    config_block(fields).ok_or_else(|| error(line, "config must be one block in braces"))
+}
+
+fn config_block(fields: &mut Fields) -> Option<&mut Fields> {
+    blocks_in(field(fields, "config")?).pop()
 }
 
 fn script_of_check(check: &mut Fields) -> Option<&mut Node> {
-    field(config_block_of_check(check)?, "source")
+    field(config_block(check)?, "source")
 }
 
 /// Doubles the dollar signs before each opening brace, so that placeholder expansion yields the original text.

@@ -240,6 +240,16 @@ fn the_text_of_a_script_file_is_stored_in_the_source_field_of_the_check_config()
 }
 
 #[test]
+fn the_text_of_included_files_is_stored_in_the_template_config() {
+    let fleet = br#"assignment "all" {
+        template { renderer = "minijinja" contents = "x" destination = "/srv/a" files = { "row.j2" = "parts/a.j2" } }
+    }"#;
+    let directory = load(&temp_dir_with_files(&[("fleet.hcl", fleet), ("parts/a.j2", b"{{ it }}")]));
+    let template = site_definition(&directory, ItemKind::Template, "/srv/a");
+    assert_eq!(template["config"], json!({"files": {"row.j2": "{{ it }}"}}));
+}
+
+#[test]
 fn placeholders_are_expanded_in_script_config_but_not_in_script_source() {
     let script = "passing(`${site} $${price} $$${a}{ ${secret:b}`)";
     let fleet = br#"assignment "all" {
