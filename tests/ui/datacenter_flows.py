@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from agent_site import DENY, MASTER, Site
 from browser import Browser, until
-from faults import hold_requests, release_requests
+from faults import end_fault, hold_requests, release_requests
 from fleet_flows import SLOW_S, sign_in
 from fleet_sites import Sites
 
@@ -47,6 +47,8 @@ def fill(site: Site) -> None:
 
 def add_unreachable_instance(site: Site) -> None:
     check = {"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"}
+    # The leader removes any other node that gossip does not know.
+    check["Notes"] = "Imported from Consul. The status is frozen until this node runs lictor."
     site.api("PUT", "/v1/catalog/register", {"Node": "away", "Address": "127.0.0.9", "Service": {"Service": "lost"}, "Check": check})
 
 
@@ -84,11 +86,12 @@ def try_action(browser: Browser, action: tuple, target: tuple[str, Site], other:
     do(browser, steps[-1])
     go(browser, f"nodes?dc={other_name}")
     until(lambda: browser.js("return document.querySelector('.site select, .site small').value ?? 'dc1'") == other_name)
-    release_requests(browser, fail)
+    release_requests(browser, fail, lasts=fail)
     if fail:
         browser.sees(f"in {name} was not confirmed", ".lost")
         browser.press("Dismiss")
         assert state_of(site) == before
+        end_fault(browser)
     else:
         keys = len(before[0]) + {"Copy 20 keys": 20, "Delete 20 keys": -20}.get(steps[-1], 0)
         until(lambda: (now := state_of(site)) != before and abs(len(now[0]) - keys) <= (keys == len(before[0])))

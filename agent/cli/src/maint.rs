@@ -6,6 +6,7 @@ use agent_compat::go::{parse_bool, quote};
 use agent_compat::goflag::FlagSpec;
 use serde_json::json;
 
+use super::client::Call;
 use super::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation};
 
 /// This module's entries in the command table.
@@ -49,12 +50,24 @@ fn maint(run: &mut Invocation) -> Result<(), Failure> {
             Err(Failure::new("Service requires either -enable or -disable"))
         };
     }
-    if service.is_empty() && reason.is_empty() && run.args().iter().any(|word| parse_bool(word).is_none()) {
+    if service.is_empty() && names_other_target(run, !reason.is_empty())? {
         return Err(Failure::new(
             "Unexpected argument: select a service with -service=ID, or omit it for the whole node",
         ));
     }
     set_maintenance_mode(run, enable, &service, reason)
+}
+
+/// Whether a stray word suggests that the user does not mean this whole node. Words after a reason may belong to it.
+fn names_other_target(run: &mut Invocation, has_reason: bool) -> Result<bool, Failure> {
+    let words: Vec<_> = run.args().iter().filter(|word| parse_bool(word).is_none()).cloned().collect();
+    let [word] = &words[..] else { return Ok(!words.is_empty() && !has_reason) };
+    let client = run.client()?;
+    let read = |path| client.fetch_json(Call::get(path)).unwrap_or_default();
+    Ok(match has_reason {
+        true => read("/v1/agent/services")[word].is_object(),
+        false => read("/v1/agent/self")["Config"]["NodeName"] != *word,
+    })
 }
 
 fn set_maintenance_mode(run: &mut Invocation, enable: bool, service: &str, reason: String) -> Result<(), Failure> {

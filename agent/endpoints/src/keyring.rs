@@ -40,7 +40,10 @@ struct KeyringView<'a> {
 
 /// Checks the keyring permission. As in Consul, a denial here is 500 instead of the usual 403.
 fn authorize(request: &Request, access: Access, refusal: &str) -> Result<(), ApiError> {
-    request.require(access, Resource::Keyring).map_err(|_| ApiError::internal(refusal))
+    request.require(access, Resource::Keyring).map_err(|_| {
+        let permission = if access == Access::Read { "keyring:read" } else { "keyring:write" };
+        ApiError::internal(format!("{refusal}: the token lacks permission '{permission}'"))
+    })
 }
 
 async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {

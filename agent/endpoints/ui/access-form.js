@@ -17,7 +17,7 @@ import { linkTo, whileOnThisView } from './route.js';
 const EXAMPLE = 'key_prefix "app/" {\n  policy = "write"\n}\nservice "web" {\n  policy = "read"\n}';
 /** The servers accept at most 24 hours. */
 const LIFETIMES = { '': 'never', '1h': 'in 1 hour', '8h': 'in 8 hours', '24h': 'in 1 day' };
-const SET_BY_SERVERS = ['Hash', 'CreateIndex', 'ModifyIndex', 'CreateTime', 'ExpirationTime'];
+const SET_BY_SERVERS = ['Hash', 'CreateIndex', 'ModifyIndex', 'CreateTime', 'ExpirationTime', 'SourceDatacenter'];
 const VERBATIM = { autocomplete: 'off', autocapitalize: 'off', spellcheck: false };
 
 /** @param {FormProps & { id: string }} props */

@@ -8,7 +8,7 @@ import { createContext, useContext } from './html.js';
 import { visitor } from './visitor.js';
 
 /** The routes that ignore `dc`, because they are about the agent that serves the page, or about its fleet. */
-const LOCAL_ROUTES = /^\/v1\/(agent\/|internal\/ui\/login|catalog\/datacenters|sites|site\/|fleet\/|operator\/invitation)/;
+const LOCAL_ROUTES = /^\/v1\/(agent\/|internal\/ui\/login|catalog\/datacenters|sites|site\/|fleet\/|operator\/(invitation|links))/;
 
 export class Client {
   /** @param {string} remote The datacenter or site; empty for the agent's own datacenter. */

@@ -67,7 +67,7 @@ function Servers({ servers, mayOperate, setFailure }) {
 function DataCentres() {
   const client = useClient();
   const names = useDatacenters() ?? [];
-  const isFederated = names.length > 1 && names.includes(client.datacenter);
+  const isFederated = !client.remote && names.length > 1 && names.includes(client.datacenter);
   const links = useEvery(isFederated && '/v1/operator/links?no-sites').data ?? [];
   if (!isFederated) return null;
   return html`<section aria-label="Datacenters"><h2>Datacenters</h2><ul class="causes">

@@ -3,10 +3,18 @@
 use real::Binary;
 use real::client_scenario::ClientScenario;
 
+/// Like current Consul, and unlike 1.8.7, lictor names the missing permission. The npm client replaces a message of that
+/// length with the name of the status.
+fn without_denial_details(transcript: &str) -> String {
+    let details = r#": (anonymous token|token with AccessorID 'UUID') lacks permission '\w+:\w+'( on \\"[^"]*")?"#;
+    let transcript = regex::Regex::new(details).expect("a valid pattern").replace_all(transcript, "");
+    transcript.replace(r#"forbidden","status":403"#, r#"Permission denied","status":403"#)
+}
+
 #[track_caller]
 fn assert_same_transcript(story: ClientScenario, lines_min: usize) {
-    let expected = story.run_against(Binary::Consul);
-    let told = story.run_against(Binary::Lictor);
+    let expected = without_denial_details(&story.run_against(Binary::Consul));
+    let told = without_denial_details(&story.run_against(Binary::Lictor));
     assert!(expected.lines().count() >= lines_min, "the story is too short to prove anything:\n{expected}");
     let differing: Vec<String> = expected
         .lines()

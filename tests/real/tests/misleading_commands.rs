@@ -39,6 +39,10 @@ fn deregistering_fails_for_a_name_or_at_the_wrong_agent_and_can_be_repeated() {
     assert_fails(&client, "services deregister -id=web", r#"Use -id="web-1""#);
     assert_fails(&client, "services deregister -datacenter=dc2 -id=web-1", "the agent is in datacenter dc1");
     assert_fails(&client, "maint -enable web-1", "-service=ID");
+    assert_fails(&client, "maint -enable -reason=disk web-1", "-service=ID");
+    assert_fails(&client, "operator raft transfer-leader s1", "-id=SERVER_ID");
+    client.run_cli_ok(&["maint", "-disable", "c1"]);
+    client.run_cli_ok(&["kv", "put", "options", "-token-file=/x -v"]);
     for id in ["web", "web-1"] {
         assert_fails(&server, &format!("services deregister -id={id}"), r#"as "web-1" on node c1"#);
     }
@@ -70,6 +74,12 @@ fn hidden_results_and_denials_are_explained_on_standard_error() {
         assert_eq!(run(&agent, &format!("{command} -token=root{argument}")).2, "");
     }
     assert_fails(&agent, "kv put app/a 2", r#"anonymous token lacks permission 'key:write' on "app/a""#);
+    agent.run_cli_ok(&["services", "register", "-token=root", "-name=api", "-id=api-1"]);
+    assert_fails(&agent, "services deregister -id=api", "Set CONSUL_HTTP_TOKEN");
+    assert!(run(&agent, "keyring -list").2.contains("lacks permission 'keyring:read'"));
+    let replicated = br#"{"Name": "copy", "SourceDatacenter": "dc2"}"#;
+    let stored = real::http::request(agent.address, "PUT", "/v1/acl/policy?token=root", replicated);
+    assert!(stored.status == 200 && !stored.text().contains("dc2"), "{}", stored.text());
     assert_fails(&agent, "acl token list", "lacks permission 'acl:read')\nHint: no ACL token");
     assert_fails(&agent, "config read -kind=service-defaults -name=web", r#"'service:read' on "web""#);
 }

@@ -102,6 +102,8 @@ fn transfer_leader(run: &mut Invocation) -> Result<(), Failure> {
     let mut call = Call::new("POST", "/v1/operator/raft/transfer-leader");
     if let Some(id) = run.flags.last("id").filter(|id| !id.is_empty()) {
         call = call.with("id", id);
+    } else if !run.args().is_empty() {
+        return Err(Failure::new("Unexpected argument: select the new leader with -id=SERVER_ID"));
     }
     let answer = run.client()?.fetch_json(call);
     let answer = answer.map_err(|error| Failure::new(format!("Error transferring leadership: {error}")))?;

@@ -26,7 +26,7 @@ pub const ACL_COLLECTIONS: &[Collection] = &[Collection::AclPolicy, Collection::
 pub const CONFIG_ENTRY_COLLECTIONS: &[Collection] = &[Collection::ConfigEntry];
 
 /// The field of a replicated record that names the record's source datacenter.
-pub(crate) const SOURCE_DATACENTER_FIELD: &str = "SourceDatacenter";
+pub const SOURCE_DATACENTER_FIELD: &str = "SourceDatacenter";
 
 /// The maximum total document size per command, in bytes. A single larger document gets its own command.
 const DOCUMENT_BYTES_PER_COMMAND_MAX: usize = 256 << 10;

@@ -162,7 +162,9 @@ impl AclRecordKind {
     }
 
     fn decode_body_fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
-        let known = [api_field_names(self.collection), self.extra_request_fields].concat();
+        // A client that edits a replicated record sends its source back.
+        let source = [agent_core::replication::records::SOURCE_DATACENTER_FIELD];
+        let known = [api_field_names(self.collection), self.extra_request_fields, &source].concat();
         Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.decoding_error(error))
     }
 

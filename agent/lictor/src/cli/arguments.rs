@@ -21,9 +21,16 @@ const CONDITIONAL_FLAGS: &[(&str, &[&str], Condition)] = &[
     ("acl policy create", &["token-secret"], Without(&["from-token"])),
     ("acl policy delete", &["name"], With("id")),
     ("acl policy read", &["name"], With("id")),
+    ("acl role create", &["var"], Without(&["templated-policy"])),
     ("acl role delete", &["name"], With("id")),
     ("acl role read", &["name"], With("id")),
+    ("acl token clone", &["id"], With("accessor-id")),
+    ("acl token create", &["var"], Without(&["templated-policy"])),
+    ("acl token delete", &["id"], With("accessor-id")),
+    ("acl token read", &["id"], With("accessor-id")),
     ("acl token read", &["id", "accessor-id"], With("self")),
+    ("acl token update", &["id"], With("accessor-id")),
+    ("catalog services", &["node-meta"], With("node")),
     ("config delete", &["modify-index"], Without(&["cas"])),
     ("config write", &["modify-index"], Without(&["cas"])),
     ("intention create", &["allow", "deny", "meta"], With("file")),
@@ -33,6 +40,8 @@ const CONDITIONAL_FLAGS: &[(&str, &[&str], Condition)] = &[
     ("kv put", &["modify-index"], Without(&["cas"])),
     ("kv put", &["release"], With("acquire")),
     ("kv put", &["session"], Without(&["acquire", "release"])),
+    ("maint", &["format"], With("disable")),
+    ("maint", &["format"], With("enable")),
     ("members", &["versions"], With("detailed")),
     ("services register", &["address", "id", "kind", "meta", "port", "socket", "tag", "tagged-address"], WithFiles),
 ];
@@ -75,8 +84,17 @@ fn reject_misplaced_words(
         Some(position) => position + 1,
         None => words.len(),
     };
-    let mut names = words.iter().take(own_count).filter_map(|word| flag_name(word));
-    let Some(name) = names.find(|name| !takes_arguments || spec(name).is_some()) else { return Ok(()) };
+    let is_quoted_data = |position, word: &str| command.name == "kv put" && position == 1 && word.contains(' ');
+    let mut names = words
+        .iter()
+        .take(own_count)
+        .enumerate()
+        .filter(|(at, word)| !is_quoted_data(*at, word))
+        .map(|(_, word)| word)
+        .filter_map(|word| flag_name(word));
+    let Some(name) = names.find(|name| !takes_arguments && previous != "--" || spec(name).is_some()) else {
+        return Ok(());
+    };
     let escape = if takes_arguments { " If it is not a flag, put -- before the first argument." } else { "" };
     Err(format!(
         "Flag -{name} follows an argument, so it would be ignored. Put all flags first, and quote a value that has \
@@ -105,6 +123,9 @@ pub(super) fn warnings(command: &Command, args: &[String], parsed: &ParsedFlags)
     if !command.takes_arguments() && (1..args.len()).contains(&parsed.positional.len()) {
         warnings.push("the words after the flags are ignored. Quote a value that has spaces.".to_owned());
     }
+    let stray = parsed.positional.iter().filter(|word| command.flags.iter().any(|flag| flag.name == *word));
+    warnings
+        .extend(stray.filter(|_| !command.takes_arguments()).map(|word| format!("{word} is ignored. Write -{word}.")));
     warnings
 }
 
@@ -170,6 +191,7 @@ mod tests {
         for (line, expected) in [
             ("kv put -modify-index=3 a b", "-modify-index is ignored without -cas."),
             ("kv put -cas -modify-index=3 a b", ""),
+            ("members wan", "wan is ignored. Write -wan."),
             ("intention create -deny -file a.json", "-deny is ignored with -file."),
             ("services register -port=80 web.hcl", "-port is ignored with a file."),
             ("maint -enable -reason new disk", "the words after the flags are ignored. Quote a value that has spaces."),

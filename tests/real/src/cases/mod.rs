@@ -28,6 +28,7 @@ pub fn case_files(kind: &str, extension: &str) -> Vec<PathBuf> {
 /// Whether `got` is the recorded text with a reason after each "Permission denied". Consul 1.8.7 gave no reasons.
 pub fn is_explained_denial(recorded: &str, got: &str) -> bool {
     let pattern = regex::escape(recorded).replace("Permission denied", "Permission denied: [^{}]+");
+    let pattern = if recorded.contains("keyring denied") { pattern + ": the token lacks .+" } else { pattern };
     recorded != got && regex::Regex::new(&format!("^{pattern}$")).is_ok_and(|pattern| pattern.is_match(got))
 }
 

@@ -43,7 +43,9 @@ fn locate(client: &Client, wanted: &str, local: &Value) -> Result<Removal, Strin
     }
     // The catalog may still list a service that this agent has just removed.
     let own_node = client.block_on(client.api().agent().info()).map(|own| own.node_name).unwrap_or_default();
-    let filter = format!("ServiceID == {0} or ServiceName == {0}", quote(wanted));
+    // A filter's string ends even at an escaped quote.
+    let literal = wanted.replace('\\', r"\x5c").replace('"', r"\x22");
+    let filter = format!(r#"ServiceID == "{literal}" or ServiceName == "{literal}""#);
     let search = |path: String| client.fetch_json(Call::get(path).with("filter", filter.as_str()).with("stale", ""));
     let mut places = Vec::new();
     for (name, _) in fields(&search("/v1/catalog/services".to_owned())?) {
@@ -55,11 +57,17 @@ fn locate(client: &Client, wanted: &str, local: &Value) -> Result<Removal, Strin
         }
     }
     if places.is_empty() {
-        return Ok(Removal::Gone);
+        let hidden = "this agent has no such ID, and ACLs hide other services";
+        let is_blind = !client.observations().has_token() && fields(local).next().is_none();
+        return Ok(match client.observations().take_filtered() {
+            false => Removal::Gone,
+            true if is_blind => Removal::Elsewhere(format!("{hidden}. Set CONSUL_HTTP_TOKEN.")),
+            true => Removal::Unverified(format!("nothing was removed: {hidden}")),
+        });
     }
     Ok(Removal::Elsewhere(format!(
-        "it is not registered with this agent, but {}. Run the command there. For a node without an agent, use \
-         /v1/catalog/deregister.",
+        "it is not registered with this agent, but {}. To remove such an instance, run the command there. For a node \
+         without an agent, use /v1/catalog/deregister.",
         format_list(places, " and ")
     )))
 }
