@@ -19,12 +19,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::file_transaction::{FileTransaction, ReplacedFile, roll_back_if_interrupted};
-use super::program::{EnvVars, run_shell_line};
+use super::program::{EnvVars, run_shell_line, run_write_step};
+use super::retries::WriteError;
 use super::runner::{LogCallback, Runner};
 use super::settings::{GroupSettings, TemplateSettings};
 use super::staging::{
     PendingFileChanges, RenderedOutput, check_staged_file, sanitize_file_name, split_base_directory, stage_all_changes,
 };
+use super::writing::run_blocking;
 
 /// The interval at which the health check is polled after a reload.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,13 +64,13 @@ pub struct FileReplacementResult {
     /// The indexes of the group's templates.
     pub places: Vec<usize>,
     /// `Ok(true)` if any file changed, and `Ok(false)` if none did. After an `Err`, all files are unchanged.
-    pub outcome: Result<bool, String>,
+    pub outcome: Result<bool, WriteError>,
 }
 
 /// The template groups of a running configuration, and the tasks that replace their files.
 pub struct TemplateGroups {
     groups: BTreeMap<String, GroupState>,
-    tasks: JoinSet<(String, Result<bool, String>)>,
+    tasks: JoinSet<(String, Result<bool, WriteError>)>,
     stopping: watch::Sender<bool>,
 }
 
@@ -201,7 +203,7 @@ struct FileReplacementTask {
 
 impl FileReplacementTask {
     /// Replaces the files. Returns whether any changed.
-    async fn run(&self) -> Result<bool, String> {
+    async fn run(&self) -> Result<bool, WriteError> {
         let Some(limit) = self.group.reload_limit else { return self.replace_files().await };
         // Don't take the lock if there is nothing to do.
         if self.stage_and_check_files().await?.iter().all(PendingFileChanges::is_empty) && !self.owes_reload {
@@ -212,7 +214,7 @@ impl FileReplacementTask {
 
     /// Acquires the group's reload lock, and replaces the files while holding it. The lock is a semaphore in the KV
     /// store, which lets at most `limit` agents reload at the same time.
-    async fn replace_files_under_lock(&self, limit: usize) -> Result<bool, String> {
+    async fn replace_files_under_lock(&self, limit: usize) -> Result<bool, WriteError> {
         let prefix = format!("{LOCK_PREFIX}/{}", self.name);
         let mut stopping = self.stopping.clone();
         let keys = loop {
@@ -274,7 +276,7 @@ impl FileReplacementTask {
     }
 
     /// Stages the latest output and runs the check commands. Returns the pending changes.
-    async fn stage_and_check_files(&self) -> Result<Vec<PendingFileChanges>, String> {
+    async fn stage_and_check_files(&self) -> Result<Vec<PendingFileChanges>, WriteError> {
         let products = {
             let mut latest = self.latest.lock();
             latest.is_new = false;
@@ -284,8 +286,7 @@ impl FileReplacementTask {
         for (place, template) in &self.members {
             let (template, product) = (template.clone(), products.get(place).cloned().unwrap_or_default());
             let check = template.check.clone();
-            let changes = spawn_blocking(move || stage_all_changes(&template, &product)).await;
-            let changes = changes.map_err(|error| error.to_string())??;
+            let changes = run_blocking(move || stage_all_changes(&template, &product)).await?;
             for file in changes.destinations.iter().filter(|_| check.is_some()) {
                 check_staged_file(check.as_deref().unwrap_or_default(), file).await?;
             }
@@ -294,7 +295,7 @@ impl FileReplacementTask {
         Ok(all)
     }
 
-    async fn replace_files(&self) -> Result<bool, String> {
+    async fn replace_files(&self) -> Result<bool, WriteError> {
         let files: Vec<ReplacedFile> =
             self.stage_and_check_files().await?.into_iter().flat_map(PendingFileChanges::into_replaced_files).collect();
         if files.is_empty() && !self.owes_reload {
@@ -303,10 +304,10 @@ impl FileReplacementTask {
         let switch = Arc::new(FileTransaction::new(self.journal.clone(), files));
         let on_disk = |act: fn(&FileTransaction) -> Result<(), String>| {
             let switch = Arc::clone(&switch);
-            async move { spawn_blocking(move || act(&switch)).await.map_err(|error| error.to_string())? }
+            run_blocking(move || act(&switch))
         };
         on_disk(FileTransaction::execute).await?;
-        let Err(reason) = self.reload_and_check_health().await else {
+        let Err(error) = self.reload_and_check_health().await else {
             on_disk(FileTransaction::finish).await?;
             return Ok(true);
         };
@@ -318,15 +319,19 @@ impl FileReplacementTask {
             },
             None => "restored the previous files".to_owned(),
         };
-        Err(format!("{reason}; {after}"))
+        Err(WriteError { reason: format!("{}; {after}", error.reason), ..error })
     }
 
     /// Runs the reload command, then polls the health check for `health_timeout`.
-    async fn reload_and_check_health(&self) -> Result<(), String> {
+    async fn reload_and_check_health(&self) -> Result<(), WriteError> {
         if let Some(reload) = &self.group.reload {
-            let done = run_shell_line(reload, self.group.timeout, &self.variables).await;
-            done.map_err(|reason| format!("reload {}: {reason}", quote(reload)))?;
+            let done = run_write_step(reload, self.group.timeout, &self.variables).await;
+            done.map_err(|error| error.with_context(&format!("reload {}", quote(reload))))?;
         }
+        self.check_health().await.map_err(WriteError::rejected)
+    }
+
+    async fn check_health(&self) -> Result<(), String> {
         let Some(check) = &self.group.health_check else { return Ok(()) };
         let mut status = self.fetch_check_status(check).await?;
         let mut left = self.group.health_timeout;

@@ -15,10 +15,10 @@ use super::exec::Exec;
 use super::group::{FileReplacementResult, TemplateGroups, group_display_name};
 use super::program;
 use super::repairs::FileChangeScanner;
-use super::retries::{RetrySchedule, is_temporary_write_error};
+use super::retries::{RetrySchedule, WriteError};
 use super::runner::Runner;
 use super::staging::{RenderedOutput, describe_template};
-use super::writing::{WriteError, WriteOutcome, write_template};
+use super::writing::{WriteOutcome, write_template};
 
 /// The maximum number of concurrent file writes. Each write blocks on the disk.
 const CONCURRENT_WRITES_MAX: usize = 16;
@@ -392,7 +392,7 @@ impl<'a> Output<'a> {
     /// A template with `error_fatal` failed, as in [`Output::write_and_run_commands`].
     pub(crate) async fn handle_group_result(&mut self, replacement: FileReplacementResult) -> Result<bool, String> {
         let FileReplacementResult { name, places, outcome } = replacement;
-        self.rewrites.record_result(places[0], !outcome.as_ref().is_err_and(|reason| is_temporary_write_error(reason)));
+        self.rewrites.record_result(places[0], !outcome.as_ref().is_err_and(|error| error.must_retry));
         let is_changed = match outcome {
             Ok(is_changed) => {
                 places.iter().for_each(|place| self.done[*place] = true);
@@ -402,7 +402,7 @@ impl<'a> Output<'a> {
                 }
                 is_changed
             }
-            Err(reason) => {
+            Err(WriteError { reason, .. }) => {
                 self.handle_template_error(places[0], format!("{}: {reason}", group_display_name(&name)))?;
                 false
             }

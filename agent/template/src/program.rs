@@ -12,6 +12,7 @@ use agent_runtime::process_group::ProcessGroup;
 use tokio::process::{Child, Command};
 
 use super::exec::{Environment, Exec};
+use super::retries::WriteError;
 
 /// Environment variables that child processes get in addition to the inherited ones.
 pub type EnvVars = Vec<(String, String)>;
@@ -21,7 +22,13 @@ pub type EnvVars = Vec<(String, String)>;
 /// # Errors
 /// The command cannot be started, fails or times out.
 pub async fn run_shell_line(line: &str, timeout: Duration, variables: &EnvVars) -> Result<(), String> {
-    run(&Exec { command: vec![line.to_owned()], timeout, ..Exec::default() }, variables).await
+    run_write_step(line, timeout, variables).await.map_err(|error| error.reason)
+}
+
+/// Like [`run_shell_line`], for a command that accepts or rejects new files.
+pub(crate) async fn run_write_step(line: &str, timeout: Duration, variables: &EnvVars) -> Result<(), WriteError> {
+    let child = start(&Exec { command: vec![line.to_owned()], ..Exec::default() }, variables);
+    wait(child.map_err(WriteError::retried)?, timeout).await.map_err(WriteError::rejected)
 }
 
 /// Expands `{{.src}}` and `{{.dest}}` in a command, as confd does.
@@ -108,9 +115,16 @@ fn describe_spawn_error(exec: &Exec, error: &std::io::Error) -> String {
 /// # Errors
 /// The command can't be started, fails or times out. On a timeout, its whole process group is killed.
 pub async fn run(exec: &Exec, variables: &EnvVars) -> Result<(), String> {
-    let (mut child, _) = spawn(exec, variables, 1, |command, _| _ = command.stdin(Stdio::null()).process_group(0))?;
+    wait(start(exec, variables)?, exec.timeout).await
+}
+
+fn start(exec: &Exec, variables: &EnvVars) -> Result<Child, String> {
+    spawn(exec, variables, 1, |command, _| _ = command.stdin(Stdio::null()).process_group(0)).map(|(child, _)| child)
+}
+
+async fn wait(mut child: Child, timeout: Duration) -> Result<(), String> {
     let group = ProcessGroup::led_by(&child);
-    let status = match exec.timeout {
+    let status = match timeout {
         Duration::ZERO => child.wait().await,
         timeout => match tokio::time::timeout(timeout, child.wait()).await {
             Ok(status) => status,

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_compat::go::format_io_error;
-use rustix::io::Errno;
 use tokio::time::Instant;
 
 use super::consul::RetryPolicy;
@@ -12,12 +10,28 @@ use super::consul::RetryPolicy;
 const BACKOFF: RetryPolicy =
     RetryPolicy { attempts: 0, backoff: Duration::from_secs(2), max_backoff: Duration::from_secs(300) };
 
-/// Returns whether the error message of a failed write names a temporary cause, such as a full disk. Other failures,
-/// such as a failed check command or a reload that was rolled back, must not be retried.
-pub fn is_temporary_write_error(reason: &str) -> bool {
-    let causes = [Errno::NOSPC, Errno::DQUOT, Errno::ROFS, Errno::IO, Errno::MFILE, Errno::NFILE];
-    let reason = reason.to_lowercase();
-    causes.into_iter().any(|cause| reason.contains(&format_io_error(&cause.into()).to_lowercase()))
+/// Why a template's files are not up to date. The step that has failed decides whether to retry.
+#[derive(Debug)]
+pub struct WriteError {
+    pub reason: String,
+    /// Whether the same write must be attempted again.
+    pub must_retry: bool,
+}
+
+impl WriteError {
+    /// A file could not be written, or a command could not be started. That can change at any time.
+    pub fn retried(reason: String) -> WriteError {
+        WriteError { reason, must_retry: true }
+    }
+
+    /// A check, a reload or a health check has rejected the content, so only new content can help.
+    pub fn rejected(reason: String) -> WriteError {
+        WriteError { reason, must_retry: false }
+    }
+
+    pub fn with_context(self, context: &str) -> WriteError {
+        WriteError { reason: format!("{context}: {}", self.reason), ..self }
+    }
 }
 
 /// The retry schedule, by template index. A template has an entry if its command or write has failed since its file

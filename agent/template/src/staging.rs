@@ -14,7 +14,8 @@ use agent_render::{FileToWrite, RenderOutput};
 
 use super::file_transaction::ReplacedFile;
 use super::files::{StagedFile, Target, prepare_additional_file, resolve_in_sandbox, stage};
-use super::program::{expand_command, run_shell_line};
+use super::program::{expand_command, run_write_step};
+use super::retries::WriteError;
 use super::settings::TemplateSettings;
 
 /// The mode of files that have no configured mode.
@@ -230,7 +231,7 @@ pub fn stage_destination_files(
 ///
 /// # Errors
 /// The check failed.
-pub async fn check_staged_file(check: &str, staged: &StagedFile) -> Result<(), String> {
+pub async fn check_staged_file(check: &str, staged: &StagedFile) -> Result<(), WriteError> {
     let (new, path) = (staged.staged_path().display().to_string(), staged.path().display().to_string());
     run_check_command(check, &new, &path).await
 }
@@ -239,10 +240,10 @@ pub async fn check_staged_file(check: &str, staged: &StagedFile) -> Result<(), S
 ///
 /// # Errors
 /// The check failed.
-pub async fn run_check_command(check: &str, new: &str, path: &str) -> Result<(), String> {
-    let command = expand_command(check, new, path)?;
-    let done = run_shell_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
-    done.map_err(|reason| format!("check command {} failed for {path}: {reason}", quote(check)))
+pub async fn run_check_command(check: &str, new: &str, path: &str) -> Result<(), WriteError> {
+    let command = expand_command(check, new, path).map_err(WriteError::rejected)?;
+    let done = run_write_step(&command, CHECK_TIMEOUT, &Vec::new()).await;
+    done.map_err(|error| error.with_context(&format!("check command {} failed for {path}", quote(check))))
 }
 
 /// A template's pending file changes, which are applied together with those of its group.

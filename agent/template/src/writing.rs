@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use agent_runtime::task::spawn_blocking;
 
-use super::retries::is_temporary_write_error;
+use super::retries::WriteError;
 use super::settings::TemplateSettings;
 use super::staging::{
     RenderedOutput, check_staged_file, run_check_command, stage_destination_files, write_additional_files,
@@ -19,13 +19,6 @@ pub(crate) struct WriteOutcome {
     pub was_edited: bool,
 }
 
-/// Why a template's files are not up to date.
-pub(crate) struct WriteError {
-    pub reason: String,
-    /// Whether the same write must be attempted again.
-    pub must_retry: bool,
-}
-
 /// Writes a template's output.
 pub(crate) async fn write_template(
     mut template: TemplateSettings,
@@ -34,12 +27,12 @@ pub(crate) async fn write_template(
     let Some(ledger) = template.ledger.clone() else {
         return Ok(WriteOutcome { needs_command: write_files(template, product, false).await?, was_edited: false });
     };
-    let retried = |reason| WriteError { reason, must_retry: true };
-    let claim = ledger.record_planned_write(template.clone(), Arc::clone(&product)).await.map_err(retried)?;
+    let claim =
+        ledger.record_planned_write(template.clone(), Arc::clone(&product)).await.map_err(WriteError::retried)?;
     let written = WriteOutcome { needs_command: claim.is_command_owed, was_edited: claim.was_edited };
     template.perms = template.perms.or(claim.deleted_destination_mode());
     write_files(template.clone(), product, claim.is_command_owed).await?;
-    ledger.record_completed_write(template, claim).await.map_err(retried)?;
+    ledger.record_completed_write(template, claim).await.map_err(WriteError::retried)?;
     Ok(written)
 }
 
@@ -52,32 +45,28 @@ async fn write_files(
     product: Arc<RenderedOutput>,
     is_owed: bool,
 ) -> Result<bool, WriteError> {
-    // Retry a hub's template after any file error, because the site may have no operator to trigger another attempt.
-    let is_from_hub = template.ledger.is_some();
-    let failed =
-        move |reason: String| WriteError { must_retry: is_from_hub || is_temporary_write_error(&reason), reason };
-    let rejected = |reason: String| WriteError { must_retry: is_temporary_write_error(&reason), reason };
     let Some(check) = template.check.clone() else {
-        return run_blocking(move || write_all_files(&template, &product)).await.map_err(failed);
+        return run_blocking(move || write_all_files(&template, &product)).await;
     };
     let destination = template.destination.clone();
     let staged = run_blocking(move || {
         Ok((write_additional_files(&template, &product)?, stage_destination_files(&template, &product)?))
     });
-    let (mut changed, staged) = staged.await.map_err(failed)?;
+    let (mut changed, staged) = staged.await?;
     if is_owed && staged.is_empty() {
-        run_check_command(&check, &destination, &destination).await.map_err(rejected)?;
+        run_check_command(&check, &destination, &destination).await?;
     }
     for file in staged {
-        check_staged_file(&check, &file).await.map_err(rejected)?;
-        run_blocking(move || file.install()).await.map_err(failed)?;
+        check_staged_file(&check, &file).await?;
+        run_blocking(move || file.install()).await?;
         changed = true;
     }
     Ok(changed)
 }
 
-async fn run_blocking<T: Send + 'static>(
+/// Runs a step that works on files.
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    spawn_blocking(work).await.map_err(|error| error.to_string())?
+) -> Result<T, WriteError> {
+    spawn_blocking(work).await.unwrap_or_else(|error| Err(error.to_string())).map_err(WriteError::retried)
 }

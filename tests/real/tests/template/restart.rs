@@ -87,3 +87,18 @@ fn a_template_keeps_listing_a_healthy_service_when_its_client_agent_leaves_and_r
     let _client = Agent::start_member(folder, "c1", address, &[seed], &[&config]);
     wait_for_file_content(&folder.join("log"), "up!;");
 }
+
+#[test]
+fn a_file_appears_when_its_directory_does_but_rejected_content_is_not_tried_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let shown = directory.path().display();
+    let config = format!(
+        r#"-hcl=template {{ contents = "x" destination = "{shown}/late/out" create_dest_dirs = false }}
+        template {{ contents = "x" destination = "{shown}/bad" check = "printf x >>{shown}/checks; false" }}"#
+    );
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
+    (0..2).for_each(|_| drop(agent.wait_for_line("late/out")));
+    fs::create_dir(directory.path().join("late")).unwrap();
+    wait_for_file_content(&directory.path().join("late/out"), "x");
+    assert_eq!(fs::read_to_string(directory.path().join("checks")).unwrap(), "x");
+}
