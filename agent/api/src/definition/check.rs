@@ -56,6 +56,7 @@ pub(super) const FIELDS: &[&str] = &[
     "FailuresBeforeCritical",
     "DeregisterCriticalServiceAfter",
     "OutputMaxSize",
+    "SetsTag",
     "ProxyHTTP",
     "ProxyGRPC",
 ];
@@ -136,6 +137,7 @@ pub(super) struct RawCheck {
     failures_before_warning: Option<u32>,
     failures_before_critical: u32,
     output_size_max: i64,
+    sets_tag: Option<String>,
 }
 
 impl RawCheck {
@@ -187,6 +189,7 @@ impl RawCheck {
             failures_before_warning: warning.transpose()?,
             failures_before_critical: fields.count("FailuresBeforeCritical")?,
             output_size_max: fields.integer("OutputMaxSize")?,
+            sets_tag: Some(fields.string("SetsTag")?).filter(|tag| !tag.is_empty()),
         })
     }
 
@@ -238,6 +241,8 @@ impl RawCheck {
             "TTL must be not be set for Alias checks"
         } else if !runs && !alias && self.ttl <= 0 {
             "TTL must be > 0 for TTL checks"
+        } else if self.sets_tag.is_some() && self.deregister_after > 0 {
+            "SetsTag and DeregisterCriticalServiceAfter cannot both be specified. Use a second check for health."
         } else if self.output_size_max < 0 {
             "MaxOutputMaxSize must be positive"
         } else if self.failures_before_warning.is_some_and(|warning| warning > self.failures_before_critical) {
@@ -270,6 +275,7 @@ impl RawCheck {
             output_bytes_max: usize::try_from(self.output_size_max).unwrap_or(0),
             token: self.token.clone(),
             plugin_tls: self.plugin_tls.clone().filter(|_| self.is_plugin_check()),
+            sets_tag: self.sets_tag.clone(),
             kind: self.kind(),
             ..CheckSpec::default()
         })
@@ -285,6 +291,7 @@ impl RawCheck {
             service_id: self.service_id,
             initial_status: Some(Status::Critical),
             token: self.token,
+            sets_tag: self.sets_tag,
             ..CheckSpec::default()
         }
     }

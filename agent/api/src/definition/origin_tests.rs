@@ -18,7 +18,7 @@ use super::{Defaults, check, decode_services, proxy, service};
 /// The definition fields that need no test case, because they cannot make the agent do anything privileged.
 const UNPRIVILEGED_FIELDS: &str = "
     ID Name Kind Tags Address TaggedAddresses Meta Ports SocketPath Weights EnableTagOverride Locality Checks Token
-    Notes Status TTL Timeout SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical OutputMaxSize
+    Notes Status TTL Timeout SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical OutputMaxSize SetsTag
     DeregisterCriticalServiceAfter Shell OSService ProxyHTTP ProxyGRPC DestinationServiceName DestinationServiceID
     MeshGateway Mode TransparentProxy MutualTLSMode EnvoyExtensions AccessLogs LocalServiceSocketPath DestinationType
     DestinationNamespace Datacenter DestinationPeer DestinationPartition LocalBindSocketPath LocalBindSocketMode

@@ -59,13 +59,13 @@ impl Reconciler {
         let (mut admitted, mut rejected) = validate_discovered_services(policy, view, results);
         // Fill `wanted` with the registered services first, so that a flood of new IDs cannot displace them.
         let (mut wanted, mut missing_since) = (BTreeMap::new(), BTreeMap::new());
-        for known in services_of_discoverer(view, &policy.name).map(|local| &local.service) {
+        for known in services_of_discoverer(view, &policy.name).map(|local| local.definition()) {
             let since = self.missing_since.get(&known.id).copied().unwrap_or(now);
             if let Some((_, service)) = admitted.remove(&known.id) {
                 wanted.insert(known.id.clone(), service);
             } else if now.saturating_since(since) < policy.grace_period {
                 missing_since.insert(known.id.clone(), since);
-                wanted.insert(known.id.clone(), known.clone());
+                wanted.insert(known.id.clone(), known);
             }
         }
         self.missing_since = missing_since;

@@ -153,6 +153,9 @@ pub struct CheckSpec {
     /// The TLS settings of a plugin check; `None` for the defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub plugin_tls: Option<Arc<PluginTls>>,
+    /// The tag that the service has while this check passes. Such a check does not affect health.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sets_tag: Option<String>,
     /// Time between runs, at least one second; zero for kinds that do not run.
     pub interval_ms: u64,
     /// The timeout of one run; zero for the kind's default.

@@ -18,8 +18,8 @@ impl LocalState {
     /// Sets the origin of the stored registrations that were made with this token to `Origin::Administrator`.
     pub(super) fn promote_to_administrator_origin(&mut self, now: Instant, token: &str) {
         let (view, origin) = (self.view.clone(), Origin::Administrator);
-        for LocalService { service, token, .. } in view.promotable_services().filter(|local| local.token == token) {
-            let spec = ServiceSpec { service: service.clone(), checks: Vec::new(), token: token.clone(), origin };
+        for local in view.promotable_services().filter(|local| local.token == token) {
+            let spec = ServiceSpec { service: local.definition(), checks: Vec::new(), token: token.to_owned(), origin };
             self.put_service(spec, DefinitionSource::Api);
         }
         for spec in view.promotable_checks().filter(|spec| view.registration_token(spec) == token) {

@@ -217,7 +217,7 @@ fn same_node(local: &Node, known: &Node) -> bool {
     local.id == known.id && local.tagged_addresses == known.tagged_addresses && local.meta == known.meta
 }
 
-fn same_service(local: &Service, known: &Service) -> bool {
+pub(super) fn same_service(local: &Service, known: &Service) -> bool {
     let known = Service {
         node: local.node.clone(),
         create_index: local.create_index,

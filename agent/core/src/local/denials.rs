@@ -20,7 +20,7 @@ use super::view::{DefinitionSource, DeniedUpdate, LocalCheck};
 use crate::health::spec::CheckKind;
 use crate::state::Command;
 use crate::state::catalog::SERF_HEALTH;
-use crate::state::tables::{CheckId, ServiceId, Status};
+use crate::state::tables::{CheckId, Service, ServiceId, Status};
 
 /// A write that the agent sends with the agent token, in place of a check update that was denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +42,8 @@ pub(super) struct AclFallbackState {
     critical_services: BTreeSet<ServiceId>,
     /// The statuses of the node checks in the catalog.
     node_checks: BTreeMap<CheckId, Status>,
+    /// The services in the catalog, unless they are hidden from the agent token or were written since the last read.
+    services: BTreeMap<ServiceId, Arc<Service>>,
 }
 
 impl AclFallbackState {
@@ -50,6 +52,7 @@ impl AclFallbackState {
     }
 
     pub(super) fn record_catalog_statuses(&mut self, remote: &CatalogNodeRecords) {
+        self.services.clone_from(&remote.services);
         let checks = || remote.checks.values().filter(|check| check.id != SERF_HEALTH);
         let critical = checks().filter(|check| check.status == Status::Critical);
         self.critical_services = critical.map(|check| check.service_id.clone()).collect();
@@ -73,7 +76,14 @@ impl LocalState {
         };
         match (&update, denial) {
             (DeniedUpdate::Check(id), Some(_)) => _ = self.fallback.denied_checks.insert(id.clone()),
-            (DeniedUpdate::Service(id), None) => self.remove_from_withdrawn_services(id),
+            (DeniedUpdate::Service(id), Some(_)) => {
+                let checks: Vec<_> = self.tag_checks(id).map(|(local, _)| local.check.id.clone()).collect();
+                self.fallback.denied_checks.extend(checks);
+            }
+            (DeniedUpdate::Service(id), None) => {
+                self.fallback.services.remove(id);
+                self.remove_from_withdrawn_services(id);
+            }
             _ => {}
         }
         if self.view.denied.get(&update).map(String::as_str) != denial {
@@ -152,7 +162,7 @@ impl LocalState {
                 if differs && !local.spec.token.is_empty() && local.source != DefinitionSource::Hub {
                     writes.push(AclFallbackWrite::NodeCheck(Arc::clone(local)));
                 }
-            } else if check.status == Status::Critical {
+            } else if check.status == Status::Critical || self.may_have_stale_tag(local) {
                 failed_services.insert(&check.service_id);
             }
         }
@@ -173,6 +183,15 @@ impl LocalState {
             (command, vec![RecordToSync::Fallback(write)])
         };
         writes.into_iter().map(with_command).collect()
+    }
+
+    /// Whether the catalog may still show a tag that this check has removed, such as `primary` after a switchover.
+    fn may_have_stale_tag(&self, local: &LocalCheck) -> bool {
+        let listed = self.fallback.services.get(&local.check.service_id);
+        local.spec.sets_tag.as_ref().is_some_and(|tag| listed.is_none_or(|service| service.tags.contains(tag)))
+            && self.view.blocked.contains(&local.check.service_id)
+            && !self.holds_tag(local)
+            && !self.unprobed.contains(&local.check.id)
     }
 
     fn finish_acl_fallback_write(&mut self, write: &AclFallbackWrite) {

@@ -161,9 +161,11 @@ impl LocalState {
             self.mark_view_changed();
         }
         for (id, tags) in tags {
-            if let Some(local) = self.view.services.get_mut(&id) {
-                Arc::make_mut(local).service.tags = tags.into();
+            let defined_tags = self.without_check_tags(&id, &tags);
+            if let Some(local) = self.view.services.get_mut(&id).map(Arc::make_mut) {
+                (local.service.tags, local.defined_tags) = (tags.into(), defined_tags);
                 self.mark_view_changed();
+                self.refresh_tags(&id);
             }
         }
     }

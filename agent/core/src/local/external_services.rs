@@ -58,7 +58,7 @@ impl LocalView {
         self.services.get(&spec.service.id).is_some_and(|known| {
             let Service { node, create_index, modify_index, .. } = known.service.clone();
             (&known.token, known.origin) == (&spec.token, spec.origin)
-                && known.service == Service { node, create_index, modify_index, ..spec.service.clone() }
+                && known.definition() == Service { node, create_index, modify_index, ..spec.service.clone() }
         })
     }
 }

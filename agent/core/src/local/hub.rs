@@ -111,7 +111,7 @@ impl LocalState {
         let mut checks = std::mem::take(&mut spec.checks);
         checks.iter_mut().for_each(|check| check.service_id.clone_from(&spec.service.id));
         if let Some(registered) = registered.filter(|_| spec.service.enable_tag_override) {
-            spec.service.tags.clone_from(&registered.service.tags);
+            spec.service.tags = registered.defined_tags.clone().into();
         }
         self.add_service(now, spec, DefinitionSource::Hub, false).map(|()| checks)
     }

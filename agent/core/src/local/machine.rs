@@ -78,6 +78,8 @@ pub(super) struct CheckTracker {
     pub(super) logged: Option<Status>,
     /// Whether the check's status came from the catalog after a restart, and no probe has confirmed that status yet.
     pub(super) is_resumed: bool,
+    /// Whether the latest result of a check with `sets_tag` was passing.
+    pub(super) holds_tag: bool,
 }
 
 /// The services and checks registered with this agent.

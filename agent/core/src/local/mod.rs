@@ -6,7 +6,7 @@
 //!
 //! The rules are in `register` (definitions), `origin_authorization` (permissions by origin), `results` (check
 //! results), `alias_checks` (alias checks), `due_work` (timers and syncing), `denials` (updates that ACLs deny),
-//! `sidecar` (sidecar proxies) and `hub` (definitions from a hub).
+//! `tag_checks` (checks that set a tag), `sidecar` (sidecar proxies) and `hub` (definitions from a hub).
 
 mod admin_promotion;
 mod alias_checks;
@@ -24,6 +24,7 @@ mod register;
 mod results;
 mod resume;
 pub mod sidecar;
+mod tag_checks;
 #[cfg(test)]
 mod tests;
 mod timers;

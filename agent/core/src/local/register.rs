@@ -11,10 +11,11 @@ use super::damaged_checks::damaged_file_of;
 use super::input::{Definitions, LogLine, LogSeverity, Output, PersistedRecord, PersistedState, Refusal};
 use super::machine::{CheckTracker, LocalState};
 use super::origin_authorization::ProxyAddresses;
+use super::resume::first_probe_window;
 use super::sidecar::PROXY_SERVICE_KIND;
 use super::timers::TimerId;
 use super::view::{DefinitionSource, DeniedUpdate, LocalCheck, LocalService};
-use super::{CHECKS_MAX, ExternalServiceSource, SERVICES_MAX};
+use super::{CHECKS_MAX, ExternalServiceSource, SERVICES_MAX, tag_checks};
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use crate::origin::{Denial, Origin};
@@ -229,6 +230,7 @@ impl LocalState {
         if damaged_file_of(&spec.id).is_some() {
             return Err(Refusal::ReservedCheckId(spec.id.clone()));
         }
+        self.admit_tag_check(spec, source)?;
         self.view.authorize_new_check(spec, service).map_err(|denial| match denial {
             Denial::Command => Refusal::ScriptsDisabled(source),
             denial => Refusal::NotPermitted(denial),
@@ -274,7 +276,9 @@ impl LocalState {
             }
             DefinitionSource::Config | DefinitionSource::Hub => {}
         }
-        let local = LocalService { service, token, source, origin };
+        let defined_tags = service.tags.to_vec();
+        let service = Service { tags: self.current_tags(&id, &defined_tags).into(), ..service };
+        let local = LocalService { service, defined_tags, token, source, origin };
         if self.view.services.get(&id).is_some_and(|known| **known == local) {
             return;
         }
@@ -291,7 +295,7 @@ impl LocalState {
     }
 
     /// Copies a service's name and tags to its checks.
-    fn copy_service_fields_to_checks(&mut self, service: &Service) {
+    pub(super) fn copy_service_fields_to_checks(&mut self, service: &Service) {
         let is_stale = |c: &Check| c.service_name != service.name || c.service_tags != service.tags;
         let stale: Vec<_> =
             self.view.checks_of(&service.id).filter(|c| is_stale(&c.check)).map(|c| c.check.id.clone()).collect();
@@ -331,6 +335,10 @@ impl LocalState {
         self.view.checks.insert(id, Arc::new(LocalCheck { spec: spec.clone(), check, source }));
         self.mark_view_changed();
         self.schedule_check(now, &spec, starts_over);
+        for spec in previous.iter().map(|previous| &previous.spec).chain([&spec]).filter(|spec| spec.sets_tag.is_some())
+        {
+            self.refresh_tags(&spec.service_id);
+        }
     }
 
     pub(super) fn apply_check_defaults(&self, spec: &mut CheckSpec) {
@@ -348,7 +356,10 @@ impl LocalState {
 
     fn build_catalog_check(&self, spec: &CheckSpec, previous: Option<&LocalCheck>) -> Check {
         let restored = self.restored.get(&spec.id).filter(|_| matches!(spec.kind, CheckKind::Ttl { .. }));
+        // A tag check's result holds only for its exact definition, and its status says nothing about health.
+        let previous = previous.filter(|it| it.spec.sets_tag.is_none() && spec.sets_tag.is_none() || *it.spec == *spec);
         let (status, output) = match (previous, restored) {
+            (None, _) if spec.sets_tag.is_some() => (Status::Passing, tag_checks::INITIAL_OUTPUT.to_owned()),
             // A container's `Fixed` check never runs. It marks the container's service as unavailable, and its notes
             // give the reason.
             _ if matches!(spec.kind, CheckKind::Fixed) && spec.origin == Origin::Container => {
@@ -384,6 +395,8 @@ impl LocalState {
             *track = CheckTracker { critical_since: track.critical_since, note, ..CheckTracker::default() };
         }
         match &spec.kind {
+            // Registering a check again must not prolong its tag.
+            CheckKind::Ttl { .. } if spec.sets_tag.is_some() && !starts_over => {}
             CheckKind::Ttl { ttl_ms } => {
                 self.timers.set(TimerId::Expire(spec.id.clone()), now + Duration::from_millis(*ttl_ms));
             }
@@ -400,9 +413,9 @@ impl LocalState {
             | CheckKind::Docker { .. }
             | CheckKind::Plugin { .. } => {
                 if starts_over {
-                    let interval = Duration::from_millis(spec.interval_ms);
-                    let stagger = self.random_duration(interval);
-                    self.schedule.start(now, &spec.id, interval, stagger);
+                    // A tag is missing until its check has run.
+                    let spread = spec.sets_tag.as_ref().map(|_| first_probe_window(self.view.checks.len()));
+                    self.schedule_probe_within(now, spec, spread.unwrap_or(Duration::MAX));
                 }
             }
         }
@@ -457,6 +470,9 @@ impl LocalState {
         self.view.denied.remove(&DeniedUpdate::Check(id.to_owned()));
         self.tracks.remove(id);
         self.awaited.remove(id);
+        if check.spec.sets_tag.is_some() {
+            self.refresh_tags(&check.check.service_id);
+        }
         if check.source == DefinitionSource::Api || matches!(check.spec.kind, CheckKind::Ttl { .. }) {
             self.emit(Output::ForgetCheck(id.to_owned()));
         }

@@ -107,7 +107,7 @@ impl LocalState {
 
     /// Records a check's latest result.
     pub(super) fn set_result(&mut self, now: Instant, id: &str, outcome: CheckOutcome) {
-        let CheckOutcome { status, mut output, .. } = outcome;
+        let CheckOutcome { status, mut output, .. } = self.apply_tag_result(id, outcome);
         let is_loading = output == text::PLUGIN_LOADING_OUTPUT;
         if self.settings.discard_check_output && !is_loading {
             output.clear();
@@ -138,7 +138,8 @@ impl LocalState {
     /// Logs a probe's status only when it changes, so that a persistently failing check does not fill the disk.
     fn log_status(&mut self, id: &str, status: Status, cause: Option<String>) {
         let Some(track) = self.tracks.get_mut(id) else { return };
-        if track.logged.replace(status) == Some(status) {
+        let sets_tag = self.view.checks.get(id).is_some_and(|local| local.spec.sets_tag.is_some());
+        if track.logged.replace(status) == Some(status) || sets_tag {
             return;
         }
         let message = match status {

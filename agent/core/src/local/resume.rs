@@ -13,13 +13,13 @@
 
 use std::time::Duration;
 
-use super::anti_entropy::{CatalogNodeRecords, Drift};
+use super::anti_entropy::{CatalogNodeRecords, Drift, same_service};
 use super::machine::LocalState;
 use super::timers::TimerId;
 use super::view::LocalCheck;
 use crate::Instant;
 use crate::health::spec::CheckOutcome;
-use crate::state::tables::Status;
+use crate::state::tables::{Service, Status};
 
 /// The minimum period over which the first probes after a start are spread.
 const FIRST_PROBE_WINDOW_MIN: Duration = Duration::from_secs(2);
@@ -38,7 +38,8 @@ pub(super) fn first_probe_window(checks: usize) -> Duration {
 impl LocalState {
     /// Schedules an early first probe for each check that was loaded at startup.
     pub(super) fn schedule_first_probes(&mut self, now: Instant) {
-        let unknown = self.view.checks.values().filter(|local| self.has_default_status(local));
+        let is_tag_probe = |local: &LocalCheck| local.spec.sets_tag.is_some() && local.spec.kind.is_probed();
+        let unknown = self.view.checks.values().filter(|local| self.has_default_status(local) || is_tag_probe(local));
         let specs: Vec<_> = unknown.map(|local| local.spec.clone()).collect();
         if specs.is_empty() {
             return;
@@ -60,7 +61,8 @@ impl LocalState {
             let (known, check) = (remote.checks.get(id)?, &local.check);
             let is_same = known.kind == check.kind
                 && known.service_id == check.service_id
-                && !drift.pending.services.contains(&check.service_id);
+                && (!drift.pending.services.contains(&check.service_id)
+                    || self.differs_only_in_check_tags(remote, &check.service_id));
             // The status in the catalog dates from before the restart, so it may be wrong. Restore it only if an early
             // probe will verify it soon, or if the latest probe has already succeeded. A check that was registered
             // after startup gets no early probe, and could keep a wrong status for a whole interval.
@@ -72,6 +74,13 @@ impl LocalState {
             self.set_result(now, &id, outcome);
             self.tracks.entry(id.clone()).or_default().is_resumed = self.unprobed.remove(&id);
         }
+    }
+
+    fn differs_only_in_check_tags(&self, remote: &CatalogNodeRecords, id: &str) -> bool {
+        let plain =
+            |service: &Service| Service { tags: self.without_check_tags(id, &service.tags).into(), ..service.clone() };
+        let both = self.view.services.get(id).zip(remote.services.get(id));
+        both.is_some_and(|(local, known)| same_service(&plain(&local.service), &plain(known)))
     }
 
     /// Ends the startup phase once every check has a real result in the catalog. The default status does not count as a

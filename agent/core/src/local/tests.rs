@@ -22,6 +22,7 @@ mod log;
 mod origins;
 mod registering;
 mod syncing;
+mod tag_checks;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -41,12 +41,21 @@ impl DefinitionSource {
 pub struct LocalService {
     /// The catalog record. Its indexes are zero.
     pub service: Service,
+    /// The tags of the definition. Checks with `sets_tag` change those of `service`.
+    pub defined_tags: Vec<String>,
     /// The ACL token to sync with. If empty, the agent's token is used.
     pub token: String,
     /// Where the definition comes from: the API, a configuration file or a hub.
     pub source: DefinitionSource,
     /// The author of the definition.
     pub origin: Origin,
+}
+
+impl LocalService {
+    /// Returns the service as it was defined.
+    pub fn definition(&self) -> Service {
+        Service { tags: self.defined_tags.clone().into(), ..self.service.clone() }
+    }
 }
 
 /// Formats the service without its token.

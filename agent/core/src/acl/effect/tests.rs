@@ -258,8 +258,13 @@ fn local_view() -> LocalView {
     let mut view = LocalView::default();
     let services = [test_service("web-1", "web"), test_service("db-1", "db"), test_service("cache-1", "cache")];
     for service in services.into_iter().chain([sidecar_proxy("web-1", "web"), sidecar_proxy("cache-1", "db")]) {
-        let local =
-            LocalService { service, token: String::new(), source: DefinitionSource::Api, origin: Default::default() };
+        let local = LocalService {
+            service,
+            defined_tags: Vec::new(),
+            token: String::new(),
+            source: DefinitionSource::Api,
+            origin: Default::default(),
+        };
         view.services.insert(local.service.id.clone(), Arc::new(local));
     }
     for check in [test_check("disk", ""), test_check("db-check", "db-1")] {

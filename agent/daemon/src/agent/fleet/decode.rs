@@ -134,6 +134,7 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
         failures_before_warning: _,
         failures_before_critical: _,
         output_bytes_max: _,
+        sets_tag: _,
     } = &mut spec;
     restrictions::validate_check_id(id)?;
     reject_field_if_set(!token.is_empty(), "token")?;
