@@ -7,6 +7,7 @@ wasmtime::component::bindgen!({
         package lictor:host;
         world all {
             include lictor:plugin/capabilities@1.2.0;
+            include lictor:plugin/extensions@1.2.0;
             import lictor:plugin/catalog@1.2.0;
             export lictor:plugin/about@1.2.0;
             export lictor:plugin/check@1.2.0;
@@ -22,6 +23,7 @@ wasmtime::component::bindgen!({
     world: "lictor:host/all",
     imports: {
         "lictor:plugin/logging": trappable,
+        "lictor:plugin/progress": trappable,
         "lictor:plugin/state": trappable,
         default: async | trappable,
     },
@@ -34,5 +36,5 @@ wasmtime::component::bindgen!({
     additional_derives: [PartialEq],
 });
 
+pub use lictor::plugin::{bound_icmp, gateway, key_derivation, machine, progress};
 pub use lictor::plugin::{catalog, delivery, device, http, icmp, logging, serial, state, system, tls, udp, unix};
-pub use lictor::plugin::{gateway, key_derivation};

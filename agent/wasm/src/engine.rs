@@ -29,6 +29,9 @@ const HOST_STACK_BYTES: usize = 512 << 10;
 /// The stack that is mapped for each run.
 pub(crate) const RUN_STACK_BYTES: usize = GUEST_STACK_BYTES + HOST_STACK_BYTES;
 
+/// The number of functions in the backtrace of a trap. A panic in Rust takes about ten of them.
+const BACKTRACE_FRAMES_MAX: usize = 32;
+
 /// The compilation target for portable plugins: Pulley, the bytecode of wasmtime's interpreter.
 const PORTABLE_TARGET: &str = "pulley64";
 
@@ -37,7 +40,7 @@ const PORTABLE_TARGET: &str = "pulley64";
 ///
 /// Linear memories reserve no extra address space and have no guard pages, so that thousands of instances work on hosts
 /// with strict overcommit. This requires explicit bounds checks, but they cost less than the additional page tables
-/// would. Backtraces are never symbolized.
+/// would. Backtraces have function names, but no line numbers.
 pub(crate) fn config(target: Option<&str>) -> wasmtime::Result<Config> {
     let mut config = Config::new();
     config
@@ -49,7 +52,7 @@ pub(crate) fn config(target: Option<&str>) -> wasmtime::Result<Config> {
         .memory_init_cow(true)
         .max_wasm_stack(GUEST_STACK_BYTES)
         .async_stack_size(RUN_STACK_BYTES)
-        .wasm_backtrace_max_frames(None)
+        .wasm_backtrace_max_frames(std::num::NonZero::new(BACKTRACE_FRAMES_MAX))
         .native_unwind_info(false)
         .generate_address_map(false);
     if let Some(target) = target {

@@ -23,7 +23,7 @@ pub enum LoadError {
     /// The component's exports match no supported world. Holds the list of exports.
     #[error(
         "a plugin must export lictor:plugin/about and a check, notifier, discoverer or renderer. A renderer cannot \
-         be combined with the other kinds. This plugin exports {}",
+         be combined with the other kinds. A check can instead export only wasi:cli/run. This plugin exports {}",
         if .0.is_empty() { "nothing".to_owned() } else { .0.join(", ") }
     )]
     WrongWorld(Vec<String>),
@@ -40,6 +40,9 @@ pub enum LoadError {
     /// The plugin has an import that neither WASI 0.2 nor lictor's interfaces provide. Holds the import's name.
     #[error("the plugin imports {0}, but this agent provides only WASI 0.2 and lictor:plugin")]
     MissingImport(String),
+    /// The plugin is built for WASI 0.3.
+    #[error("the plugin uses WASI 0.3, which is unsupported: build it for WASI 0.2 (wasm32-wasip2)")]
+    UnsupportedWasi,
     /// An import or export has a known name but the wrong type.
     #[error("the plugin's interface is incompatible with this agent: {0}")]
     WrongType(String),

@@ -10,13 +10,17 @@ use parking_lot::Mutex;
 
 /// A failed run. If a limit or a missing grant caused the failure, the message names the setting to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{kind}{}", denials_suffix(.denied))]
+#[error("{kind}{}{}{found}", denials_suffix(.denied), if .found.is_empty() { "" } else { "\n" })]
 pub struct Failure {
     /// The cause of the failure.
     pub kind: FailureKind,
     /// Up to 8 operations that were denied earlier in the run, each as a clause such as
     /// `was not allowed to connect to 10.0.0.1:80 because allow.network does not grant it`.
     pub denied: Vec<String>,
+    /// The lines of output that a check had found before it failed.
+    pub found: Box<str>,
+    /// The functions that were running when the plugin was stopped, innermost first.
+    pub backtrace: Box<[String]>,
 }
 
 /// The cause of a failed run.
@@ -31,6 +35,9 @@ pub enum FailureKind {
     /// The run exceeded this wall time limit.
     #[error("the plugin did not finish within {}; raise limits.wall", format_duration(*.0))]
     TimedOut(Duration),
+    /// The run exceeded this `timeout` of its check, which is shorter than the plugin's limit.
+    #[error("the plugin did not finish within {}; raise the check's timeout", format_duration(*.0))]
+    CheckTimedOut(Duration),
     /// The run requested more memory than its limit allows, and did not recover from the failed allocation. Holds the
     /// limit, in bytes.
     #[error("the plugin requested more than its {} of memory; raise limits.memory", format_size(*.0))]
@@ -47,9 +54,6 @@ pub enum FailureKind {
     /// The result violates the interface, for example with a `..` path or with too many or too large files.
     #[error("the plugin returned an invalid result: {0}")]
     InvalidResult(String),
-    /// The run could not start with its grants, for example because a granted directory does not exist.
-    #[error("the plugin could not be started: {0}")]
-    NotStarted(String),
     /// The renderer returned this error, truncated to 4 KiB.
     #[error("the renderer reported an error: {0}")]
     Renderer(String),
@@ -72,13 +76,13 @@ impl Failure {
     /// Creates a failure with a list of denied operations. Skips a denial if the message of `kind` already mentions it.
     pub(crate) fn with_denials(kind: FailureKind, denied: &[String]) -> Failure {
         let text = kind.to_string();
-        Failure { kind, denied: denied.iter().filter(|clause| !text.contains(*clause)).cloned().collect() }
+        Failure { denied: denied.iter().filter(|clause| !text.contains(*clause)).cloned().collect(), ..kind.into() }
     }
 }
 
 impl From<FailureKind> for Failure {
     fn from(kind: FailureKind) -> Failure {
-        Failure { kind, denied: Vec::new() }
+        Failure { kind, denied: Vec::new(), found: Box::default(), backtrace: Box::default() }
     }
 }
 

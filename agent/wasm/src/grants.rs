@@ -26,6 +26,8 @@ pub struct Grants {
     pub urls: Vec<UrlGrant>,
     /// Directories to read.
     pub directories: Vec<DirectoryGrant>,
+    /// Single files to read.
+    pub files: Vec<PathBuf>,
     /// The agent's environment variables to read, by exact name.
     pub environment: Vec<String>,
     /// Hosts to ping.
@@ -38,7 +40,7 @@ pub struct Grants {
     pub unix: Vec<PathBuf>,
     /// Paths whose file system usage the plugin may read.
     pub disks: Vec<PathBuf>,
-    /// Whether the plugin may read the host's memory usage and load.
+    /// Whether the plugin may read the host's memory usage, load, uptime, CPU use, mounts and process names.
     pub system: bool,
     /// Whether the plugin may keep state between runs.
     pub state: bool,
@@ -64,6 +66,7 @@ impl Grants {
             network,
             urls,
             directories,
+            files,
             environment,
             icmp,
             multicast,
@@ -84,6 +87,7 @@ impl Grants {
                 "directories",
                 are_all_covered(directories, &limit.directories, |limit, wanted| limit.host == wanted.host),
             ),
+            ("files", are_all_covered(files, &limit.files, PartialEq::eq)),
             ("environment", are_all_covered(environment, &limit.environment, PartialEq::eq)),
             ("icmp", are_all_covered(icmp, &limit.icmp, GrantedHosts::covers)),
             ("multicast", are_all_covered(multicast, &limit.multicast, PartialEq::eq)),
@@ -96,6 +100,11 @@ impl Grants {
             ("tls_files", are_all_covered(tls_files, &limit.tls_files, PartialEq::eq)),
         ];
         keys.into_iter().find(|(_, is_within)| !is_within).map(|(key, _)| key)
+    }
+
+    /// Returns a warning for each grant that is valid, but probably does not mean what it seems to.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.urls.iter().filter_map(UrlGrant::subnet_warning)
     }
 
     /// Returns the grants for a run with these TLS settings.
@@ -164,7 +173,7 @@ pub struct DirectoryGrant {
 
 impl DirectoryGrant {
     /// Parses `/etc/ssl/certs`, which is mounted at the same path, or `/srv/data=/data`, which is mounted at `/data`.
-    /// The directory need not exist yet, because it is opened when a run starts.
+    /// The directory need not exist yet, because it is opened when a run uses it.
     pub fn parse(text: &str) -> Result<DirectoryGrant, GrantError> {
         let wrong = |why: &str| {
             GrantError(format!(
@@ -184,8 +193,8 @@ impl DirectoryGrant {
     }
 }
 
-/// Parses an entry of `allow.serial`, `allow.unix`, `allow.disks` or `allow.tls_files`; `key` says which of these
-/// settings it is. Such a grant covers exactly one path.
+/// Parses an entry of a setting such as `allow.files` or `allow.serial`, which `key` names. Such a grant covers exactly
+/// one path.
 pub fn parse_exact_path_grant(key: &str, text: &str) -> Result<PathBuf, GrantError> {
     let path = PathBuf::from(text);
     let is_plain = !text.contains(['\0', '*']) && path.components().all(|part| part != Component::ParentDir);

@@ -314,7 +314,7 @@ fn compile(
 ) -> Result<Component, LoadError> {
     let failed = |error: wasmtime::Error| match is_out_of_memory(&error) {
         true => LoadError::NoSystemMemory,
-        false => LoadError::DoesNotCompile(format!("{error:#}")),
+        false => compilation_error(component, &error),
     };
     let code = engine.precompile_component(component).map_err(failed)?;
     match keep(&code) {
@@ -330,7 +330,7 @@ fn compile(_: &Engine, _: &[u8], _: impl FnOnce(&[u8]) -> Option<Component>) -> 
 
 #[cfg(feature = "compiler")]
 fn compile_ahead_of_time(component: &[u8], target: CompileTarget) -> Result<Vec<u8>, LoadError> {
-    let failed = |error: wasmtime::Error| LoadError::DoesNotCompile(format!("{error:#}"));
+    let failed = |error: wasmtime::Error| compilation_error(component, &error);
     let config = engine::config(Some(engine::target_triple(target))).map_err(failed)?;
     let engine = Engine::new(&config).map_err(failed)?;
     engine.precompile_component(component).map_err(failed)
@@ -339,6 +339,11 @@ fn compile_ahead_of_time(component: &[u8], target: CompileTarget) -> Result<Vec<
 #[cfg(not(feature = "compiler"))]
 fn compile_ahead_of_time(_: &[u8], _: CompileTarget) -> Result<Vec<u8>, LoadError> {
     Err(LoadError::NeedsCompiler)
+}
+
+#[cfg(feature = "compiler")]
+fn compilation_error(component: &[u8], error: &wasmtime::Error) -> LoadError {
+    load::check_wasi_version(component).err().unwrap_or_else(|| LoadError::DoesNotCompile(format!("{error:#}")))
 }
 
 async fn load_on_blocking_thread<T: Send + 'static>(

@@ -3,6 +3,7 @@
 //! A host name is resolved once, and the connection uses the address that was checked, which prevents DNS rebinding.
 //! Redirects are returned to the guest, and a redirect's target needs a grant too.
 
+pub(crate) mod handler;
 mod proxy;
 mod status_line;
 
@@ -20,7 +21,8 @@ use agent_tls::proxy::ProxySettings;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
-use hyper::http::uri::Scheme;
+use hyper::header::{HOST, HeaderName};
+use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use status_line::StatusLineNormalizer;
@@ -34,7 +36,9 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, timeout, timeout_at};
 use wasmtime_wasi::runtime::AbortOnDropJoinHandle;
-use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
+use wasmtime_wasi_http::{
+    DEFAULT_FORBIDDEN_HEADERS, Error, ForbiddenHeaderFilter, RequestOptions, WasiBody, WasiHttpHooks,
+};
 
 /// The maximum size of a request or response body, in bytes.
 const BODY_BYTES_MAX: u64 = 4 << 20;
@@ -57,10 +61,26 @@ pub(crate) struct HttpClient {
 type ConnectionFuture = Box<dyn Future<Output = Result<(), Error>> + Send>;
 type SendResult = Result<(Response<WasiBody>, ConnectionFuture), Error>;
 
+/// Whether a plugin must not set this header.
+pub(crate) fn is_reserved_header(name: &HeaderName) -> bool {
+    *name != HOST && DEFAULT_FORBIDDEN_HEADERS.contains(name)
+}
+
+/// Lets a plugin's own `Host` header replace the one for the URL, which comes first.
+pub(crate) fn keep_last_host_header<B>(request: &mut Request<B>) {
+    if let Some(host) = request.headers().get_all(HOST).iter().next_back().cloned() {
+        request.headers_mut().insert(HOST, host);
+    }
+}
+
 impl WasiHttpHooks for HttpClient {
+    fn forbidden_header_filter(&mut self) -> ForbiddenHeaderFilter {
+        Arc::new(is_reserved_header)
+    }
+
     fn send_request(
         &mut self,
-        request: Request<WasiBody>,
+        mut request: Request<WasiBody>,
         options: Option<RequestOptions>,
         _processed: ConnectionFuture,
     ) -> Box<dyn Future<Output = SendResult> + Send> {
@@ -68,7 +88,9 @@ impl WasiHttpHooks for HttpClient {
         if request.method() == Method::CONNECT {
             return Box::new(std::future::ready(Err(Error::HttpRequestMethodInvalid)));
         }
-        match self.authorize_destination(request.uri()) {
+        keep_last_host_header(&mut request);
+        let destination = self.authorize_destination(request.uri());
+        match destination.and_then(|(to, open)| self.authorize_host_header(&to, &request).map(|()| (to, open))) {
             Err(error) => Box::new(std::future::ready(Err(error))),
             Ok((to, open)) => {
                 let waits = RequestTimeouts::new(options);
@@ -102,6 +124,25 @@ impl Destination {
 }
 
 impl HttpClient {
+    /// A granted IP address includes all virtual hosts of that server. A granted name does not, because the same server
+    /// may host the sites of strangers.
+    fn authorize_host_header<B>(&self, to: &Destination, request: &Request<B>) -> Result<(), Error> {
+        let named = request.headers().get(HOST).and_then(|value| Authority::try_from(value.as_bytes()).ok());
+        let malformed = || Error::InternalError(Some("the Host header must be HOST or HOST:PORT".to_owned()));
+        let host = canonical_host(named.filter(|named| !named.as_str().contains('@')).ok_or_else(malformed)?.host());
+        let (scheme, path) = (if to.https { "https" } else { "http" }, request.uri().path());
+        if to.host == "localhost"
+            || to.host.parse::<IpAddr>().is_ok()
+            || self.grants.allows_url(scheme, &host, to.port, path)
+        {
+            return Ok(());
+        }
+        let url = format!("{scheme}://{}", join_host_port(&host, to.port));
+        let clause = sanitize_line(&format!("was not allowed to send this Host header: add {url:?} to allow.urls"));
+        self.denials.add(|| clause.clone());
+        Err(Error::InternalError(Some(format!("the plugin {clause}"))))
+    }
+
     fn authorize_destination(&self, uri: &Uri) -> Result<(Destination, OpenRequest), Error> {
         let scheme = uri.scheme_str().ok_or(Error::HttpRequestUriInvalid)?;
         let authority = uri.authority().ok_or(Error::HttpRequestUriInvalid)?;
@@ -121,17 +162,24 @@ impl HttpClient {
             return Err(Error::InternalError(Some(message.to_owned())));
         }
         if !self.grants.allows_url(scheme, host, port, uri.path()) {
-            let shown = sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
-            let hint = if uri.path().to_ascii_uppercase().contains("%2F") {
-                " (a grant's path must include each %2F)"
+            let url = sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
+            let after_host = if uri.path() == "/" { uri.query().unwrap_or_default() } else { uri.path() };
+            let (shown, hint) = if after_host.contains('@') {
+                ("a URL with @ after its host", " (in a password, write / as %2F and ? as %3F)")
+            } else if uri.path().to_ascii_uppercase().contains("%2F") {
+                (&*url, " (a grant's path must include each %2F)")
             } else {
-                ""
+                (&*url, "")
             };
             self.denials
                 .add(|| format!("was not allowed to request {shown} because allow.urls does not grant it{hint}"));
             return Err(Error::HttpRequestDenied);
         }
-        let open = self.opened.try_open_request(&self.denials).ok_or(Error::ConnectionLimitReached)?;
+        let open =
+            self.opened.try_open_request(&self.denials).ok_or_else(|| match self.opened.exhaustion_message() {
+                None => Error::ConnectionLimitReached,
+                message => Error::InternalError(message),
+            })?;
         let (lookup, tls, proxy) = (self.lookup.clone(), self.tls.clone(), self.proxy.clone());
         Ok((Destination { https, host: canonical_host(host), port, lookup, tls, proxy }, open))
     }

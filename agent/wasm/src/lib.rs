@@ -1,5 +1,5 @@
 //! The plugin host, which runs checks, renderers, notifiers and discoverers. These plugins are WASI 0.2 components that
-//! implement the worlds in `wit/`.
+//! implement the worlds in `wit/`. A check can also be a plain `wasi:cli` command.
 //!
 //! [`Host`] owns the engine and loads a component as a [`Plugin`]. The caller supplies the configuration, the schedule
 //! and the catalog. Start with `host.rs`, then `run.rs`.
@@ -23,13 +23,14 @@ mod bindings;
 mod capability;
 pub mod catalog;
 mod checksum;
+mod command;
 mod compiled;
 mod description;
-mod directories;
 mod discover;
 mod engine;
 mod error;
 mod failure;
+mod filesystem;
 mod grants;
 mod gzip;
 mod host;
@@ -66,7 +67,7 @@ pub use load::{COMPILED_BYTES_MAX, COMPONENT_BYTES_MAX};
 pub use log::{LogLevel, LogLine, PluginLog};
 pub use lookup::{LookupFuture, NameResolver, SystemResolver};
 pub use outcome::{CheckOutcome, File, Metric, MetricKind, RenderRequest, ResourceUsage, RunReport, Status};
-pub use platform::{PLATFORM, check_precompiled};
+pub use platform::{PLATFORM, check_precompiled, engine_of_binary};
 pub use plugin::{Plugin, WitWorld};
 pub use responder::HttpResponder;
 

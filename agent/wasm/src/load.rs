@@ -5,7 +5,7 @@ use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifie
 use crate::description::{self, PluginDescription};
 use crate::error::LoadError;
 use crate::host::{Host, HostState};
-use crate::run::{PluginRun, RunParams, report_for_failed_start, retry_until_memory_is_available};
+use crate::run::{PluginRun, RunParams, retry_until_memory_is_available};
 use crate::state::RunState;
 use crate::{Failure, Grants, Limits, RunReport};
 use agent_core::digest::Digest;
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use wasmtime::Engine;
 use wasmtime::component::{Component, InstancePre, Linker};
+use wasmtime_wasi::p2::bindings::CommandIndices;
 
 /// The maximum size of a component, in bytes. CPython with a check takes about 40 MB.
 pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
@@ -29,7 +30,8 @@ const LINKED_WASI_PACKAGES: [&str; 7] =
 /// A linked and type-checked component, which each run instantiates.
 pub(crate) struct LinkedComponent {
     pub(crate) pre: InstancePre<RunState>,
-    about: about::GuestIndices,
+    about: Option<about::GuestIndices>,
+    pub(crate) command: Option<CommandIndices>,
     pub(crate) check: Option<check::GuestIndices>,
     pub(crate) notifier: Option<notifier::GuestIndices>,
     pub(crate) repeater: Option<repeater::GuestIndices>,
@@ -69,6 +71,7 @@ pub(crate) fn link_component(
     let exports: Vec<String> = ty.exports(engine).map(|(name, _)| name.to_owned()).collect();
     let imports: Vec<String> = ty.imports(engine).map(|(name, _)| name.to_owned()).collect();
     for name in exports.iter().chain(&imports) {
+        check_wasi_version(name.as_bytes())?;
         check_interface_version(name)?;
     }
     let has = |interface: &str| {
@@ -78,7 +81,10 @@ pub(crate) fn link_component(
     };
     // Only a renderer can import the catalog, and only checks, notifiers and discoverers can import capabilities.
     let renders = has("renderer");
-    if !has("about") || renders == (has("check") || has("notifier") || has("discoverer")) {
+    let exports_from = |prefix| exports.iter().any(|name| name.starts_with(prefix));
+    let is_command = exports_from("wasi:cli/run@") && !exports_from(PLUGIN_PACKAGE_PREFIX);
+    let is_plugin = has("about") && renders != (has("check") || has("notifier") || has("discoverer"));
+    if !is_command && !is_plugin {
         return Err(LoadError::WrongWorld(exports));
     }
     if let Some(missing) = imports.iter().find(|name| !is_import_provided(name, renders)) {
@@ -87,7 +93,8 @@ pub(crate) fn link_component(
     let wrong = |error: wasmtime::Error| LoadError::WrongType(format!("{error:#}"));
     let pre = linker.instantiate_pre(component).map_err(|error| classify_link_error(&error, wrong))?;
     Ok(LinkedComponent {
-        about: about::GuestIndices::new(&pre).map_err(wrong)?,
+        about: is_plugin.then(|| about::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
+        command: is_command.then(|| CommandIndices::new(&pre)).transpose().map_err(wrong)?,
         check: has("check").then(|| check::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         notifier: has("notifier").then(|| notifier::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         repeater: has("repeater").then(|| repeater::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
@@ -96,6 +103,16 @@ pub(crate) fn link_component(
         renderer: renders.then(|| renderer::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         pre,
     })
+}
+
+/// Fails if the bytes name an interface of WASI 0.3. They can be a whole component, whose types the compiler rejects.
+pub(crate) fn check_wasi_version(bytes: &[u8]) -> Result<(), LoadError> {
+    let contains = |word: &[u8], part: &[u8]| word.windows(part.len()).any(|window| window == part);
+    let mut words = bytes.split(|byte| !byte.is_ascii_lowercase() && !b"0123456789:/-@.".contains(byte));
+    match words.any(|word| contains(word, b"wasi:") && contains(word, b"@0.3.")) {
+        true => Err(LoadError::UnsupportedWasi),
+        false => Ok(()),
+    }
 }
 
 /// Checks that a lictor interface has the same major version as `INTERFACE_VERSION`, and the same or an older minor
@@ -127,7 +144,7 @@ fn is_import_provided(name: &str, renders: bool) -> bool {
         Some("catalog") => renders,
         Some("delivery" | "http") => !renders,
         Some("device" | "icmp" | "serial" | "unix" | "tls" | "udp" | "state" | "system") => !renders,
-        Some("gateway" | "key-derivation") => !renders,
+        Some("gateway" | "key-derivation" | "machine" | "bound-icmp" | "progress") => !renders,
         // These interfaces appear as imports only because another interface `use`s their types. Types need no host
         // support.
         Some("about" | "check" | "renderer" | "notifier" | "discoverer") => true,
@@ -185,12 +202,10 @@ async fn fetch_description_once(
         grants: &Grants::default(),
         limits: &limits,
         catalog: None,
+        command: None,
         initial_bytes: 0,
     };
-    let mut run = match PluginRun::prepare(start).await {
-        Ok(run) => run,
-        Err(failure) => return report_for_failed_start(failure),
-    };
+    let mut run = PluginRun::prepare(start).await;
     let clock = run.clock.clone();
     let ended = clock
         .run_within_limits(&shared.ticker, limits.wall, async {
@@ -203,7 +218,9 @@ async fn fetch_description_once(
             template.repeater.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             template.discoverer.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             template.renderer.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
-            let about = template.about.load(&mut *store, &instance)?;
+            template.command.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
+            let Some(about) = &template.about else { return Ok(crate::command::description()) };
+            let about = about.load(&mut *store, &instance)?;
             about.call_describe(store).await
         })
         .await;

@@ -13,6 +13,19 @@ const ENGINE: EngineVersion = EngineVersion { wasmtime: 48, revision: 1 };
 pub const PLATFORM: Platform =
     Platform { engine: ENGINE, architecture: std::env::consts::ARCH, compiles: cfg!(feature = "compiler") };
 
+/// Stamps the binary with its engine: 16 fixed bytes, and the two numbers of the version.
+static STAMP: [[u8; 4]; 6] =
+    [*b"lict", *b"or-e", *b"ngin", *b"e\0\xff\x01", ENGINE.wasmtime.to_le_bytes(), ENGINE.revision.to_le_bytes()];
+
+/// Reads the engine of another lictor binary, which may be for another CPU. Binaries before 0.10 have no stamp.
+pub fn engine_of_binary(binary: &[u8]) -> Option<EngineVersion> {
+    // This keeps the compiler from dropping the stamp, or from making a copy of its start.
+    let stamp = std::hint::black_box(&STAMP).as_flattened();
+    let found = binary.windows(stamp.len()).find(|window| window[..16] == stamp[..16])?;
+    let number = |at: usize| found[at..].first_chunk().copied().map(u32::from_le_bytes);
+    Some(EngineVersion { wasmtime: number(16)?, revision: number(20)? })
+}
+
 /// Checks that this build can load a precompiled file, without running any of its code. The file must come from a
 /// trusted source, as for [`crate::Host::load_trusted_file`]. Blocks.
 ///
@@ -29,6 +42,11 @@ pub fn check_precompiled(file: &[u8]) -> Result<(), LoadError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_binary_reveals_its_engine() {
+        assert_eq!(engine_of_binary(&std::fs::read("/proc/self/exe").unwrap()), Some(ENGINE));
+    }
 
     #[test]
     fn the_precompiled_fixture_is_compatible_with_the_current_engine() {

@@ -4,6 +4,7 @@ use crate::bindings::exports::lictor::plugin::renderer;
 use crate::bindings::exports::lictor::plugin::validator::Problem;
 use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
+use crate::command::{self, Invocation};
 use crate::description::PluginDescription;
 use crate::host::HostState;
 use crate::load::LinkedComponent;
@@ -19,6 +20,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use wasmtime::Engine;
+use wasmtime_wasi::p2::bindings::CommandIndices;
 
 /// The WIT worlds defined in `wit/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,11 +123,16 @@ impl Plugin {
     pub fn supports(&self, world: WitWorld) -> bool {
         let template = &self.inner.template;
         match world {
-            WitWorld::HealthCheck => template.check.is_some(),
+            WitWorld::HealthCheck => template.check.is_some() || self.is_command(),
             WitWorld::TemplateRenderer => template.renderer.is_some(),
             WitWorld::Notifier => template.notifier.is_some(),
             WitWorld::Discoverer => template.discoverer.is_some(),
         }
+    }
+
+    /// Whether the plugin is a plain `wasi:cli` command, which has no name or version of its own.
+    pub fn is_command(&self) -> bool {
+        self.inner.template.command.is_some()
     }
 
     /// The plugin's self-description.
@@ -173,10 +180,7 @@ impl Plugin {
         let Some(export) = &self.inner.template.repeater else { return Ok(None) };
         let alerts = &alerts.iter().map(notify::convert_repeated_alert).collect::<Vec<_>>();
         let repeat_once = || async move {
-            let (mut run, key) = match self.prepare_run(WitWorld::Notifier, grants, limits, subject, config).await {
-                Ok(prepared) => prepared,
-                Err(failure) => return report_for_failed_start(failure),
-            };
+            let (mut run, key) = self.prepare_run(WitWorld::Notifier, grants, limits, subject, config).await;
             let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
                 let instance = self.inner.template.pre.instantiate_async(&mut run.store).await?;
                 let export = export.load(&mut run.store, &instance)?;
@@ -223,7 +227,7 @@ impl Plugin {
     /// none, or exports no validator.
     pub async fn validate(&self, limits: &Limits, config: &str, template: &str) -> Result<Option<Problem>, Failure> {
         let LinkedComponent { pre, validator: Some(export), .. } = &self.inner.template else { return Ok(None) };
-        let mut run = PluginRun::prepare(self.build_run_params(&Grants::default(), limits, "validate", None)).await?;
+        let mut run = PluginRun::prepare(self.build_run_params(&Grants::default(), limits, "validate", None)).await;
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
@@ -241,13 +245,13 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
+        if let Some(export) = &self.inner.template.command {
+            return self.run_command(export, self.build_run_params(grants, limits, subject, None), config).await;
+        }
         let LinkedComponent { pre, check: Some(export), .. } = &self.inner.template else {
             return report_for_failed_start(self.unsupported_world_error(WitWorld::HealthCheck));
         };
-        let (mut run, key) = match self.prepare_run(WitWorld::HealthCheck, grants, limits, subject, config).await {
-            Ok(prepared) => prepared,
-            Err(failure) => return report_for_failed_start(failure),
-        };
+        let (mut run, key) = self.prepare_run(WitWorld::HealthCheck, grants, limits, subject, config).await;
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
@@ -255,6 +259,23 @@ impl Plugin {
         });
         let ended = ended.await;
         self.finish_run(run, key, ended).map(|outcome| Ok(results::validate_check_outcome(outcome, limits)))
+    }
+
+    async fn run_command(
+        &self,
+        export: &CommandIndices,
+        params: RunParams<'_>,
+        config: &str,
+    ) -> RunReport<Result<CheckOutcome, Failure>> {
+        let (invocation, wall) = (Invocation::new(config, params.limits), params.limits.wall);
+        let mut run = PluginRun::prepare(RunParams { command: Some(invocation.clone()), ..params }).await;
+        let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, wall, async {
+            let instance = self.inner.template.pre.instantiate_async(&mut run.store).await?;
+            let export = export.load(&mut run.store, &instance)?;
+            command::is_success(export.wasi_cli_run().call_run(&mut run.store).await)
+        });
+        let ended = ended.await;
+        run.finish(ended).map(|is_success| Ok(invocation.outcome(is_success)))
     }
 
     async fn notify_once(
@@ -268,10 +289,7 @@ impl Plugin {
         let LinkedComponent { pre, notifier: Some(export), .. } = &self.inner.template else {
             return report_for_failed_start(self.unsupported_world_error(WitWorld::Notifier));
         };
-        let (mut run, key) = match self.prepare_run(WitWorld::Notifier, grants, limits, subject, config).await {
-            Ok(prepared) => prepared,
-            Err(failure) => return report_for_failed_start(failure),
-        };
+        let (mut run, key) = self.prepare_run(WitWorld::Notifier, grants, limits, subject, config).await;
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
@@ -296,10 +314,7 @@ impl Plugin {
         let LinkedComponent { pre, discoverer: Some(export), .. } = &self.inner.template else {
             return report_for_failed_start(self.unsupported_world_error(WitWorld::Discoverer));
         };
-        let (mut run, key) = match self.prepare_run(WitWorld::Discoverer, grants, limits, subject, config).await {
-            Ok(prepared) => prepared,
-            Err(failure) => return report_for_failed_start(failure),
-        };
+        let (mut run, key) = self.prepare_run(WitWorld::Discoverer, grants, limits, subject, config).await;
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
@@ -320,10 +335,7 @@ impl Plugin {
         let LinkedComponent { pre, renderer: Some(export), .. } = &self.inner.template else {
             return report_for_failed_start(self.unsupported_world_error(WitWorld::TemplateRenderer));
         };
-        let mut run = match PluginRun::prepare(self.build_run_params(grants, limits, subject, Some(catalog))).await {
-            Ok(run) => run,
-            Err(failure) => return report_for_failed_start(failure),
-        };
+        let mut run = PluginRun::prepare(self.build_run_params(grants, limits, subject, Some(catalog))).await;
         let RenderRequest { config, template, node, datacenter } = request;
         let request = renderer::Request { config, template, node, datacenter };
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
@@ -344,13 +356,13 @@ impl Plugin {
         limits: &Limits,
         subject: &str,
         config: &str,
-    ) -> Result<(PluginRun, Option<StateKey>), Failure> {
-        let mut run = PluginRun::prepare(self.build_run_params(grants, limits, subject, None)).await?;
+    ) -> (PluginRun, Option<StateKey>) {
+        let mut run = PluginRun::prepare(self.build_run_params(grants, limits, subject, None)).await;
         let key = grants.state.then(|| StateKey::new(world, subject, config));
         if let Some(key) = &key {
             run.store.data_mut().capabilities.state = self.inner.states.get(key);
         }
-        Ok((run, key))
+        (run, key)
     }
 
     /// Ends a run, and saves its state if the plugin returned normally.
@@ -383,6 +395,7 @@ impl Plugin {
             grants,
             limits,
             catalog,
+            command: None,
             initial_bytes: self.inner.initial_bytes,
         }
     }

@@ -66,6 +66,12 @@ impl SocketQuotas {
         })
     }
 
+    /// Explains a denial for which `limits.sockets` is not the cause.
+    pub(crate) fn exhaustion_message(&self) -> Option<String> {
+        (self.opened_in_total.load(Ordering::Relaxed) >= SOCKETS_PER_RUN_MAX)
+            .then(|| format!("the plugin exceeded its limit of {SOCKETS_PER_RUN_MAX} sockets and requests in one run"))
+    }
+
     /// Consumes one DNS lookup from the quota. Records a denial and returns `false` if none is left.
     pub(crate) fn try_take_dns_lookup(&self, denials: &Denials) -> bool {
         try_increment(&self.lookups, DNS_LOOKUPS_MAX, "DNS lookups", denials)

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, Response};
-use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
+use wasmtime_wasi_http::{Error, ForbiddenHeaderFilter, RequestOptions, WasiBody, WasiHttpHooks};
+
+use crate::http::{is_reserved_header, keep_last_host_header};
 
 /// The maximum size of a request body, in bytes.
 const BODY_BYTES_MAX: usize = 4 << 20;
@@ -22,12 +24,17 @@ pub(crate) struct ResponderHooks(pub(crate) Arc<dyn HttpResponder>);
 type ConnectionFuture = Box<dyn Future<Output = Result<(), Error>> + Send>;
 
 impl WasiHttpHooks for ResponderHooks {
+    fn forbidden_header_filter(&mut self) -> ForbiddenHeaderFilter {
+        Arc::new(is_reserved_header)
+    }
+
     fn send_request(
         &mut self,
-        request: Request<WasiBody>,
+        mut request: Request<WasiBody>,
         _: Option<RequestOptions>,
         _: ConnectionFuture,
     ) -> Box<dyn Future<Output = Result<(Response<WasiBody>, ConnectionFuture), Error>> + Send> {
+        keep_last_host_header(&mut request);
         Box::new(respond_to_request(Arc::clone(&self.0), request))
     }
 }

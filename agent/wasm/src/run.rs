@@ -6,6 +6,7 @@
 
 use crate::capability::Capabilities;
 use crate::catalog::Catalog;
+use crate::command::Invocation;
 use crate::engine::Ticker;
 use crate::error::is_out_of_memory;
 use crate::failure::{Denials, Failure, FailureKind};
@@ -14,14 +15,13 @@ use crate::http::HttpClient;
 use crate::limits::MemoryMeter;
 use crate::quotas::SocketQuotas;
 use crate::responder::ResponderHooks;
-use crate::run_log::{GuestOutput, RunLog};
+use crate::run_log::{GuestOutput, RunLog, sanitize_line};
 use crate::sockets::ResolvedNames;
 use crate::state::RunState;
 use crate::{Grants, Limits, ResourceUsage, RunReport};
 use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
 use agent_runtime::crash_guard;
-use agent_runtime::task::spawn_blocking;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::Instant;
 use wasmtime::component::ResourceTable;
-use wasmtime::{Engine, Store, Trap, UpdateDeadline};
+use wasmtime::{Engine, FrameInfo, Store, Trap, UpdateDeadline, WasmBacktrace};
 use wasmtime_wasi::{I32Exit, WasiCtx};
 use wasmtime_wasi_http::WasiHttpCtx;
 
@@ -54,6 +54,7 @@ pub(crate) struct RunParams<'a> {
     pub(crate) grants: &'a Grants,
     pub(crate) limits: &'a Limits,
     pub(crate) catalog: Option<Arc<dyn Catalog>>,
+    pub(crate) command: Option<Arc<Invocation>>,
     /// The memory that a new instance of the plugin uses.
     pub(crate) initial_bytes: u64,
 }
@@ -76,8 +77,9 @@ pub(crate) enum Interruption {
 }
 
 impl PluginRun {
-    pub(crate) async fn prepare(start: RunParams<'_>) -> Result<PluginRun, Failure> {
-        let RunParams { shared, engine, digest, plugin, subject, grants, limits, catalog, initial_bytes } = start;
+    pub(crate) async fn prepare(start: RunParams<'_>) -> PluginRun {
+        let RunParams { shared, engine, digest, plugin, subject, grants, limits, catalog, command, initial_bytes } =
+            start;
         let (denials, job) = (Arc::new(Denials::default()), format!("{plugin}/{subject}"));
         let capabilities = Capabilities::new(job.as_str().into());
         let limits = &limits.for_engine(engine);
@@ -88,7 +90,7 @@ impl PluginRun {
         let grants = Arc::new(grants.clone());
         let lines = RunLog::new(shared.settings.log.clone(), plugin, subject);
         let names = Arc::new(ResolvedNames::default());
-        let wasi = build_wasi_context(&grants, &names, &denials, &lines, limits.wall).await?;
+        let wasi = build_wasi_context(&grants, &names, &denials, &lines, command.as_deref());
         let mut table = ResourceTable::new();
         table.set_max_capacity(HOST_RESOURCES_MAX);
         let (lookup, tls) = (shared.settings.lookup.clone(), shared.tls.clone());
@@ -115,11 +117,12 @@ impl PluginRun {
             capabilities,
             lines: lines.clone(),
             catalog,
+            command,
             reads: BTreeSet::new(),
         };
         let clock = Arc::new(CpuClock::new(digest, limits.cpu));
         let store = create_store(engine, state, limits, &clock);
-        Ok(PluginRun { store, clock, limits: limits.clone(), started, denials, lines })
+        PluginRun { store, clock, limits: limits.clone(), started, denials, lines }
     }
 
     /// Prevents this run from being retried for lack of memory. Call this once the run has done something that must not
@@ -138,6 +141,12 @@ impl PluginRun {
         let state = store.into_data();
         let memory_bytes_peak = state.meter.peak_memory_bytes();
         let reads = state.reads.iter().cloned().collect();
+        let found = match (&ended, &state.command) {
+            (Ok(Ok(_)), _) => Box::default(),
+            (_, Some(command)) => command.findings(),
+            (_, None) => state.capabilities.findings.text(limits.output_bytes),
+        };
+        let backtrace = if let Ok(Err(error)) = &ended { function_names(error) } else { Box::default() };
         // Dropping the state flushes the guest's unterminated output to the log, and frees the guest's memory.
         drop(state);
         let denied = denials.denial_messages();
@@ -161,7 +170,7 @@ impl PluginRun {
             memory_bytes_peak,
             log_lines_dropped: lines.report_dropped_lines(),
         };
-        let result = kind.map_err(|kind| Failure { kind, denied: denied.clone() });
+        let result = kind.map_err(|kind| Failure { kind, denied: denied.clone(), found, backtrace });
         RunReport { result, usage, reads, denied }
     }
 }
@@ -213,17 +222,18 @@ fn create_store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<C
 }
 
 /// Builds a WASI context with only the granted capabilities.
-async fn build_wasi_context(
+fn build_wasi_context(
     grants: &Arc<Grants>,
     names: &Arc<ResolvedNames>,
     denials: &Arc<Denials>,
     lines: &Arc<RunLog>,
-    wall: Duration,
-) -> Result<WasiCtx, Failure> {
+    command: Option<&Invocation>,
+) -> WasiCtx {
     let mut wasi = WasiCtx::builder();
     wasi.max_random_size(RANDOM_BYTES_MAX);
-    wasi.stdout(GuestOutput::new(lines.clone()));
-    wasi.stderr(GuestOutput::new(lines.clone()));
+    wasi.args(command.map_or(&[][..], |command| &command.args));
+    wasi.stdout(GuestOutput::new(lines.clone(), command.map(|command| command.stdout.clone())));
+    wasi.stderr(GuestOutput::new(lines.clone(), command.map(|command| command.stderr.clone())));
     if !grants.network.is_empty() {
         let (grants, names, denials) = (grants.clone(), names.clone(), denials.clone());
         wasi.allow_tcp(true).allow_udp(true).socket_addr_check(move |address, used| {
@@ -236,17 +246,16 @@ async fn build_wasi_context(
             wasi.env(name, value);
         }
     }
-    if !grants.directories.is_empty() {
-        let grants = grants.clone();
-        let opened = spawn_blocking(move || crate::directories::preopen_directories(wasi, &grants.directories));
-        wasi = match tokio::time::timeout(wall, opened).await {
-            Ok(Ok(opened)) => opened?,
-            Ok(Err(error)) => return Err(FailureKind::NotStarted(error.to_string()).into()),
-            // The timeout is needed because a directory may be on an unresponsive file server.
-            Err(_) => return Err(FailureKind::TimedOut(wall).into()),
-        };
-    }
-    Ok(wasi.build())
+    wasi.build()
+}
+
+/// Returns the backtrace of a trap. A stripped plugin has only the numbers of its functions.
+fn function_names(error: &wasmtime::Error) -> Box<[String]> {
+    let name = |frame: &FrameInfo| match frame.func_name() {
+        Some(name) => sanitize_line(&format!("{:#}", rustc_demangle::demangle(&sanitize_line(name)))),
+        None => format!("function {}", frame.func_index()),
+    };
+    error.downcast_ref().into_iter().flat_map(WasmBacktrace::frames).map(name).collect()
 }
 
 /// Classifies an engine error.

@@ -1,6 +1,7 @@
 //! Forwards a run's log lines and output lines to the plugin log. Limits their number and length, and replaces control
 //! characters.
 
+use crate::command::CapturedOutput;
 use crate::log::{LogLevel, LogLine, PluginLog};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -111,14 +112,18 @@ pub(crate) fn sanitize_line(text: &str) -> String {
 pub(crate) struct GuestOutput {
     lines: Arc<RunLog>,
     partial: Arc<Mutex<Vec<u8>>>,
+    captured: Option<Arc<CapturedOutput>>,
 }
 
 impl GuestOutput {
-    pub(crate) fn new(lines: Arc<RunLog>) -> GuestOutput {
-        GuestOutput { lines, partial: Arc::default() }
+    pub(crate) fn new(lines: Arc<RunLog>, captured: Option<Arc<CapturedOutput>>) -> GuestOutput {
+        GuestOutput { lines, partial: Arc::default(), captured }
     }
 
     fn append_output(&self, bytes: &[u8]) {
+        if let Some(captured) = &self.captured {
+            captured.append(bytes);
+        }
         let mut partial = self.partial.lock();
         for piece in bytes.split_inclusive(|b| *b == b'\n') {
             let room = LINE_BYTES_MAX.saturating_sub(partial.len()).min(piece.len());
@@ -209,7 +214,7 @@ mod tests {
 
     fn recent_lines(output: &str) -> Vec<String> {
         let log = RunLog::new(Arc::new(NoLog), "plugin".into(), "check");
-        GuestOutput::new(log.clone()).append_output(output.as_bytes());
+        GuestOutput::new(log.clone(), None).append_output(output.as_bytes());
         log.recent_output_lines()
     }
 

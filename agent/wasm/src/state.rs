@@ -3,6 +3,7 @@
 use crate::bindings::{catalog, logging};
 use crate::capability::{self, Capabilities};
 use crate::catalog::{Catalog, DataDependency};
+use crate::command::Invocation;
 use crate::failure::Denials;
 use crate::http::HttpClient;
 use crate::limits::MemoryMeter;
@@ -18,7 +19,6 @@ use std::sync::Arc;
 use wasmtime::Engine;
 use wasmtime::component::{HasSelf, Linker, ResourceTable};
 use wasmtime_wasi::cli::{WasiCli, WasiCliView};
-use wasmtime_wasi::filesystem::{WasiFilesystem, WasiFilesystemView};
 use wasmtime_wasi::p2::bindings::sockets::{
     instance_network, ip_name_lookup, network, tcp, tcp_create_socket, udp, udp_create_socket,
 };
@@ -26,7 +26,8 @@ use wasmtime_wasi::p2::bindings::{cli, filesystem, random};
 use wasmtime_wasi::random::{WasiRandom, WasiRandomCtx};
 use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsCtxView, WasiSocketsView};
 use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
-use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpHooks, WasiHttpView};
+use wasmtime_wasi_http::p2::bindings::http;
+use wasmtime_wasi_http::{WasiHttp, WasiHttpCtx, WasiHttpCtxView, WasiHttpHooks, WasiHttpView};
 
 /// The host's data for one plugin run, held in the run's wasmtime `Store`.
 pub(crate) struct RunState {
@@ -45,6 +46,8 @@ pub(crate) struct RunState {
     pub(crate) capabilities: Capabilities,
     pub(crate) lines: Arc<RunLog>,
     pub(crate) catalog: Option<Arc<dyn Catalog>>,
+    /// Set if the plugin is a `wasi:cli` command.
+    pub(crate) command: Option<Arc<Invocation>>,
     pub(crate) reads: BTreeSet<DataDependency>,
 }
 
@@ -53,11 +56,12 @@ pub(crate) struct RunState {
 pub(crate) fn build_linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>> {
     let mut linker = Linker::new(engine);
     wasmtime_wasi::p2::add_to_linker_proxy_interfaces_async(&mut linker)?;
-    wasmtime_wasi_http::p2::add_only_http_to_linker_async(&mut linker)?;
     let all = &mut linker;
+    http::types::add_to_linker::<RunState, WasiHttp>(all, &http::types::LinkOptions::default(), RunState::http)?;
+    crate::http::handler::add_to_linker(all)?;
     random::insecure::add_to_linker::<RunState, WasiRandom>(all, RunState::random)?;
     random::insecure_seed::add_to_linker::<RunState, WasiRandom>(all, RunState::random)?;
-    cli::exit::add_to_linker::<RunState, WasiCli>(all, RunState::cli)?;
+    cli::exit::add_to_linker::<RunState, HasSelf<RunState>>(all, |state| state)?;
     cli::environment::add_to_linker::<RunState, WasiCli>(all, RunState::cli)?;
     cli::terminal_input::add_to_linker::<RunState, WasiCli>(all, RunState::cli)?;
     cli::terminal_output::add_to_linker::<RunState, WasiCli>(all, RunState::cli)?;
@@ -72,9 +76,8 @@ pub(crate) fn build_linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>
     tcp_create_socket::add_to_linker::<RunState, HasSockets>(all, RunState::restricted_sockets)?;
     udp_create_socket::add_to_linker::<RunState, HasSockets>(all, RunState::restricted_sockets)?;
     ip_name_lookup::add_to_linker::<RunState, HasSockets>(all, RunState::restricted_sockets)?;
-    // Granted directories are preopened read-only, so wasmtime-wasi rejects every modification.
-    filesystem::preopens::add_to_linker::<RunState, WasiFilesystem>(all, WasiFilesystemView::filesystem)?;
-    filesystem::types::add_to_linker::<RunState, WasiFilesystem>(all, WasiFilesystemView::filesystem)?;
+    filesystem::preopens::add_to_linker::<RunState, HasSelf<RunState>>(all, |state| state)?;
+    filesystem::types::add_to_linker::<RunState, HasSelf<RunState>>(all, |state| state)?;
     logging::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
     catalog::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
     capability::add_to_linker(&mut linker)?;

@@ -18,8 +18,9 @@ impl Default for Findings {
 }
 
 impl Findings {
-    /// Adds a line.
+    /// Adds a line, which the agent also shows if the run does not finish.
     pub fn add(&mut self, status: Status, line: String) {
+        lictor_plugin::progress::found(status, &line);
         self.lines.push((status, line));
     }
 

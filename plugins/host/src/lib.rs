@@ -1,5 +1,6 @@
-//! A check of the agent's host: disk space, inodes, memory, load and temperatures.
+//! A check of the agent's host: disk space, inodes, memory, load, CPU use, uptime, mounts, processes and temperatures.
 
+mod machine;
 mod sensors;
 
 use findings::Findings;
@@ -13,6 +14,12 @@ struct Config {
     disks: Vec<Disk>,
     memory: Option<Memory>,
     load: Option<Load>,
+    cpu: Option<machine::Cpu>,
+    uptime: Option<machine::Uptime>,
+    #[serde(default)]
+    mounts: Vec<machine::Mount>,
+    #[serde(default)]
+    processes: Vec<machine::Process>,
     #[serde(default)]
     temperatures: Vec<sensors::ThresholdRule>,
 }
@@ -53,7 +60,7 @@ fn default_load_minutes() -> u8 {
 }
 
 lictor_plugin::check! {
-    summary: "Checks disk space, inodes, memory, load and temperatures.",
+    summary: "Checks disk space, inodes, memory, load, CPU use, uptime, mounts, processes and temperatures.",
     schema: include_str!("../config.schema.json"),
     wants: { directories: ["/sys/class/thermal", "/sys/class/hwmon"] },
     run: run,
@@ -61,36 +68,47 @@ lictor_plugin::check! {
 
 /// Runs the check. A measurement that fails adds a critical output line, and does not hide the other measurements.
 fn run(config: Config) -> Result<Outcome> {
-    let Config { disks, memory, load, temperatures } = &config;
-    ensure!(
-        !disks.is_empty() || memory.is_some() || load.is_some() || !temperatures.is_empty(),
-        "the config selects nothing to check: set disks, memory, load or temperatures"
-    );
+    let Config { disks, memory, load, cpu, uptime, mounts, processes, temperatures } = &config;
     let mut findings = Findings::default();
-    if let Some(memory) = memory {
-        match system::memory() {
-            Ok(usage) => check_memory(&mut findings, memory, &usage),
-            Err(error) => findings.add(Status::Critical, format!("memory: {error}")),
-        }
-    }
-    if let Some(load) = load {
-        match system::load() {
-            Ok(average) => check_load(&mut findings, load, &average),
-            Err(error) => findings.add(Status::Critical, format!("load: {error}")),
-        }
-    }
+    let found = &mut findings;
+    check_section(found, "memory", memory.as_ref(), |found, memory| {
+        system::memory().map(|usage| check_memory(found, memory, &usage))
+    });
+    check_section(found, "load", load.as_ref(), |found, load| {
+        system::load().map(|average| check_load(found, load, &average))
+    });
+    check_section(found, "uptime", uptime.as_ref(), machine::check_uptime);
+    check_section(found, "mounts", unless_empty(mounts), machine::check_mounts);
+    check_section(found, "processes", unless_empty(processes), machine::check_processes);
+    check_section(found, "cpu", cpu.as_ref(), machine::check_cpu);
     for disk in disks {
         match system::disk(&disk.path) {
             Ok(usage) => check_disk(&mut findings, disk, &usage),
             Err(error) => findings.add(Status::Critical, format!("disk {}: {error}", disk.path)),
         }
     }
-    if !temperatures.is_empty()
-        && let Err(error) = sensors::check_temperatures(&mut findings, temperatures)
-    {
-        findings.add(Status::Critical, format!("temperatures: {error:#}"));
+    check_section(&mut findings, "temperatures", unless_empty(temperatures), sensors::check_temperatures);
+    let outcome = findings.outcome();
+    ensure!(
+        !outcome.output.is_empty(),
+        "the config selects nothing to check: set disks, memory, load, cpu, uptime, mounts, processes or temperatures"
+    );
+    Ok(outcome)
+}
+
+fn check_section<T, E: std::fmt::Display>(
+    findings: &mut Findings,
+    name: &str,
+    section: Option<T>,
+    check: impl FnOnce(&mut Findings, T) -> Result<(), E>,
+) {
+    if let Some(Err(error)) = section.map(|section| check(findings, section)) {
+        findings.add(Status::Critical, format!("{name}: {error:#}"));
     }
-    Ok(findings.outcome())
+}
+
+fn unless_empty<T>(entries: &[T]) -> Option<&[T]> {
+    (!entries.is_empty()).then_some(entries)
 }
 
 fn check_memory(findings: &mut Findings, memory: &Memory, usage: &MemoryUsage) {

@@ -12,6 +12,7 @@ use serde::Deserialize;
 #[serde(default)]
 struct Config {
     host: String,
+    interface: Option<String>,
     count: u32,
     interval_seconds: f64,
     timeout_seconds: f64,
@@ -24,6 +25,7 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             host: String::new(),
+            interface: None,
             count: 3,
             interval_seconds: 0.2,
             timeout_seconds: 1.0,
@@ -50,7 +52,10 @@ lictor_plugin::check! {
 }
 
 fn run(config: Config) -> Result<Outcome> {
-    let target = Target::open(&config.host)?;
+    let target = match &config.interface {
+        Some(interface) => Target::open_on_interface(&config.host, interface)?,
+        None => Target::open(&config.host)?,
+    };
     let replies = ping(&target, &config)?;
     Ok(evaluate(&config, &target.address(), &replies))
 }
@@ -85,8 +90,10 @@ fn evaluate(config: &Config, address: &str, replies: &EchoReplyStats) -> Outcome
     let lost = count - replies.count;
     let loss = 100.0 * f64::from(lost) / f64::from(*count);
     let name = if host == address { host.clone() } else { format!("{host} ({address})") };
+    let via = config.interface.as_ref().map(|interface| format!(" via {interface}")).unwrap_or_default();
     let cause = replies.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
-    let line = format!("{name}: {} of {count} replies{cause}, {}% packet loss", replies.count, loss.round() as u32);
+    let line =
+        format!("{name}{via}: {} of {count} replies{cause}, {}% packet loss", replies.count, loss.round() as u32);
     let mut findings = Findings::default();
     findings.add_gauge("loss_percent", loss, &[]);
     match replies.total.checked_div(replies.count) {

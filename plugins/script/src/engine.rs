@@ -9,7 +9,7 @@ use rquickjs::promise::PromiseState;
 use rquickjs::{Coerced, Context, Ctx, Module, Persistent, Runtime, Value};
 
 use crate::report::SharedReport;
-use crate::{host, http, legibility, locale, report, sockets, timers, web};
+use crate::{files, host, http, legibility, locale, report, sockets, system, timers, web};
 
 /// The name of the script in stack traces.
 const MODULE_NAME: &str = "check.js";
@@ -68,6 +68,8 @@ fn define_globals(js: &Ctx<'_>, settings: &serde_json::Value, report: &SharedRep
     sockets::define_functions(&globals)?;
     web::define_globals(&globals)?;
     locale::guard_methods(&globals)?;
+    files::define_functions(&globals, report)?;
+    system::define_functions(&globals)?;
     host::define_functions(&globals)
 }
 

@@ -1,26 +1,30 @@
 //! Runs a health check that is written in JavaScript.
 //!
 //! The interpreter, QuickJS, is a part of this plugin, so a script has exactly the plugin's grants and limits.
-//! [`engine`] runs the script. [`report`], [`http`], [`sockets`], [`host`], [`timers`] and [`web`] define the functions
-//! that it can call.
+//! [`engine`] runs the script. [`report`], [`http`], [`sockets`], [`host`], [`files`], [`system`], [`timers`] and
+//! [`web`] define the functions that it can call.
 
 mod call;
 mod connection;
 mod engine;
+mod files;
 mod host;
 mod http;
 mod legibility;
 mod locale;
+mod log_file;
 mod redact;
 mod report;
 mod response;
+mod saved_state;
 mod sockets;
+mod system;
 #[cfg(test)]
 mod tests;
 mod timers;
 mod web;
 
-use lictor_plugin::{Outcome, Problem, Result, anyhow, bail, files};
+use lictor_plugin::{Outcome, Problem, Result, anyhow, bail, text};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -60,7 +64,7 @@ fn validate(config: Config, _template: &str) -> Result<(), Problem> {
 fn run(config: Config) -> Result<Outcome> {
     let source = match (config.source, config.file) {
         (Some(source), None) => source,
-        (None, Some(path)) => files::read_to_string(path, FILE_BYTES_MAX)?,
+        (None, Some(path)) => text::decode(&lictor_plugin::files::read(path, FILE_BYTES_MAX)?)?,
         _ => bail!(SOURCE_OR_FILE),
     };
     if !config.syntax_only {

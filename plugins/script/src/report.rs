@@ -28,6 +28,11 @@ impl Report {
         self.has_status = true;
     }
 
+    /// Adds a line that does not count as the script's own verdict.
+    pub fn add_note(&mut self, status: Status, line: String) {
+        self.findings.add(status, line);
+    }
+
     fn add_gauge(&mut self, gauge: &Metric) {
         self.findings.add_gauge(&gauge.name, gauge.value, &gauge.labels());
     }

@@ -59,14 +59,19 @@ fn open_serial<'js>(call: &Call<'js>) -> Result<Object<'js>> {
 
 /// Returns the round-trip time in seconds. A lost packet is an error, because `null < limit` is true in JavaScript.
 fn ping(call: &Call<'_>) -> Result<f64> {
-    let (host, mut timeout) = (call.argument(0, "the host").text()?, DEFAULT_TIMEOUT);
+    let (host, mut timeout, mut interface) = (call.argument(0, "the host").text()?, DEFAULT_TIMEOUT, None);
     for (key, value) in call.argument(1, "options").fields()? {
         match key.as_str() {
             "timeout_seconds" => timeout = value.seconds()?,
-            _ => value.fail_with_unknown_field("timeout_seconds")?,
+            "interface" => interface = Some(value.text()?),
+            _ => value.fail_with_unknown_field("timeout_seconds or interface")?,
         }
     }
-    let time = icmp::Target::open(&host)?.echo(PING_PAYLOAD_BYTES, timeout)?;
+    let target = match interface {
+        Some(interface) => icmp::Target::open_on_interface(&host, &interface)?,
+        None => icmp::Target::open(&host)?,
+    };
+    let time = target.echo(PING_PAYLOAD_BYTES, timeout)?;
     Ok(time.with_context(|| format!("timed out waiting for a ping reply from {host}"))?.as_secs_f64())
 }
 

@@ -95,10 +95,10 @@ pub mod discoverer {
     });
 }
 
-/// The capabilities that checks, notifiers and discoverers can import.
+/// The capabilities that checks, notifiers and discoverers can import. A plugin imports only those that it calls.
 pub mod capabilities {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-capabilities { include lictor:plugin/capabilities@1.2.0; }",
+        inline: "package lictor:sdk; world of-capabilities { include lictor:plugin/capabilities@1.2.0; include lictor:plugin/extensions@1.2.0; }",
         path: "wit",
         world: "lictor:sdk/of-capabilities",
         generate_all,

@@ -1,5 +1,5 @@
-//! Reads files under the directories in `allow.directories`. If a path is not granted, these functions return an error
-//! that names the missing grant, which `std::fs` does not do.
+//! Reads the files in `allow.files` and under `allow.directories`. If a path is not granted, these functions return an
+//! error that names the missing grant, which `std::fs` does not do.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use crate::explain::without_error_number;
 
-/// Whether `allow.directories` contains this path or one of its parents.
+/// Whether `allow.files` contains this path, or `allow.directories` contains it or one of its parents.
 pub fn is_granted(path: impl AsRef<Path>) -> bool {
     wasip2::filesystem::preopens::get_directories().iter().any(|(_, granted)| path.as_ref().starts_with(granted))
 }
@@ -19,14 +19,22 @@ pub fn is_granted(path: impl AsRef<Path>) -> bool {
 /// The file is not granted, cannot be read, is too large or is not UTF-8.
 pub fn read_to_string(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<String> {
     let path = path.as_ref();
-    let mut text = String::new();
+    io::read_to_string(&read(path, max_bytes)?[..]).map_err(|error| explain(path, &error))
+}
+
+/// Reads a file of at most `max_bytes`. [`text::decode`](crate::text::decode) converts text that may not be UTF-8.
+///
+/// # Errors
+/// The file is not granted, cannot be read or is too large.
+pub fn read(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let (path, mut bytes) = (path.as_ref(), Vec::new());
     File::open(path)
-        .and_then(|file| file.take(max_bytes.saturating_add(1)).read_to_string(&mut text))
+        .and_then(|file| file.take(max_bytes.saturating_add(1)).read_to_end(&mut bytes))
         .map_err(|error| explain(path, &error))?;
-    if text.len() as u64 > max_bytes {
+    if bytes.len() as u64 > max_bytes {
         return Err(io::Error::other(format!("{} is larger than {max_bytes} bytes", path.display())));
     }
-    Ok(text)
+    Ok(bytes)
 }
 
 /// The names in a directory, sorted.
@@ -47,16 +55,28 @@ pub fn list(path: impl AsRef<Path>) -> io::Result<Vec<String>> {
 /// # Errors
 /// The path is not granted or does not exist.
 pub fn modified(path: impl AsRef<Path>) -> io::Result<SystemTime> {
-    let path = path.as_ref();
-    fs::metadata(path).and_then(|metadata| metadata.modified()).map_err(|error| explain(path, &error))
+    metadata(path)?.modified()
 }
 
-fn explain(path: &Path, error: &io::Error) -> io::Error {
+/// The size, type and times of a file or directory.
+///
+/// # Errors
+/// The path is not granted or does not exist. Only the latter has the kind `NotFound`.
+pub fn metadata(path: impl AsRef<Path>) -> io::Result<fs::Metadata> {
+    fs::metadata(&path).map_err(|error| explain(path.as_ref(), &error))
+}
+
+/// Adds the path to an error of `std::fs`, and names the missing grant if that is the cause.
+pub fn explain(path: &Path, error: &io::Error) -> io::Error {
     /// WASI's `EPERM`, which means that a symlink or `..` leaves the granted directory.
     const NOT_PERMITTED: i32 = 63;
     let shown = path.display();
     if !is_granted(path) || error.raw_os_error() == Some(NOT_PERMITTED) {
-        let message = format!("{shown} is outside the granted directories: add its directory to allow.directories");
+        let remedy = match path.starts_with("/proc") {
+            true => "add single files to allow.files, or use allow.system for uptime, CPU use, mounts and processes",
+            false => "add it to allow.files, or its directory to allow.directories",
+        };
+        let message = format!("{shown} is outside the granted directories: {remedy}");
         return io::Error::new(io::ErrorKind::PermissionDenied, message);
     }
     io::Error::new(error.kind(), format!("could not read {shown}: {}", without_error_number(error)))

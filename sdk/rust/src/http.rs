@@ -8,6 +8,7 @@ mod auth;
 mod charset;
 mod compression;
 mod cookies;
+mod digest;
 mod redirect;
 mod session;
 mod transport;
@@ -94,6 +95,7 @@ pub struct Request {
     needs_body: bool,
     keeps_compressed: bool,
     credentials: Option<Credentials>,
+    has_credentials_from_url: bool,
     auth_scheme: AuthScheme,
 }
 
@@ -108,7 +110,7 @@ pub fn get(url: &str) -> Result<Response> {
 impl Request {
     /// Creates a request for an `http` or `https` URL. The URL can contain percent-encoded credentials.
     pub fn new(method: &str, url: &str) -> Request {
-        let (method, shown_url) = (method.to_ascii_uppercase(), display_url(url));
+        let (method, shown_url) = (method.to_ascii_uppercase(), userinfo::url_for_errors(url));
         let (url, credentials) = userinfo::extract(url);
         Request {
             method,
@@ -120,6 +122,7 @@ impl Request {
             body_max: 1 << 20,
             needs_body: true,
             keeps_compressed: false,
+            has_credentials_from_url: credentials.is_some(),
             credentials,
             auth_scheme: AuthScheme::Auto,
         }
@@ -154,6 +157,7 @@ impl Request {
     #[must_use]
     pub fn credentials(mut self, username: &str, password: &str) -> Request {
         self.credentials = Some(Credentials { username: username.to_owned(), password: password.to_owned() });
+        self.has_credentials_from_url = false;
         self
     }
 

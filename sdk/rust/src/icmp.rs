@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::bindings::capabilities::lictor::plugin::icmp;
+use crate::bindings::capabilities::lictor::plugin::{bound_icmp, icmp};
 use crate::device::{io_error, milliseconds, unless_timed_out};
 
 /// A host to send echo requests to.
@@ -17,6 +17,14 @@ impl Target {
     /// The host is not granted or does not resolve, or the agent is not permitted to open ICMP sockets.
     pub fn open(host: &str) -> io::Result<Target> {
         icmp::open(host).map(Target).map_err(io_error)
+    }
+
+    /// Like [`Target::open`], but uses only a network interface such as `wwan0`. Needs lictor 0.10 or later.
+    ///
+    /// # Errors
+    /// As for [`Target::open`], or the interface does not exist.
+    pub fn open_on_interface(host: &str, interface: &str) -> io::Result<Target> {
+        bound_icmp::open(host, interface).map(Target).map_err(io_error)
     }
 
     /// The IP address that the host resolved to.

@@ -37,6 +37,7 @@ pub mod notify;
 mod outcome;
 mod password;
 pub mod plugin;
+pub mod progress;
 pub mod serial;
 pub mod state;
 pub mod system;

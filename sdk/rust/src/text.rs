@@ -18,11 +18,18 @@ impl Charset {
     /// # Errors
     /// The label is unknown.
     pub fn from_label(label: &str) -> Result<Charset> {
-        let encoding = Encoding::for_label_no_replacement(label.as_bytes());
+        // Python's spellings, such as `latin-1` and `utf_8`, are not in the standard.
+        let spellings = [label.to_owned(), label.replace('_', "-"), label.replace(['-', '_'], "")];
+        let encoding = spellings.iter().find_map(|label| Encoding::for_label_no_replacement(label.as_bytes()));
         encoding.map(Charset).with_context(|| {
             let shown: String = label.chars().take(40).collect();
             format!("the charset {shown:?} is not supported: set charset to a name such as utf-8, latin1 or shift_jis")
         })
+    }
+
+    /// The encoding that the byte order mark at the start of a text declares.
+    pub fn from_byte_order_mark(bytes: &[u8]) -> Option<Charset> {
+        Encoding::for_bom(bytes).map(|(encoding, _)| Charset(encoding))
     }
 
     /// The standard name of the encoding.

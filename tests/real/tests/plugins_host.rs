@@ -81,7 +81,18 @@ fn the_host_check_applies_thresholds_to_disk_usage_and_memory_and_load() {
         (json!({"disks": [{"path": "/var"}]}), "critical", "allow.disks"),
         (json!({"temperatures": [{"sensor": "*"}]}), "critical", "allow.directories"),
         (json!({}), "critical", "nothing to check"),
+        (json!({"uptime": {"seconds": {"warning_below": 1e12}}}), "warning", "uptime is"),
+        (json!({"cpu": {"used_percent": {"warning_above": -1}}}), "warning", "CPU is"),
+        (json!({"processes": [{"name": "lictor"}]}), "passing", "lictor uses"),
+        (json!({"processes": [{"name": "absent", "count": {"warning_above": 5}}]}), "critical", "absent: 0, below 1"),
+        (json!({"mounts": [{"path": "/proc/sys/kernel"}]}), "critical", "is not mounted"),
     ]);
+
+    agent.register_check("mount", &json!({"mounts": [{"path": path}]}));
+    for (option, status, part) in [("remount,ro", "critical", "read-only"), ("remount,rw", "passing", "read-write")] {
+        expect_success(Command::new("mount").args(["-o", option, path]).output().unwrap());
+        agent.wait_for("mount", status, part);
+    }
 
     agent.register_check("disk", &json!({"disks": [{"path": path}]}));
     agent.wait_for("disk", "passing", "is 0.0% used");

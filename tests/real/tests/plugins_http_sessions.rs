@@ -115,6 +115,33 @@ fn a_challenge_is_reused_until_its_nonce_is_stale() {
 }
 
 #[test]
+fn the_credentials_in_a_url_reach_a_server_that_sends_no_challenge() {
+    for refusal in ["200 Log in", "302 Go\r\nLocation: /login", "401 No", "403 No"] {
+        let (server, _requests) = start_recorder(move |head| {
+            if head.contains("Authorization: Basic") { "202 OK" } else { refusal }.to_owned()
+        });
+        assert_script(&[server], &format!("passing('got', http.get('http://a:b@{server}').status)"), "got 202");
+    }
+}
+
+#[test]
+fn a_host_header_selects_a_virtual_host_and_a_sloppy_charset_is_understood() {
+    let (server, requests) = start_recorder(|_| "200 OK".to_owned());
+    let source = "passing(http.get(config.url, {headers: {Host: 'shop.test'}, charset: 'latin-1'}).ok)";
+    assert_script(&[server], source, "true");
+    let head = requests.recv().unwrap();
+    assert_eq!(head.lines().filter(|line| line.starts_with("Host")).collect::<Vec<_>>(), ["Host: shop.test"]);
+}
+
+#[test]
+fn a_password_with_a_slash_is_not_shown() {
+    for password in ["123/hunter2", "p@hunter2/x", "hunter2/x"] {
+        let source = format!("http.get('http://monitor:{password}@127.0.0.1/')");
+        assert_run("script", &[], &json!({"source": source}), "critical", "could not request");
+    }
+}
+
+#[test]
 fn a_rejected_password_is_sent_once() {
     let (server, requests) = start_recorder(|_| format!("{DIGEST_CHALLENGE}a"));
     assert_script(&[server], "fetch(config.url, config.login).then(it => passing(it.ok, it.status))", "false 401");

@@ -26,6 +26,9 @@ fn the_ping_check_accepts_ip_addresses_and_host_names() {
         (json!({"host": "10.77.0.2", "payload_bytes": 9000}), "passing", "3 of 3 replies"),
         (json!({"host": "127.0.0.1", "rtt_seconds": {"warning_above": 0}}), "warning", "ms, above 0 s"),
         (json!({"host": "127.0.0.1", "rtt_seconds": {"critical_above": 0}}), "critical", "ms, above 0 s"),
+        (json!({"host": "10.77.0.2", "interface": "eth0"}), "passing", "via eth0: 3 of 3 replies"),
+        (json!({"host": "10.77.0.2", "interface": "lo", "count": 1}), "critical", "10.77.0.2"),
+        (json!({"host": "10.77.0.2", "interface": "wwan0"}), "critical", "could not use the interface"),
         (json!({"host": "10.78.0.1"}), "critical", "unreachable"),
         (json!({"host": "127.0.0.2"}), "critical", "allow.icmp"),
     ]);

@@ -66,7 +66,11 @@ impl<'a> Url<'a> {
         // If a password contains a slash, the text before the slash looks like a host with an invalid port. In that
         // case, look for the `@` beyond the slash.
         let has_bad_port = authority(rest).rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
-        let user_end = authority(rest).rfind('@').or_else(|| rest.rfind('@').filter(|_| has_bad_port));
+        // A password such as `123/abc` or `p@ss/word` leaves a valid address, but hardly one with a dot in its host.
+        let host = authority(rest).rsplit('@').next().unwrap_or_default();
+        let is_doubtful = authority(rest).contains(':') && !host.contains(['.', '[']) && !host.starts_with("localhost");
+        let before_query = rest.split('?').next().filter(|_| is_doubtful).unwrap_or(authority(rest));
+        let user_end = before_query.rfind('@').or_else(|| rest.rfind('@').filter(|_| has_bad_port));
         let (user, rest) = user_end.map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
         let host = authority(rest);
         let (path, query) = rest[host.len()..].split_once('?').unwrap_or((&rest[host.len()..], ""));

@@ -365,6 +365,9 @@ fn decode_merged_document(
     let watches = decode_definitions_at_key(document, "watches", |written, _| Watch::parse(written))?;
     let templates = read_template_settings(document, &mut warnings)?;
     warnings.extend(gossip::join_entry_warnings(document));
+    for (name, plugin) in &config.plugins.declared {
+        warnings.extend(plugin.grants.warnings().map(|warning| format!("plugin {name:?}: {warning}")));
+    }
     warnings.extend(wan::missing_credential_warning(&config));
     let ignored = document.ignored_keys();
     warnings.extend(ignored.iter().map(|path| format!("key {path:?} is accepted but not implemented yet: ignored")));

@@ -297,7 +297,8 @@ impl LoadedPluginVersion {
                 let mut output = secrets.redact_partial_secrets(found.output, limits.output_bytes);
                 let mut unreported = ran.denied;
                 unreported.retain(|clause| !output.contains(clause));
-                if found.status != Status::Passing && !unreported.is_empty() {
+                // A plain command may take a denied file for a missing one, and pass.
+                if (found.status != Status::Passing || self.plugin.is_command()) && !unreported.is_empty() {
                     // Add the missing grants to the check's output. The plugin may not have named them, because WASI
                     // gives it only an error code.
                     let _ = write!(output, "\nThe plugin {}", unreported.join(", and "));
@@ -310,7 +311,12 @@ impl LoadedPluginVersion {
                 }
                 (Ok(CheckOutcome::new(found.status, secrets.redact(output))), found.metrics)
             }
-            Err(failure) => (Err(RunError::Failed(secrets.redact(failure))), Vec::new()),
+            Err(mut failure) => {
+                if failure.kind == FailureKind::TimedOut(limits.wall) && limits.wall < slot.settings.limits.wall {
+                    failure.kind = FailureKind::CheckTimedOut(limits.wall);
+                }
+                (Err(RunError::Failed(secrets.redact(failure))), Vec::new())
+            }
         }
     }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderName, HeaderValue};
 use hyper::{Method, Request, Uri};
-use wasmtime_wasi_http::{DEFAULT_FORBIDDEN_HEADERS, Error, WasiBody, WasiHttpView};
+use wasmtime_wasi_http::{Error, WasiBody, WasiHttpView};
 
 use crate::bindings::http::{Host, Response};
 use crate::run_log::sanitize_line;
@@ -61,7 +61,7 @@ fn build_request(
     request.headers_mut().insert(HOST, host);
     request.headers_mut().extend(length.map(|length| (CONTENT_LENGTH, HeaderValue::from(length))));
     for (name, value) in headers {
-        let is_allowed = |name: &HeaderName| *name != CONTENT_LENGTH && !DEFAULT_FORBIDDEN_HEADERS.contains(name);
+        let is_allowed = |name: &HeaderName| *name != CONTENT_LENGTH && !crate::http::is_reserved_header(name);
         let parsed = name.parse().ok().filter(is_allowed).zip(HeaderValue::from_str(&value).ok());
         let (name, value) =
             parsed.ok_or_else(|| format!("the header {:?} is malformed or reserved", sanitize_line(&name)))?;
@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn a_plugin_cannot_set_reserved_or_malformed_headers() {
-        for (name, value) in [("Host", "a"), ("Content-Length", "1"), ("Transfer-Encoding", "a"), ("a", "b\r\nc: d")] {
+        for (name, value) in [("Upgrade", "a"), ("Content-Length", "1"), ("Transfer-Encoding", "a"), ("a", "b\r\nc: d")]
+        {
             let error = build_request("GET", "http://ups/", vec![(name.into(), value.into())], Vec::new()).unwrap_err();
             assert!(error.contains("is malformed or reserved"), "{error}");
         }

@@ -15,7 +15,7 @@ use wasmtime::component::Resource;
 
 use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::Failure;
-use crate::bindings::icmp;
+use crate::bindings::{bound_icmp, icmp};
 use crate::grants::canonical_host;
 use crate::state::RunState;
 
@@ -27,6 +27,8 @@ const PAYLOAD_BYTES_MAX: u16 = 9000;
 const HEADER_BYTES: usize = 8;
 /// The size of the random token at the start of the payload. The token identifies the reply.
 const ECHO_TOKEN_BYTES: usize = 8;
+/// Linux's limit on the name of a network interface.
+const INTERFACE_NAME_BYTES_MAX: usize = 15;
 
 /// A socket that is connected to one host.
 pub struct Target {
@@ -41,12 +43,23 @@ pub struct Target {
 
 impl icmp::Host for RunState {
     async fn open(&mut self, host: String) -> Reply<Resource<Target>> {
-        let opened = open_ping_target(self, &canonical_host(&host)).await;
+        let opened = open_ping_target(self, &canonical_host(&host), None).await;
         self.register_resource(opened)
     }
 }
 
-async fn open_ping_target(run: &mut RunState, host: &str) -> Result<Target, Failure> {
+impl bound_icmp::Host for RunState {
+    async fn open(&mut self, host: String, interface: String) -> Reply<Resource<Target>> {
+        // The kernel would cut a longer name, and takes an empty one for any interface.
+        if !(1..=INTERFACE_NAME_BYTES_MAX).contains(&interface.len()) || interface.contains('\0') {
+            return Ok(Err(Failure::Failed("the interface must be a name such as eth0".to_owned())));
+        }
+        let opened = open_ping_target(self, &canonical_host(&host), Some(&interface)).await;
+        self.register_resource(opened)
+    }
+}
+
+async fn open_ping_target(run: &mut RunState, host: &str, interface: Option<&str>) -> Result<Target, Failure> {
     let grants = run.grants.clone();
     let denied = |what: &str| format!("was not allowed to ping {host}: add {what:?} to allow.icmp");
     if !grants.icmp.iter().any(|grant| grant.allows_lookup(host)) {
@@ -57,7 +70,7 @@ async fn open_ping_target(run: &mut RunState, host: &str) -> Result<Target, Fail
     let Some(first) = granted.next() else { return Err(run.record_denial(denied(&addresses[0].to_string()))) };
     run.consume_socket_quota()?;
     // Try each granted address, because the name may resolve to IPv6 addresses for which this machine has no route.
-    granted.fold(Target::connect(*first), |opened, ip| opened.or_else(|_| Target::connect(*ip)))
+    granted.fold(Target::connect(*first, interface), |opened, ip| opened.or_else(|_| Target::connect(*ip, interface)))
 }
 
 impl icmp::HostTarget for RunState {
@@ -87,7 +100,7 @@ impl icmp::HostTarget for RunState {
 }
 
 impl Target {
-    fn connect(ip: IpAddr) -> Result<Target, Failure> {
+    fn connect(ip: IpAddr, interface: Option<&str>) -> Result<Target, Failure> {
         let (family, protocol) = match ip {
             IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP),
             IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6),
@@ -106,6 +119,10 @@ impl Target {
                 Err(error) => return Err(os_failure("could not open an ICMP socket")(error)),
             },
         };
+        if let Some(name) = interface {
+            let bound = socket2::SockRef::from(&fd).bind_device(Some(name.as_bytes()));
+            bound.map_err(os_failure(format!("could not use the interface {name:?}")))?;
+        }
         rustix::net::connect(&fd, &SocketAddr::new(ip, 0)).map_err(os_failure(format!("could not ping {ip}")))?;
         let socket = UdpSocket::from_std(fd.into()).map_err(os_failure("could not open an ICMP socket"))?;
         let mut token = [0; ECHO_TOKEN_BYTES];

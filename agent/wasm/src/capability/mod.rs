@@ -1,4 +1,5 @@
-//! The host side of `wit/capabilities.wit`. Each function checks its grant before it touches the operating system.
+//! The host side of `wit/capabilities.wit` and `wit/extensions.wit`. Each function checks its grant before it touches
+//! the operating system.
 //!
 //! Open resources live in the run's resource table, so they are released when the run ends for any reason.
 
@@ -9,6 +10,8 @@ mod gateway;
 mod http;
 pub(crate) mod icmp;
 mod key_derivation;
+mod machine;
+pub(crate) mod progress;
 pub(crate) mod saved_state;
 mod serial;
 mod system;
@@ -47,6 +50,7 @@ pub(crate) struct Capabilities {
     pub(crate) state: Vec<u8>,
     /// When to retry the delivery. Applies if a notifier's run returns an error.
     pub(crate) retry: RetryTiming,
+    pub(crate) findings: progress::Findings,
     echoes_sent: u32,
     datagrams_sent: u32,
 }
@@ -64,6 +68,9 @@ pub(crate) fn add_to_linker(linker: &mut Linker<RunState>) -> wasmtime::Result<(
     bindings::key_derivation::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::http::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::icmp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::bound_icmp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::machine::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::progress::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::serial::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::unix::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::tls::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
@@ -99,9 +106,9 @@ impl RunState {
         self.opened.recount(&mut self.table);
         match self.opened.try_take_socket(&self.denials) {
             true => Ok(()),
-            false => Err(Failure::Denied(
-                "the plugin opened too many sockets: close some, or raise limits.sockets".to_owned(),
-            )),
+            false => Err(Failure::Denied(self.opened.exhaustion_message().unwrap_or_else(|| {
+                "the plugin opened too many sockets: close some, or raise limits.sockets".to_owned()
+            }))),
         }
     }
 

@@ -47,14 +47,17 @@ impl system::Host for RunState {
 }
 
 /// Reads and parses a file in `/proc`. The kernel generates these files from memory, so reading them does not block.
-fn read_proc<T>(run: &RunState, path: &str, parse: fn(&str) -> Option<T>) -> Result<T, Failure> {
-    if !run.grants.system {
-        return Err(run.record_denial(
-            "was not allowed to read the host's memory usage and load: set allow.system = true".to_owned(),
-        ));
+pub(super) fn read_proc<T>(run: &RunState, path: &str, parse: fn(&str) -> Option<T>) -> Result<T, Failure> {
+    check_grant(run)?;
+    let bytes = std::fs::read(path).map_err(os_failure(format!("could not read {path}")))?;
+    parse(&String::from_utf8_lossy(&bytes)).ok_or_else(|| Failure::Failed(format!("{path} has an unknown format")))
+}
+
+pub(super) fn check_grant(run: &RunState) -> Result<(), Failure> {
+    match run.grants.system {
+        true => Ok(()),
+        false => Err(run.record_denial("was not allowed to read the host's state: set allow.system = true".to_owned())),
     }
-    let text = std::fs::read_to_string(path).map_err(os_failure(format!("could not read {path}")))?;
-    parse(&text).ok_or_else(|| Failure::Failed(format!("{path} has an unknown format")))
 }
 
 fn parse_meminfo(meminfo: &str) -> Option<MemoryUsage> {

@@ -223,3 +223,13 @@ fn a_limit_can_permit_http_to_a_subnet() {
         assert!(UrlGrant::parse(text).unwrap_err().to_string().contains("not a subnet"), "{text}");
     }
 }
+
+#[test]
+fn a_subnet_without_brackets_gets_a_warning_with_the_right_spelling() {
+    let warning = |text| UrlGrant::parse(text).unwrap().subnet_warning();
+    assert!(warning("http://10.0.0.0/24").unwrap().ends_with(r#"write "http://[10.0.0.0/24]""#));
+    assert!(warning("http://10.0.0.0/24:81/a").unwrap().ends_with(r#"write "http://[10.0.0.0/24]:81/a""#));
+    for text in ["http://10.0.0.1/status", "http://10.0.0.1/1", "http://ups/24", "http://[10.0.0.0/24]/24"] {
+        assert_eq!(warning(text), None, "{text}");
+    }
+}

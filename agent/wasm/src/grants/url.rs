@@ -68,6 +68,18 @@ impl UrlGrant {
         Ok(UrlGrant { scheme, servers, path })
     }
 
+    /// Warns about a grant such as `http://10.0.0.0/24`.
+    pub(super) fn subnet_warning(&self) -> Option<String> {
+        let (UrlGrant { scheme, path, .. }, Servers::One { host, port }) = (self, &self.servers) else { return None };
+        let text = path.strip_prefix('/')?;
+        let (bits, rest) = text.split_at(text.find([':', '/']).unwrap_or(text.len()));
+        let port =
+            if matches!((&**scheme, port), ("http", 80) | ("https", 443)) { String::new() } else { format!(":{port}") };
+        let subnet = format!("{scheme}://[{host}/{bits}]{port}{rest}");
+        (bits.parse::<u8>().ok()? >= 8 && UrlGrant::parse(&subnet).is_ok())
+            .then(|| format!("allow.urls grants only the path {path} on {host}. For the subnet, write {subnet:?}"))
+    }
+
     /// Returns whether `limit` includes all URLs of this grant. A network grant does, because a plugin can send any
     /// request over TCP.
     pub(super) fn is_within(&self, limit: &Grants) -> bool {

@@ -1,7 +1,7 @@
 //! Tests the sandbox limits on CPU, memory, stack, output, files and environment variables.
 
 use crate::fixture::{Fixture, assert_report_contains};
-use agent_wasm::{DirectoryGrant, FailureKind, Grants, Limits, LogLevel, Status};
+use agent_wasm::{DirectoryGrant, Grants, Limits, LogLevel, Status};
 use std::time::Duration;
 
 fn no_grants() -> Grants {
@@ -170,15 +170,37 @@ async fn a_directory_grant_is_read_only_and_cannot_be_escaped() {
 }
 
 #[tokio::test]
-async fn a_missing_granted_directory_is_named_in_the_error() {
+async fn a_missing_granted_directory_fails_only_the_run_that_reads_it() {
     let fixture = Fixture::new();
     let grants = Grants { directories: vec![DirectoryGrant::parse("/no/such/folder").unwrap()], ..Grants::default() };
     let ran = fixture.run_hostile_guest("pass", "", &grants, &Limits::default()).await;
-    assert_report_contains(
-        &ran,
-        &["could not be started", "/no/such/folder, which is listed in allow.directories", "no such file or directory"],
-    );
-    assert!(matches!(ran.result.unwrap_err().kind, FailureKind::NotStarted(_)));
+    assert_eq!(ran.result.unwrap().status, Status::Passing);
+    let ran = fixture.run_hostile_guest("read", "/no/such/folder/file", &grants, &Limits::default()).await;
+    assert_eq!(ran.result.unwrap().status, Status::Critical);
+    let expected = "could not open /no/such/folder, which is listed in allow.directories: no such file or directory";
+    assert_eq!(ran.denied, [expected]);
+}
+
+#[tokio::test]
+async fn a_file_grant_allows_only_reading_that_regular_file() {
+    let (fixture, folder) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let path = |name: &str| folder.path().join(name);
+    std::fs::create_dir(path("directory")).unwrap();
+    for name in ["file", "file2", "directory/inner"] {
+        std::fs::write(path(name), "contents").unwrap();
+    }
+    std::os::unix::fs::symlink("file", path("link")).unwrap();
+    let grants = Grants { files: ["file", "link", "directory", "/dev/zero"].map(path).into(), ..Grants::default() };
+    let status = async |action, name| {
+        let ran = fixture.run_hostile_guest(action, path(name).to_str().unwrap(), &grants, &Limits::default()).await;
+        ran.result.unwrap().status
+    };
+    assert_eq!([status("read", "file").await, status("read", "link").await], [Status::Passing; 2]);
+    for name in ["file2", "file/../file2", "directory", "directory/inner", "/dev/zero"] {
+        assert_eq!(status("read", name).await, Status::Critical, "{name}");
+    }
+    assert_eq!(status("write", "file").await, Status::Critical);
+    assert_eq!(std::fs::read_to_string(path("file")).unwrap(), "contents");
 }
 
 #[tokio::test]

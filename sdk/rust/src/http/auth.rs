@@ -5,11 +5,11 @@
 
 use std::fmt;
 
-use http_auth::{ChallengeParser, ChallengeRef, DigestClient, ParamValue, PasswordParams};
+use http_auth::{DigestClient, PasswordParams};
 use serde::Deserialize;
 use wasip2::random::random::get_random_u64;
 
-use super::{Response, redirect};
+use super::{Response, digest, redirect};
 use crate::{Context, Result, ensure};
 
 /// The maximum number of cached challenges. One more evicts the least recently used.
@@ -22,7 +22,8 @@ const UNSUPPORTED_DIGEST: &str = "the server's Digest challenge is malformed or 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AuthScheme {
-    /// Waits for the server's challenge, and prefers Digest to Basic.
+    /// Waits for the server's challenge, and prefers Digest to Basic. Without a challenge, the credentials in a URL
+    /// are sent as Basic.
     #[default]
     Auto,
     /// Sends the password with the first request, for servers that send no challenge.
@@ -53,14 +54,14 @@ impl Challenge {
     /// Selects a challenge of a response with status 401. Returns `None` if the response has no challenge.
     pub(super) fn select(response: &Response, scheme: AuthScheme) -> Result<Option<Challenge>> {
         let headers: Vec<_> = response.header_values("www-authenticate").collect();
-        // Schemes are found without the strict parser, so that a malformed Digest challenge never leads to Basic.
+        // Schemes are found without the parser, so that a malformed Digest challenge never leads to Basic.
         let offers = |name: &str| {
             let parts = headers.iter().flat_map(|header| header.split(','));
             parts.filter_map(|part| part.split_whitespace().next()).any(|word| word.eq_ignore_ascii_case(name))
         };
         if offers("digest") {
-            let challenges = headers.iter().flat_map(|header| ChallengeParser::new(header).map_while(Result::ok));
-            let client = challenges.filter_map(digest_client).next().context(UNSUPPORTED_DIGEST)?;
+            let client =
+                headers.iter().find_map(|header| digest::client_for_header(header)).context(UNSUPPORTED_DIGEST)?;
             return Ok(Some(Challenge::Digest(client)));
         }
         if headers.is_empty() {
@@ -91,16 +92,6 @@ impl Challenge {
             }
         }
     }
-}
-
-/// Accepts an algorithm in lowercase too, as some cameras send it.
-fn digest_client(mut challenge: ChallengeRef<'_>) -> Option<DigestClient> {
-    for (_, value) in challenge.params.iter_mut().filter(|(name, _)| name.eq_ignore_ascii_case("algorithm")) {
-        if let Some(name) = ["MD5", "SHA-256"].iter().find(|name| name.eq_ignore_ascii_case(value.as_escaped())) {
-            *value = ParamValue::try_from_escaped(name).ok()?;
-        }
-    }
-    DigestClient::try_from(&challenge).ok()
 }
 
 /// The challenges that were met successfully, each with its URL and credentials.

@@ -9,6 +9,7 @@ use super::{Request, Response, transport};
 use crate::Result;
 
 const UNAUTHORIZED: u16 = 401;
+const FORBIDDEN: u16 = 403;
 
 thread_local! {
     static SESSION: RefCell<Session> = RefCell::default();
@@ -28,6 +29,17 @@ pub(super) fn send(request: &Request) -> Result<Response> {
     })
 }
 
+/// Whether to repeat an anonymous request with Basic authentication. curl sends a URL's credentials unasked, and some
+/// servers rely on that. A request that the server may have acted on is not repeated.
+fn needs_unasked_credentials(request: &Request, response: &Response) -> bool {
+    let is_repeatable = match response.status {
+        UNAUTHORIZED => response.header_values("www-authenticate").next().is_none(),
+        FORBIDDEN => true,
+        _ => matches!(request.method.as_str(), "GET" | "HEAD") && request.needs_body,
+    };
+    is_repeatable && request.has_credentials_from_url && request.auth_scheme == AuthScheme::Auto
+}
+
 impl Session {
     fn authenticate(&mut self, request: &Request, credentials: &Credentials) -> Result<Response> {
         let (_, _, uri) = transport::split(&request.url)?;
@@ -40,6 +52,10 @@ impl Session {
         let mut retries = 0;
         loop {
             let response = self.exchange(request, challenge.as_mut().map(respond).transpose()?)?;
+            if challenge.is_none() && needs_unasked_credentials(request, &response) {
+                challenge = Some(Challenge::Basic);
+                continue;
+            }
             if response.status != UNAUTHORIZED {
                 if let Some(challenge) = challenge {
                     self.challenges.insert(&request.url, credentials, challenge);

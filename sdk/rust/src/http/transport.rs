@@ -41,7 +41,7 @@ fn prepare(request: &Request, headers: &[(String, Vec<u8>)]) -> Result<OutgoingR
     let (scheme, authority, path) = split(&request.url)?;
     let fields = Fields::from_list(headers).map_err(|error| {
         let is_host = headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host"));
-        anyhow!("a header is not allowed: {error:?}{}", if is_host { "; remove Host, which the URL sets" } else { "" })
+        anyhow!("a header is not allowed: {error:?}{}", if is_host { "; Host needs lictor 0.10 or later" } else { "" })
     })?;
     let outgoing = OutgoingRequest::new(fields);
     let refused = |what: &'static str| move |()| anyhow!("the request's {what} is malformed");

@@ -18,6 +18,17 @@ pub fn display_url(url: &str) -> String {
     if url.contains('@') { redact_url(url) } else { url.to_owned() }
 }
 
+/// Like [`display_url`], for a request that has failed. The cause may be a password with an unescaped `/`, `?` or `#`,
+/// whose parts then look like a host, port or path.
+pub(super) fn url_for_errors(url: &str) -> String {
+    let (scheme, userinfo, address, rest) = split(url);
+    let path = if rest.starts_with('/') { without_query(rest) } else { rest };
+    match path.contains('@') && (userinfo.contains(':') || address.contains(':')) {
+        true => format!("{scheme}..."),
+        false => display_url(url),
+    }
+}
+
 /// Returns the URL without its credentials, and the decoded credentials.
 pub(super) fn extract(url: &str) -> (String, Option<Credentials>) {
     let (scheme, userinfo, address, rest) = split(url);
@@ -49,6 +60,14 @@ mod tests {
         let credentials = Credentials { username: "a@b".into(), password: "c/:d".into() };
         assert_eq!(extract("http://a@b:c%2F:d@h:1/%2F/q"), ("http://h:1/%2F/q".into(), Some(credentials)));
         assert_eq!(extract("http://h?to=a@b"), ("http://h?to=a@b".into(), None));
+    }
+
+    #[test]
+    fn an_error_has_no_part_of_a_password_with_a_slash() {
+        for url in ["http://a:123/abc@h/", "http://a:p@ss/word@h/", "http://a:123?abc@h/"] {
+            assert_eq!(url_for_errors(url), "http://...");
+        }
+        assert_eq!(url_for_errors("http://h:81/send?to=a@b"), "http://h:81/send");
     }
 
     #[test]

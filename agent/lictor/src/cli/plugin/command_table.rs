@@ -157,10 +157,11 @@ const RETRY: Command = Command {
 const RUN: Command = Command {
     name: "plugin run",
     synopsis: "Run a plugin once, without an agent",
-    arguments: "[options] FILE|NAME|SCRIPT.js",
-    about: "Runs a plugin once, as an agent would, with only the access that the flags grant.\nNo agent is needed, except by renderers that read the catalog. A check exits with 0\nwhen it is passing, 1 for warning and 2 for critical.",
+    arguments: "[options] FILE|NAME|SCRIPT.js [-- ARGS...]",
+    about: "Runs a plugin once, as an agent would, with only the access that the flags grant.\nNo agent is needed, except by renderers that read the catalog. A check exits with 0\nwhen it is passing, 1 for warning and 2 for critical. ARGS are for a plain WASI command.",
     examples: &[
         "plugin run redis.wasm -config '{\"address\": \"127.0.0.1:6379\"}' -allow-network 127.0.0.1:6379",
+        "plugin run check.wasm -allow-file /proc/uptime -- -w 600",
         "plugin run ups.js -allow-url http://192.168.1.20",
     ],
     http: RequestScope::Servers,

@@ -28,6 +28,7 @@ pub const RUST_SDK_FILES: &[TemplateFile] = &[
     ("lictor-plugin/src/http/charset.rs", "sdk/rust/src/http/charset.rs"),
     ("lictor-plugin/src/http/compression.rs", "sdk/rust/src/http/compression.rs"),
     ("lictor-plugin/src/http/cookies.rs", "sdk/rust/src/http/cookies.rs"),
+    ("lictor-plugin/src/http/digest.rs", "sdk/rust/src/http/digest.rs"),
     ("lictor-plugin/src/http/redirect.rs", "sdk/rust/src/http/redirect.rs"),
     ("lictor-plugin/src/http/session.rs", "sdk/rust/src/http/session.rs"),
     ("lictor-plugin/src/http/transport.rs", "sdk/rust/src/http/transport.rs"),
@@ -40,6 +41,7 @@ pub const RUST_SDK_FILES: &[TemplateFile] = &[
     ("lictor-plugin/src/outcome.rs", "sdk/rust/src/outcome.rs"),
     ("lictor-plugin/src/password.rs", "sdk/rust/src/password.rs"),
     ("lictor-plugin/src/plugin.rs", "sdk/rust/src/plugin.rs"),
+    ("lictor-plugin/src/progress.rs", "sdk/rust/src/progress.rs"),
     ("lictor-plugin/src/serial.rs", "sdk/rust/src/serial.rs"),
     ("lictor-plugin/src/state.rs", "sdk/rust/src/state.rs"),
     ("lictor-plugin/src/system.rs", "sdk/rust/src/system.rs"),
@@ -119,6 +121,7 @@ pub const WIT_FILES: &[TemplateFile] = &[
     ("wit/capabilities.wit", "wit/capabilities.wit"),
     ("wit/check.wit", "wit/check.wit"),
     ("wit/discover.wit", "wit/discover.wit"),
+    ("wit/extensions.wit", "wit/extensions.wit"),
     ("wit/notify.wit", "wit/notify.wit"),
     ("wit/render.wit", "wit/render.wit"),
 ];

@@ -179,9 +179,11 @@ pub(super) fn parse_target(name: &str) -> Result<CompileTarget, Failure> {
         .ok_or_else(|| Failure::new(format!("-target {name:?} is not supported: use aarch64, x86_64 or portable")))
 }
 
-/// Loads a component and returns its description.
+/// Loads a component and returns its description. That of a plain WASI command has no name.
 pub(super) fn load_component_description(component: &[u8]) -> Result<PluginDescription, String> {
-    Ok(block_on(super::load_trusted_plugin(component.to_vec()))?.description().clone())
+    let plugin = block_on(super::load_trusted_plugin(component.to_vec()))?;
+    let description = plugin.description().clone();
+    Ok(if plugin.is_command() { PluginDescription { name: String::new(), ..description } } else { description })
 }
 
 /// Replaces a file atomically, or deletes the file if `content` is `None`.

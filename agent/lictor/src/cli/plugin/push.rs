@@ -50,7 +50,7 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     let [name, version, summary] = resolve_plugin_metadata(run, &package)
         .map_err(|reason| Failure::new(format!("could not push {path}: {reason}")))?;
     if name.is_empty() {
-        return Err(Failure::new("-name is required for a precompiled plugin"));
+        return Err(Failure::new("-name is required for a precompiled plugin or a plain WASI command"));
     }
     check_name(&name).map_err(Failure::new)?;
     let (client, digest) = (run.client()?, package.plugin.digest);

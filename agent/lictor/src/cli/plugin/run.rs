@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use agent_api::definition::{DecodeError, Fields, Source, decode_plugin_tls};
 use agent_cli::client::Client;
-use agent_cli::command::{Failure, Invocation};
+use agent_cli::command::{Failure, Invocation, too_many_arguments_error};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_core::plugin::discovery::DiscoveredService;
@@ -21,8 +21,8 @@ use agent_local::plugin::settings::{self, PluginSettings};
 use agent_wasm::{Limits, MetricKind, Plugin, RenderRequest, ResourceUsage, RunReport, WitWorld};
 use serde_json::{Map, Value, json};
 
+use super::script_file;
 use super::watch::{self, WatchedInputs};
-use super::{script_file, single_argument};
 
 pub(super) const MEMORY_FLAG: FlagSpec =
     FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")");
@@ -54,13 +54,14 @@ pub const FLAGS: &[FlagSpec] = &[
         .repeated(),
     FlagSpec::value("allow-url", "url", "Allow requests to a URL and all paths below it.").repeated(),
     FlagSpec::value("allow-directory", "path", "Allow reading a directory.").repeated(),
+    FlagSpec::value("allow-file", "path", "Allow reading a single file.").repeated(),
     FlagSpec::value("allow-environment", "name", "Allow reading an environment variable.").repeated(),
     FlagSpec::value("allow-icmp", "host", "Allow pings to an address, subnet or host name.").repeated(),
     FlagSpec::value("allow-multicast", "group", "Allow a multicast group, such as 224.0.0.251:5353.").repeated(),
     FlagSpec::value("allow-serial", "path", "Allow opening a serial port.").repeated(),
     FlagSpec::value("allow-unix", "path", "Allow connections to a Unix socket.").repeated(),
     FlagSpec::value("allow-disk", "path", "Allow reading the disk usage of a mount point.").repeated(),
-    FlagSpec::bool("allow-system", "Allow reading the host's memory usage and load."),
+    FlagSpec::bool("allow-system", "Allow reading the host's memory, load, uptime, CPU use, mounts and processes."),
     FlagSpec::bool("allow-state", "Allow saving state. The state is discarded when the command exits."),
     FlagSpec::bool("allow-proxy", "Send HTTPS requests through the proxy in HTTPS_PROXY."),
     FlagSpec::value("tls-pin", "fingerprint", "Accept only the certificates with these SHA-256 fingerprints.")
@@ -96,8 +97,10 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Failure> {
-    let path = single_argument(call, "FILE")?;
+    let (path, args) = call.args().split_first().ok_or_else(|| Failure::new("Missing FILE argument"))?;
+    let (path, args) = (path.clone(), args.to_vec());
     let settings = plugin_settings_from_flags(call)?;
+    settings.grants.warnings().for_each(|warning| call.eprint_line(&format!("Warning: {warning}")));
     let config_file = call.flags.last("config").and_then(|text| text.strip_prefix('@'));
     for file in [Some(path.as_str()), config_file, call.flags.last("template")].into_iter().flatten() {
         inputs.watch(file);
@@ -108,6 +111,12 @@ fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Fai
     let client = call.client()?;
     let plugin = inputs.load_plugin(component, |component| client.block_on(super::load_trusted_plugin(component)));
     let plugin = plugin.map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
+    let config = match args.len() {
+        0 => config,
+        count if !plugin.is_command() => return Err(too_many_arguments_error(1, 1 + count)),
+        _ if call.flags.last("config").is_some() => return Err(Failure::new("Give either -config or arguments.")),
+        _ => json!({"args": args}).to_string(),
+    };
     let judged = serde_json::from_str(&config)
         .map_err(|error| vec![format!("invalid JSON: {error}")])
         .and_then(|value| plugin.description().schema.check(&value).map_err(|violations| violations.messages));
@@ -280,8 +289,8 @@ fn warn_about_missing_grants(call: &mut Invocation, plugin: &Plugin, settings: &
     }
 }
 
-/// Prints a run's resource usage and denied operations to stderr.
-fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<T>) {
+/// Prints a run's resource usage, denied operations and backtrace to stderr.
+fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<Result<T, agent_wasm::Failure>>) {
     let ResourceUsage { cpu, wall, memory_bytes_peak, .. } = ran.usage;
     let (cpu, wall) = (cpu.as_secs_f64() * 1e3, wall.as_secs_f64() * 1e3);
     call.eprint_line(&format!(
@@ -290,6 +299,10 @@ fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<T>) {
     ));
     for denied in &ran.denied {
         call.eprint_line(&format!("The plugin {denied}"));
+    }
+    if let Some(failure) = ran.result.as_ref().err().filter(|failure| !failure.backtrace.is_empty()) {
+        call.eprint_line("backtrace, innermost function first:");
+        failure.backtrace.iter().for_each(|function| call.eprint_line(&format!("  {function}")));
     }
 }
 
@@ -310,6 +323,7 @@ fn plugin_settings_from_flags(call: &Invocation) -> Result<PluginSettings, Failu
         ("network", list("allow-network")),
         ("urls", list("allow-url")),
         ("directories", list("allow-directory")),
+        ("files", list("allow-file")),
         ("environment", list("allow-environment")),
         ("icmp", list("allow-icmp")),
         ("multicast", list("allow-multicast")),

@@ -18,8 +18,7 @@ pub(super) fn evaluates_config(fields: &Map<String, Value>) -> bool {
 fn has_jinja_settings(config: &Value) -> bool {
     match config {
         Value::Array(blocks) => blocks.iter().any(has_jinja_settings),
-        // In JSON text, a label could add these settings.
-        Value::String(_) => true,
+        Value::String(json) => json.contains("ansible") || json.contains("files"),
         _ => {
             config["files"].is_object()
                 || config["dialect"].as_str().is_some_and(|name| name != "lictor" && name != "jinja2")

@@ -144,7 +144,7 @@ fn a_label_must_be_a_word_where_the_jinja_renderer_evaluates_its_config() {
         ansible("{{ '${label.x}' }}"),
         ansible("{${label.x}}"),
         json!({"files": {"a": "${label.x}"}}),
-        json!(r#"{"vars": {"a": "${label.x}"}}"#),
+        json!(r#"{"dialect": "ansible", "vars": {"a": "${label.x}"}}"#),
     ] {
         assert_fails(expand_config(config), "must consist of letters");
     }

@@ -367,6 +367,9 @@ impl<'a> AssignmentDraft<'a> {
         let parsed = self.parse_definition(ItemKind::Plugin, &definition, block.line)?;
         let checked = parsed.validate(|definition| content::check_plugin(name, definition, source.is_some()));
         checked.map_err(|reason| block.to_line_error(&reason))?;
+        if let Ok(settings) = agent_local::plugin::settings::parse_plugin_settings(&definition.body) {
+            self.warnings.extend(settings.grants.warnings().map(|warning| block.to_line_error(&warning)));
+        }
         self.insert_content(ItemKind::Plugin, name, parsed, block.line)?;
         let Some((line, path)) = source else { return Ok(()) };
         let (plugin, release) = self.read_plugin_package(&path).map_err(|reason| error(line, reason))?;

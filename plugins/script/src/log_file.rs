@@ -1,0 +1,230 @@
+//! Reads the lines that were added to a log file since a [`Cursor`].
+//!
+//! A cursor recognizes its file by content, so it also finds the file after logrotate has renamed or copied it.
+
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+/// The number of bytes at the start of a file, and before a cursor, that identify the file.
+const FINGERPRINT_BYTES: u64 = 512;
+/// How far the first run looks back for the start of a line.
+const LINE_BYTES_MAX: u64 = 4096;
+/// The maximum number of rotated files that are searched for a cursor.
+const ROTATED_FILES_MAX: usize = 32;
+const COMPRESSED_SUFFIXES: [&str; 6] = [".gz", ".xz", ".zst", ".bz2", ".lz4", ".zip"];
+
+/// The end of the lines that have been read.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Cursor {
+    offset: u64,
+    fingerprint: u64,
+    /// In microseconds. Only this tells which files follow an empty one.
+    modified: u64,
+}
+
+/// The result of one read.
+pub struct NewLines {
+    /// The lines from each file, oldest file first, each with the file's byte order mark if it is in UTF-16.
+    pub parts: Vec<Vec<u8>>,
+    pub cursor: Cursor,
+    /// The bytes that are left for later reads.
+    pub backlog: u64,
+    /// Whether the file of the previous cursor is gone, along with any lines that it had gained.
+    pub has_gap: bool,
+}
+
+/// Returns the cursor at the start of a line, about `bytes` before the end.
+pub fn cursor_before_end(path: &Path, bytes: u64) -> io::Result<Cursor> {
+    let log = Log::open(path)?;
+    let end = log.size.saturating_sub(bytes);
+    let start = end.saturating_sub(LINE_BYTES_MAX) & !1;
+    log.cursor_at(start + log.length_of_whole_lines(&log.read(start, end)?) as u64)
+}
+
+/// Reads at most `bytes_max` after a cursor. An unfinished last line is left for a later read.
+pub fn read_after(path: &Path, cursor: Cursor, bytes_max: u64) -> io::Result<NewLines> {
+    let (logs, has_gap) = find_unread_logs(path, cursor)?;
+    let mut new = NewLines { parts: Vec::new(), cursor, backlog: 0, has_gap };
+    let (mut start, mut budget) = (if has_gap { 0 } else { cursor.offset }, bytes_max & !1);
+    for (position, log) in logs.iter().enumerate() {
+        let (unread, is_newest) = (log.size - start, position + 1 == logs.len());
+        if new.backlog > 0 {
+            new.backlog += unread;
+            continue;
+        }
+        let mut bytes = log.read(start, start + unread.min(budget))?;
+        let (whole, is_cut) = (log.length_of_whole_lines(&bytes), unread > budget);
+        let is_overlong_line = is_cut && whole == 0 && new.parts.is_empty();
+        if (is_cut || is_newest) && !is_overlong_line {
+            bytes.truncate(whole);
+        }
+        let length = bytes.len() as u64;
+        // An empty prefix identifies no file, so the cursor stays at the end of the previous one.
+        if length > 0 || has_gap {
+            new.cursor = log.cursor_at(start + length)?;
+        }
+        new.parts.extend((length > 0).then(|| [if start > 0 { log.byte_order_mark } else { b"" }, &bytes].concat()));
+        new.backlog = if is_cut { unread - length } else { 0 };
+        (start, budget) = (0, budget - length);
+    }
+    Ok(new)
+}
+
+/// Returns the cursor's file and all newer ones, oldest first, and whether the cursor's file is missing from them.
+fn find_unread_logs(path: &Path, cursor: Cursor) -> io::Result<(Vec<Log>, bool)> {
+    let (mut logs, mut is_found) = (vec![Log::open(path)?], false);
+    if logs[0].contains(cursor)? {
+        return Ok((logs, false));
+    }
+    for log in rotated_files(path).iter().filter_map(|path| Log::open(path).ok()) {
+        is_found = log.contains(cursor)?;
+        logs.push(log);
+        if is_found {
+            break;
+        }
+    }
+    let current = logs.remove(0);
+    logs.retain(|log| log.size > 0 && (is_found || log.modified > cursor.modified));
+    logs.reverse();
+    // Until a program has reopened its log, it still writes to the renamed file.
+    if current.size > 0 || logs.is_empty() {
+        logs.push(current);
+    }
+    Ok((logs, !is_found && cursor.offset > 0))
+}
+
+/// Returns files such as `app.log.1`, `app.log.old`, `app.log-20270101` and `app-2027-01-01.log`, newest first.
+fn rotated_files(path: &Path) -> Vec<PathBuf> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let (stem, extension) = name.split_at(name.rfind('.').unwrap_or(name.len()));
+    let is_number = |text: &str| text.starts_with(|first: char| first.is_ascii_digit());
+    let is_rotated = |other: &str| {
+        let after = |prefix: &str| other.strip_prefix(prefix)?.strip_prefix(['.', '-', '_']);
+        let date = after(stem).and_then(|rest| rest.strip_suffix(extension));
+        !COMPRESSED_SUFFIXES.iter().any(|suffix| other.ends_with(suffix))
+            && (after(&name).is_some_and(|rest| is_number(rest) || rest == "old")
+                || date.is_some_and(|date| is_number(date) && date.len() >= "20270101".len()))
+    };
+    let entries = path.parent().and_then(|directory| fs::read_dir(directory).ok()).into_iter().flatten().flatten();
+    let paths = entries.filter(|entry| is_rotated(&entry.file_name().to_string_lossy())).map(|entry| entry.path());
+    let mut paths: Vec<_> = paths.collect();
+    paths.sort_by_cached_key(|path| {
+        (std::cmp::Reverse(path.metadata().and_then(|it| it.modified()).ok()), path.clone())
+    });
+    paths.truncate(ROTATED_FILES_MAX);
+    paths
+}
+
+struct Log {
+    file: File,
+    size: u64,
+    modified: u64,
+    byte_order_mark: &'static [u8],
+    newline: &'static [u8],
+}
+
+impl Log {
+    fn open(path: &Path) -> io::Result<Log> {
+        let file = File::open(path)?;
+        let metadata = file.metadata()?;
+        let microseconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
+        let (size, modified) = (metadata.len(), microseconds(metadata.modified()?));
+        let log = Log { file, size, modified, byte_order_mark: b"", newline: b"\n" };
+        Ok(match &log.read(0, 2)?[..] {
+            b"\xff\xfe" => Log { byte_order_mark: b"\xff\xfe", newline: b"\n\0", ..log },
+            b"\xfe\xff" => Log { byte_order_mark: b"\xfe\xff", newline: b"\0\n", ..log },
+            _ => log,
+        })
+    }
+
+    fn read(&self, start: u64, end: u64) -> io::Result<Vec<u8>> {
+        let (mut file, mut bytes) = (&self.file, Vec::with_capacity((end - start) as usize));
+        file.seek(SeekFrom::Start(start))?;
+        file.take(end - start).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn length_of_whole_lines(&self, bytes: &[u8]) -> usize {
+        let last = bytes.chunks_exact(self.newline.len()).rposition(|unit| unit == self.newline);
+        last.map_or(0, |position| (position + 1) * self.newline.len())
+    }
+
+    fn cursor_at(&self, offset: u64) -> io::Result<Cursor> {
+        let (length, mut hasher) = (offset.min(FINGERPRINT_BYTES), DefaultHasher::new());
+        (self.read(0, length)?, self.read(offset - length, offset)?).hash(&mut hasher);
+        Ok(Cursor { offset, fingerprint: hasher.finish(), modified: self.modified })
+    }
+
+    fn contains(&self, cursor: Cursor) -> io::Result<bool> {
+        Ok((1..=self.size).contains(&cursor.offset) && self.cursor_at(cursor.offset)?.fingerprint == cursor.fingerprint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    struct Reader(PathBuf, Cursor);
+
+    impl Reader {
+        fn new(test: &str, content: &str) -> Reader {
+            let directory = std::env::temp_dir().join(format!("lictor-log-{test}-{}", std::process::id()));
+            fs::create_dir(&directory).expect("a new directory");
+            let path = directory.join("app.log");
+            fs::write(&path, content).expect("a new file");
+            let cursor = cursor_before_end(&path, 0).expect("a readable file");
+            Reader(path, cursor)
+        }
+
+        fn append(&self, extension: &str, text: &str) {
+            let file = File::options().create(true).append(true).open(self.0.with_extension(extension));
+            file.and_then(|mut file| file.write_all(text.as_bytes())).expect("a writable file");
+        }
+
+        fn read(&mut self, bytes_max: u64) -> (String, u64, bool) {
+            let new = read_after(&self.0, self.1, bytes_max).expect("a readable file");
+            self.1 = new.cursor;
+            (String::from_utf8_lossy(&new.parts.concat()).into(), new.backlog, new.has_gap)
+        }
+    }
+
+    impl Drop for Reader {
+        fn drop(&mut self) {
+            let _ = self.0.parent().map(fs::remove_dir_all);
+        }
+    }
+
+    #[test]
+    fn each_line_is_read_once_across_a_rename_and_a_copy() {
+        let mut log = Reader::new("rotation", "old\nhal");
+        assert_eq!(log.read(100).0, "");
+        log.append("log", "f\n");
+        fs::rename(&log.0, log.0.with_extension("log.1")).unwrap();
+        log.append("log", "");
+        assert_eq!(log.read(100).0, "half\n");
+        log.append("log.1", "late\n");
+        log.append("log", "a longer new line\n");
+        assert_eq!(log.read(100), ("late\na longer new line\n".into(), 0, false));
+        log.append("log", "copied\n");
+        fs::copy(&log.0, log.0.with_extension("log.1")).unwrap();
+        fs::write(&log.0, "last\n").unwrap();
+        assert_eq!([log.read(100).0, log.read(100).0], ["copied\nlast\n", ""]);
+    }
+
+    #[test]
+    fn a_backlog_and_a_gap_are_reported() {
+        let mut log = Reader::new("backlog", "");
+        log.append("log", "one\ntwo\noverlong\n");
+        assert_eq!(log.read(6), ("one\n".into(), 13, false));
+        assert_eq!([log.read(6).0, log.read(6).0, log.read(6).0], ["two\n", "overlo", "ng\n"]);
+        fs::write(&log.0, "").unwrap();
+        assert_eq!([log.read(6).2, log.read(6).2], [true, false]);
+    }
+}

@@ -1,0 +1,12 @@
+//! Saves what a check has found so far. A plugin that uses this module needs lictor 0.10 or later.
+
+use crate::Status;
+use crate::bindings::capabilities::lictor::plugin::progress;
+
+/// Saves a line. If the run later crashes or exceeds a limit, the check's output has these lines, problems first.
+/// Does nothing in a native unit test.
+pub fn found(status: Status, line: &str) {
+    if cfg!(target_family = "wasm") {
+        progress::found(line, status != Status::Passing);
+    }
+}
