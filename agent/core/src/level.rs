@@ -17,7 +17,7 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// The highest level that this version supports.
-pub const HIGHEST_SUPPORTED_LEVEL: Level = SAFE_ROLLOUTS_LEVEL;
+pub const HIGHEST_SUPPORTED_LEVEL: Level = LARGE_PLUGINS_LEVEL;
 
 /// The level that adds invitations. From this level on, agents that have TLS configured also use it between each other.
 pub const TLS_LEVEL: Level = 1;
@@ -54,6 +54,10 @@ pub const GATEWAYS_LEVEL: Level = 9;
 /// `session`. Older servers would ignore or misread these additions. Client agents do not need them.
 pub const SAFE_ROLLOUTS_LEVEL: Level = 10;
 
+/// The level that raises the limits of the plugin store, for variants that together exceed 16 MiB. Client agents need it
+/// to download them.
+pub const LARGE_PLUGINS_LEVEL: Level = 11;
+
 /// The gossip tag that holds an agent's level. Consul has no such tag.
 pub const LEVEL_TAG: &str = "level";
 
@@ -72,7 +76,8 @@ pub fn first_release_with_level(level: Level) -> &'static str {
         SNAPSHOTS_LEVEL => "0.4",
         MESH_LEVEL => "0.6",
         RAFT_RECOVERY_LEVEL..=GATEWAYS_LEVEL => "0.7",
-        _ => "0.8",
+        SAFE_ROLLOUTS_LEVEL => "0.8",
+        _ => "0.10",
     }
 }
 

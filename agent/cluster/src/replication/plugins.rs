@@ -10,7 +10,7 @@ use agent_core::digest::Digest;
 use agent_core::plugin::release;
 use agent_core::plugin::signature::{self, Signature};
 use agent_core::replication::keys::KeyReplicationRule;
-use agent_core::state::plugin::{CHUNK_BYTES, FILE_BYTES_MAX, check_name};
+use agent_core::state::plugin::{CHUNK_BYTES, RELEASE_FILE_BYTES_MAX, check_name};
 use agent_core::state::tables::{Collection, Document, DocumentOp, PluginVersion};
 use agent_core::state::{Command, Refusal, Reply};
 use hyper::StatusCode;
@@ -111,7 +111,7 @@ async fn replicate_plugin_version(
         return Ok(());
     }
     let have = deps.store.read(|state| state.plugin_files.get(&digest).map_or(0, |file| file.uploaded_bytes()));
-    for offset in (have..size.min(FILE_BYTES_MAX)).step_by(CHUNK_BYTES as usize) {
+    for offset in (have..size.min(RELEASE_FILE_BYTES_MAX)).step_by(CHUNK_BYTES as usize) {
         let call = Call::get(format!("/v1/plugin/chunk/{digest}")).with("offset", offset.to_string());
         let response = get_from_source(deps, &rule.datacenter, &call).await.map_err(PluginReplicationError::Failed)?;
         if response.status != StatusCode::OK {

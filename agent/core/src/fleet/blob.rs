@@ -15,7 +15,7 @@ use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 pub const CHUNK_BYTES: usize = 64 << 10;
 
 /// The maximum size of a blob.
-pub const BLOB_BYTES_MAX: u64 = crate::state::plugin::FILE_BYTES_MAX;
+pub const BLOB_BYTES_MAX: u64 = crate::state::plugin::RELEASE_FILE_BYTES_MAX;
 
 /// Identifies a blob. The digest is a string in JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -4,7 +4,7 @@
 //! The component is stored under the plugin's name, as in lictor 0.6. The variants go into a separate release file,
 //! which is stored as if it were another plugin. [`storage_name_for_releases`] gives the name of that plugin, such as
 //! `ping--release`. The version string of the release file is the digest of the component that it belongs to. To a
-//! server, a release file thus looks like any other plugin. Servers of any lictor version can store and prune it, and
+//! server, a release file thus looks like any other plugin. Servers store and prune it in the same way, and
 //! releases need no Raft command of their own.
 //!
 //! ```text
@@ -24,7 +24,9 @@ use serde::{Deserialize, Serialize};
 
 use super::signature::{self, PublicKey, Signature, SignatureError, SigningKey};
 use crate::digest::Digest;
-use crate::state::plugin::{FILE_BYTES_MAX, NAME_BYTES_MAX, SUMMARY_BYTES_MAX, VERSION_BYTES_MAX};
+use crate::state::plugin::{
+    FILE_BYTES_MAX, NAME_BYTES_MAX, RELEASE_FILE_BYTES_MAX, SUMMARY_BYTES_MAX, VERSION_BYTES_MAX,
+};
 
 /// The first bytes of a plugin's release file. They never change, because older agents must be able to read the files
 /// that newer versions of lictor write.
@@ -193,7 +195,7 @@ pub enum ReleaseError {
     /// The variants together exceed the size limit.
     #[error(
         "the compressed variants have {code_bytes} bytes, but a release is limited to {} MiB: select fewer \
-         variants with -target", FILE_BYTES_MAX >> 20
+         variants with -target", RELEASE_FILE_BYTES_MAX >> 20
     )]
     TooLarge { code_bytes: usize },
     /// The manifest cannot be encoded.
@@ -346,7 +348,7 @@ impl Release {
     /// The release exceeds a limit.
     pub fn encode(&self) -> Result<Vec<u8>, ReleaseError> {
         let code_bytes: usize = self.code.iter().map(Vec::len).sum();
-        if code_bytes as u64 + MANIFEST_BYTES_MAX > FILE_BYTES_MAX {
+        if code_bytes as u64 + MANIFEST_BYTES_MAX > RELEASE_FILE_BYTES_MAX {
             return Err(ReleaseError::TooLarge { code_bytes });
         }
         self.manifest.check_limits()?;

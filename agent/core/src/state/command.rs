@@ -12,6 +12,7 @@ use super::bundle::BundleOp;
 pub use super::catalog::Register;
 pub use super::document::DocumentOp;
 pub use super::kv::{KvOp, KvWrite};
+use super::plugin::{FILE_BYTES_MAX, RELEASE_FILE_BYTES_MAX};
 use super::restore::RestoreRulesVersion;
 use super::tables::{
     AutopilotConfig, Check, CheckId, Index, NodeName, PluginVersion, RestoreChunk, ServiceId, Session, SessionId,
@@ -21,7 +22,9 @@ pub use super::txn::{CatalogVerb, TxnFailure, TxnOp, TxnResult};
 use super::{txn, write::WriteContext};
 use crate::digest::Digest;
 use crate::history::CheckTransition;
-use crate::level::{Level, RAFT_RECOVERY_LEVEL, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL, SNAPSHOTS_LEVEL, TLS_LEVEL};
+use crate::level::{
+    LARGE_PLUGINS_LEVEL, Level, RAFT_RECOVERY_LEVEL, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL, SNAPSHOTS_LEVEL, TLS_LEVEL,
+};
 use crate::watch::Topic;
 
 /// The version byte in front of every stored command.
@@ -120,7 +123,11 @@ impl Command {
     pub fn required_feature_level(&self) -> Level {
         let is_session_check = |check: &Check| check.required_session_name().is_some();
         let has_session_check = |op: &TxnOp| matches!(op, TxnOp::Check { check, .. } if is_session_check(check));
+        let is_large = |size: &u64| (FILE_BYTES_MAX + 1..=RELEASE_FILE_BYTES_MAX).contains(size);
+        let has_large_file = |op: &BundleOp| matches!(op, BundleOp::PutPlugin(_, version) if is_large(&version.size));
         match self {
+            Command::PluginChunk { size, .. } if is_large(size) => LARGE_PLUGINS_LEVEL,
+            Command::ApplyBundle(ops) if ops.iter().any(has_large_file) => LARGE_PLUGINS_LEVEL,
             Command::Register(register) if register.checks.iter().any(is_session_check) => SAFE_ROLLOUTS_LEVEL,
             Command::Txn(ops) if ops.iter().any(has_session_check) => SAFE_ROLLOUTS_LEVEL,
             Command::Register(_)

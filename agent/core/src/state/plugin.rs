@@ -30,11 +30,18 @@ use crate::watch::Topic;
 /// The size of every chunk of a file except the last chunk, in bytes.
 pub const CHUNK_BYTES: u64 = 256 << 10;
 
-/// The maximum file size, in bytes.
+/// The maximum size of a component, and of each of its variants, in bytes.
 pub const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The maximum total size of all files, in bytes. An incomplete upload counts at its final size.
 pub const STORE_BYTES_MAX: u64 = 64 << 20;
+
+/// The maximum size of a release file, in bytes. Above [`FILE_BYTES_MAX`], it needs a
+/// [feature level](crate::level::LARGE_PLUGINS_LEVEL).
+pub const RELEASE_FILE_BYTES_MAX: u64 = 3 * FILE_BYTES_MAX;
+
+/// Replaces [`STORE_BYTES_MAX`] at that level, so that an update of the largest plugin fits beside the current version.
+const LARGE_STORE_BYTES_MAX: u64 = 2 * (FILE_BYTES_MAX + RELEASE_FILE_BYTES_MAX);
 
 /// The maximum number of plugin uploads in progress. A file counts as an upload until it is published, even if it is
 /// complete.
@@ -311,7 +318,7 @@ pub(super) fn check_plugin_invariants(state: &State) -> Result<(), InvariantViol
     let named: BTreeSet<_> = state.plugins.values().flat_map(|plugin| &plugin.versions).map(|one| one.digest).collect();
     ensure(state.plugin_files.len() - named.len() <= UPLOADS_MAX, || "too many incomplete plugin uploads".to_string())?;
     let bytes: u64 = state.plugin_files.values().map(|file| file.size).sum();
-    ensure(bytes <= STORE_BYTES_MAX, || format!("the plugin store exceeds its size limit: {bytes} bytes"))?;
+    ensure(bytes <= LARGE_STORE_BYTES_MAX, || format!("the plugin store exceeds its size limit: {bytes} bytes"))?;
     let PluginIndexes { changed, extinction } = state.plugin_indexes;
     let plugins = state.plugins.values().map(|plugin| (plugin.create_index, plugin.modify_index));
     check_create_and_modify_indexes("plugins", plugins, changed)?;

@@ -67,7 +67,7 @@ use disks::Disks;
 pub use error::AgentError;
 pub use fleet::limits_from_summary;
 pub use settings::Settings;
-pub use validate::validate_startup;
+pub use validate::{ValidationError, validate_startup};
 
 use background_tasks::{AbortOnDropTask, BackgroundTasks};
 use templates::Templates;

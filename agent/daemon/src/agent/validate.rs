@@ -9,21 +9,54 @@ use agent_tls::{AgentTls, AgentTlsSettings, ConfigError};
 
 use super::{AgentError, Settings, fleet};
 use crate::config::{self, LoadedConfig};
+use crate::plugin_updates::validate::stranded_plugins;
+use crate::release::handover::Handover;
 
 /// A stand-in for the node ID. Validation does not depend on the real ID, and loading it could create a file.
 const PLACEHOLDER_NODE_ID: &str = "00000000-0000-4000-8000-000000000000";
 
-/// Validates the agent's files and flags. Returns the error with which the agent would refuse to start.
-pub fn validate_startup(given: &ParsedFlags) -> Result<(), String> {
+/// Why this binary must not become the node's agent.
+#[derive(Debug, thiserror::Error)]
+pub enum ValidationError {
+    /// The agent would refuse to start.
+    #[error("{0}")]
+    Config(String),
+    /// An update would break these plugins. The hub sees this message.
+    #[error(
+        "its engine {} cannot load precompiled plugins that are in use: {}. Precompile them with the new version",
+        agent_wasm::PLATFORM.engine, .0.join(", ")
+    )]
+    Plugins(Vec<String>),
+}
+
+impl ValidationError {
+    /// The exit code for [`ValidationError::Plugins`]. The running agent reads it, so it must never change.
+    pub const PLUGINS_EXIT_CODE: u8 = 69;
+
+    /// The exit code of `agent -validate`.
+    pub fn exit_code(&self) -> u8 {
+        if matches!(self, ValidationError::Plugins(_)) { ValidationError::PLUGINS_EXIT_CODE } else { 1 }
+    }
+}
+
+impl From<String> for ValidationError {
+    fn from(message: String) -> ValidationError {
+        ValidationError::Config(message)
+    }
+}
+
+/// Validates the agent's files and flags. For an update from the hub, also checks the plugins in use.
+pub fn validate_startup(given: &ParsedFlags) -> Result<(), ValidationError> {
     let LoadedConfig { config, definitions, .. } =
         config::load_for_validation(given).map_err(|error| error.message_with_hints())?;
     let mut settings = Settings::from_config(&config, PLACEHOLDER_NODE_ID.to_owned(), definitions, 0);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| format!("could not validate the configuration: {error}"))?.block_on(async {
-        fleet::add_plugins_for_validation(&mut settings).await;
-        validate_agent_tls(config.agent_tls.clone()).await.map_err(|error| error.to_string())
-    })?;
-    validate_definitions(settings)
+    let runtime = runtime.map_err(|error| format!("could not validate the configuration: {error}"))?;
+    let plugins = runtime.block_on(fleet::add_plugins_for_validation(&mut settings));
+    runtime.block_on(validate_agent_tls(config.agent_tls.clone())).map_err(|error| error.to_string())?;
+    validate_definitions(settings)?;
+    let stranded = Handover::current().map(|_| stranded_plugins(&config, &plugins)).unwrap_or_default();
+    if stranded.is_empty() { Ok(()) } else { Err(ValidationError::Plugins(stranded)) }
 }
 
 /// Checks that the certificate files can be loaded. Skips the check if no `verify_*` setting is enabled, because the

@@ -14,9 +14,9 @@ use agent_core::plugin::release::Platform;
 use agent_core::plugin::saved_state::{FileProvenance, SavedVersion, TrustSettings};
 use agent_endpoints::plugin::fetch::PublishedPlugin;
 use agent_endpoints::plugin::files::PluginDiskCache;
-use agent_local::plugin::CheckRunParameters;
 use agent_local::plugin::settings::PluginOrigin;
 use agent_local::plugin::trust::signature_error_message;
+use agent_local::plugin::{CheckRunParameters, PluginDeclarations};
 
 use super::bundled;
 use super::offered_version::{NO_COMPILER_MESSAGE, OfferedVersion};
@@ -26,13 +26,16 @@ use crate::config::Config;
 
 /// One warning for each plugin that this binary could not start from local files.
 pub fn unloadable_plugin_warnings(config: &Config) -> Vec<String> {
-    let platform = super::platform(config.plugins.compile);
-    let trust = TrustSettings { keys: &config.plugins.trusted, has_path: false };
-    let host =
-        PluginValidator { data_dir: config.data_dir.as_deref(), bundled: &config.plugins.directory, platform, trust };
+    let host = PluginValidator::new(config);
     let warning =
         |name: &str, origin| host.check_loadable(name, origin).err().map(|error| format!("plugin {name:?}: {error}"));
     config.plugins.declared.iter().filter_map(|(name, settings)| warning(name, &settings.origin)).collect()
+}
+
+/// The names of the plugins that the agent runs from precompiled code, and that this binary could not start.
+pub fn stranded_plugins(config: &Config, plugins: &PluginDeclarations) -> Vec<String> {
+    let host = PluginValidator::new(config);
+    plugins.iter().filter(|(name, plugin)| host.strands(name, &plugin.origin)).map(|(name, _)| name.clone()).collect()
 }
 
 /// One warning for each check whose plugin has no `plugin` block. An agent refuses to start with such a check.
@@ -55,6 +58,33 @@ struct PluginValidator<'a> {
 }
 
 impl PluginValidator<'_> {
+    fn new(config: &Config) -> PluginValidator<'_> {
+        let platform = super::platform(config.plugins.compile);
+        let trust = TrustSettings { keys: &config.plugins.trusted, has_path: false };
+        PluginValidator { data_dir: config.data_dir.as_deref(), bundled: &config.plugins.directory, platform, trust }
+    }
+
+    /// Whether neither the saved copy of a plugin's active version nor its source suits this engine.
+    fn strands(&self, name: &str, origin: &PluginOrigin) -> bool {
+        let Some(directory) = self.data_dir.map(Directory::new) else { return false };
+        let state = directory.read_state_without_repair(name).ok().flatten().filter(|state| !state.is_removed);
+        let Some(active) = state.and_then(|state| state.active) else { return false };
+        let has_usable_copy = active.artifacts.iter().any(|artifact| match &artifact.provenance {
+            FileProvenance::Variant(variant) => variant.runs_on(&self.platform),
+            _ if !artifact.is_precompiled => true,
+            _ => {
+                let trust = TrustSettings { has_path: matches!(origin, PluginOrigin::File(_)), ..self.trust };
+                let read = || directory.read_verified_file(name, &artifact.digest);
+                // A key that the release revokes is no reason to refuse it.
+                !matches!(artifact.check_trust(&active.digest, trust), Ok(true))
+                    || read().is_ok_and(|file| self.check_file(true, &file).is_ok())
+            }
+        });
+        let has_local_source =
+            matches!(origin, PluginOrigin::File(_) | PluginOrigin::Bundled) || !active.is_from_servers();
+        !has_usable_copy && (!has_local_source || self.check_loadable(name, origin).is_err())
+    }
+
     fn check_loadable(&self, name: &str, origin: &PluginOrigin) -> io::Result<()> {
         let find_bundled = || bundled::find(self.bundled, name, &self.platform);
         match origin {

@@ -28,6 +28,7 @@ use super::handover::{Handover, describe_exit, describe_spawn_error};
 use super::installation::DiskReleaseInstaller;
 use super::integrity::has_content;
 use super::source::PackageSource;
+use crate::agent::ValidationError;
 use crate::release_package::unpack;
 
 /// The disk space that an update must leave free for the agent's own data.
@@ -178,6 +179,10 @@ impl DiskReleaseInstaller {
         let status = status.map_err(to_stage_error)?;
         if status.success() {
             return Ok(());
+        }
+        // This is retried, because the plugins' new variants may be on their way.
+        if status.code() == Some(ValidationError::PLUGINS_EXIT_CODE.into()) {
+            return Err(StagingError::Shortage(String::from_utf8_lossy(&output).trim().replace(char::is_control, " ")));
         }
         // The output can quote the node's own configuration, so write it only to the node's log and omit it from the
         // error.

@@ -208,6 +208,9 @@ pub fn check_plugin_file(
                 plugin sign -release` again"
                 .to_owned());
         }
+        None if content.len() as u64 > agent_core::state::plugin::FILE_BYTES_MAX => {
+            return Err("the file is larger than 16 MiB: compress it with gzip, and use the .wasm.gz file".to_owned());
+        }
         None if !is_component && !Host::is_compiled(content) => {
             return Err("the file is not a WebAssembly component or a precompiled plugin".to_owned());
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use agent_api::{BlockingQuery, Call, Client, Error, Request};
 use agent_core::digest::Digest;
 use agent_core::plugin::signature::{self, PublicKey, SignatureError};
-use agent_core::state::plugin::{CHUNK_BYTES, FILE_BYTES_MAX};
+use agent_core::state::plugin::{CHUNK_BYTES, RELEASE_FILE_BYTES_MAX};
 use agent_core::state::tables::PluginVersion;
 use agent_local::plugin::trust::signature_error_message;
 use agent_runtime::env::Env;
@@ -221,8 +221,10 @@ pub fn plugin_record_request(client: &Client, name: &str) -> Request<Option<Publ
 /// # Errors
 /// The servers are unreachable, or do not have the file or the range.
 pub async fn download(client: &Client, file: Digest, range: Range<u64>) -> Result<Bytes, FetchError> {
-    if range.end > FILE_BYTES_MAX {
-        return Err(unavailable_error(&format!("the plugin file {file} exceeds the limit of {FILE_BYTES_MAX} bytes")));
+    if range.end > RELEASE_FILE_BYTES_MAX {
+        return Err(unavailable_error(&format!(
+            "the plugin file {file} exceeds the limit of {RELEASE_FILE_BYTES_MAX} bytes"
+        )));
     }
     let (mut bytes, mut position) = (Vec::new(), range.start);
     while position < range.end {

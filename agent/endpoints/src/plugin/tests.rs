@@ -111,7 +111,7 @@ async fn invalid_upload_and_publish_requests_are_rejected_with_the_reason() {
             409,
             "the plugin upload is not complete: resume the upload at byte offset 0",
         ),
-        (put("?offset=0&size=16777217"), b"x", 400, "the file has 16777217 bytes; the limit for a plugin is 16777216"),
+        (put("?offset=0&size=50331649"), b"x", 400, "the file has 50331649 bytes; the limit for a plugin is 16777216"),
         (put("?offset=0&size=262145"), &long, 413, "the chunk has 262145 bytes, but the limit is 262144"),
         (put("?offset=0&size=5"), b"bogus", 400, "the uploaded file has digest sha256:"),
         ("PUT /v1/plugin/name/Redis".to_owned(), b"{}", 400, "\"Redis\" is not a plugin name: use 1 to 64 characters"),

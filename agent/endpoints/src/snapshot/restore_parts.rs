@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use agent_cluster::leader::levels::OutdatedAgents;
 use agent_core::level::{
-    FLEET_LEVEL, GATEWAYS_LEVEL, MESH_LEVEL, RAFT_RECOVERY_LEVEL, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL,
+    FLEET_LEVEL, GATEWAYS_LEVEL, LARGE_PLUGINS_LEVEL, MESH_LEVEL, RAFT_RECOVERY_LEVEL, ROLLOUTS_LEVEL,
+    SAFE_ROLLOUTS_LEVEL,
 };
 use agent_core::migration::command_to_finish_import;
 use agent_core::state::restore::{
@@ -167,6 +168,7 @@ pub(super) async fn propose_restore_part(
 /// it lists the agents that are too old for that level.
 async fn raise_feature_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
+        api.levels.try_reach_level(LARGE_PLUGINS_LEVEL).await.err()?;
         api.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL).await.err()?;
         api.levels.try_reach_level(GATEWAYS_LEVEL).await.err()?;
         api.levels.try_reach_level(ROLLOUTS_LEVEL).await.err()?;

@@ -99,7 +99,7 @@ pub enum StagingError {
     /// The download was interrupted. The next attempt resumes it.
     #[error("could not be downloaded: {0}")]
     Interrupted(String),
-    /// The node lacks disk space, or cannot write its files.
+    /// The node lacks disk space or precompiled plugins, or cannot write its files.
     #[error("could not be installed: {0}")]
     Shortage(String),
     /// The files do not work on this node. The text is the reason, such as "could not be unpacked: ...". Messages put

@@ -322,7 +322,7 @@ fn file() -> ReleaseFile {
 }
 
 fn sample_build() -> PlatformBuild {
-    PlatformBuild { binary: file(), plugins: [].into() }
+    PlatformBuild { engine: None, binary: file(), plugins: [].into() }
 }
 
 /// A release with an agent binary and a configuration fragment. Its name and its version contain the sequence number.

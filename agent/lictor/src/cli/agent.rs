@@ -52,7 +52,8 @@ pub const COMMANDS: &[Command] = &[
 /// Runs until the agent leaves or is stopped. The agent prints its own log.
 fn run(invocation: &mut Invocation) -> Result<(), Failure> {
     if invocation.flags.bool("validate") {
-        return agent::validate_startup(&invocation.flags).map_err(Failure::new);
+        return agent::validate_startup(&invocation.flags)
+            .map_err(|error| Failure { code: error.exit_code(), ..Failure::new(error) });
     }
     match agent::command::run(&invocation.flags, invocation.program) {
         0 => Ok(()),

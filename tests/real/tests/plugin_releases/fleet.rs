@@ -3,10 +3,7 @@
 
 use std::env::consts::ARCH;
 
-use agent_core::plugin::release::{EngineVersion, Release};
-use agent_core::plugin::signature::SigningKey;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use agent_core::plugin::release::EngineVersion;
 
 use super::*;
 
@@ -177,14 +174,7 @@ fn a_signed_precompiled_plugin_runs_on_a_server_and_an_edge_agent_after_a_push()
 fn write_release_for_other_wasmtime(site: &Site, file: &str, offset: i32) -> EngineVersion {
     let path = format!("{file}.release");
     site.run(&["plugin", "sign", file, "-key", &site.key, "-release", "-target", ARCH]);
-    let ours = Release::decode(&std::fs::read(&path).expect("the release file")).expect("a release").manifest().clone();
-    let pem = std::fs::read_to_string(&site.key).expect("the key file");
-    let der = STANDARD.decode(pem.lines().nth(1).expect("one line of base64")).expect("base64");
-    let key = SigningKey::from_pkcs8(&der).expect("a key");
-    let engine = EngineVersion { wasmtime: ours.variants[0].engine.wasmtime.strict_add_signed(offset), revision: 1 };
-    let mut release = Release::new(ours.component, &ours.name, &ours.version, &ours.summary);
-    release.add_variant(engine, ARCH, b"code for another engine".to_vec(), &key);
-    std::fs::write(&path, release.encode().expect("a small release")).expect("the directory is writable");
+    let engine = variants::replace_variants(file, &site.key, offset, b"code for another engine");
     site.run(&["plugin", "sign", &path, "-key", &site.key]);
     engine
 }

@@ -7,10 +7,12 @@
 //! binary under that script.
 
 mod bundled;
+mod commands;
 mod faults;
 mod fleet;
 mod nodes;
 mod restarts;
+pub mod variants;
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};

@@ -127,3 +127,45 @@ fn nodes_download_a_release_ahead_of_the_window_without_stale_or_duplicate_files
         assert_eq!(node.count_output_lines_with("downloading release second"), 1);
     }
 }
+
+#[test]
+fn a_node_refuses_a_release_until_it_can_load_the_plugins_in_use() {
+    let (hub, mut node) = start_hub_and_site();
+    let (original, file) = (real::plugins::precompiled_component_path("ping"), hub.root.path().join("own.cwasm"));
+    fs::copy(&original, &file).unwrap();
+    node.arguments.push(format!(r#"-hcl=plugin "own" {{ path = {file:?} }}"#));
+    let mut node = node.restart();
+    let saved = node.releases_dir().with_file_name("plugins").join("active/own");
+    let is_code = |path: &PathBuf| fs::read(path).ok() == fs::read(&original).ok();
+    poll_until(WAIT_TIMEOUT, "the plugin", || (node.count_output_lines_with("activated a plugin") > 0).then_some(()));
+    let copy =
+        poll_until(WAIT_TIMEOUT, "its copy", || fs::read_dir(&saved).ok()?.flatten().map(|it| it.path()).find(is_code));
+    // To the new binary, missing code is the same as code for another engine.
+    [&copy, &file].iter().for_each(|path| fs::remove_file(path).unwrap());
+
+    hub.publish("next", hub.publisher.release().script(&lictor_wrapper_script()));
+    assert_eq!(hub.apply("next", &["-detach"]).0, Some(0));
+    hub.wait_for_problem("shop", "cannot load precompiled plugins that are in use: own");
+    assert_eq!(node.count_output_lines_with("restarting the agent"), 0);
+
+    fs::copy(&original, &file).unwrap();
+    node.wait_for_release("next");
+}
+
+#[test]
+fn a_plan_warns_about_a_plugin_without_a_variant_for_the_engine_of_its_release() {
+    let (hub, _node) = start_hub_and_site();
+    let (fleet, key) = (hub.root.path().join("fleet"), hub.root.path().join("key").display().to_string());
+    let file = real::guests::write_file(&fleet, "own.wasm", &real::guests::guest_component("trivial"));
+    hub.publish("next", hub.publisher.release().script(&lictor_wrapper_script()));
+    fs::write(fleet.join("a.hcl"), r#"assignment "all" { release = "next" plugin "own" { source = "own.wasm" } }"#)
+        .unwrap();
+    let warns =
+        || hub.agent.run_cli(&["fleet", "plan", fleet.to_str().unwrap()]).1.contains("is not precompiled for engine");
+    hub.agent.run_cli_ok(&["plugin", "keygen", "-out", &key]);
+    hub.agent.run_cli_ok(&["plugin", "sign", &file, "-key", &key, "-release", "-target=portable"]);
+    assert!(!warns());
+    crate::plugin_releases::variants::replace_variants(&file, &key, -1, b"old code");
+    hub.agent.run_cli_ok(&["plugin", "sign", &format!("{file}.release"), "-key", &key]);
+    assert!(warns());
+}

@@ -155,7 +155,8 @@ impl Hub {
     fn manifest(&self, parts: &[ReleasePart]) -> Manifest {
         let version = self.next_package_version() + 5;
         let file = ReleaseFile { content: BlobRef::of(b"content"), packages: Vec::new() };
-        let build = (PLATFORM.to_owned(), PlatformBuild { binary: file.clone(), plugins: BTreeMap::new() });
+        let build =
+            (PLATFORM.to_owned(), PlatformBuild { engine: None, binary: file.clone(), plugins: BTreeMap::new() });
         Manifest {
             name: format!("release-{version}"),
             sequence: version.into(),

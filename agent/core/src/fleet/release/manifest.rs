@@ -54,6 +54,9 @@ pub struct PlatformBuild {
     /// The bundled plugins by file name, such as `script.aarch64.cwasm`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub plugins: BTreeMap<String, ReleaseFile>,
+    /// The binary's WebAssembly engine, if `release create` could find it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub engine: Option<crate::plugin::release::EngineVersion>,
 }
 
 /// A file that a node installs.

@@ -252,8 +252,11 @@ mod tests {
             name: "r1".into(),
             sequence: 1,
             version: "0.8.1".into(),
-            builds: [("x86_64-full".to_owned(), PlatformBuild { binary: file(b"binary"), plugins: BTreeMap::new() })]
-                .into(),
+            builds: [(
+                "x86_64-full".to_owned(),
+                PlatformBuild { engine: None, binary: file(b"binary"), plugins: BTreeMap::new() },
+            )]
+            .into(),
             config: Some(file(b"secret")),
             ..Manifest::default()
         };

@@ -63,7 +63,12 @@ fn the_largest_valid_manifest_is_within_the_manifest_size_limit() {
         release.add_variant(engine, &format!("{number:032}"), vec![0; 20_000], &signing_key_from_seed(1));
     }
     assert_eq!(Release::decode(&release.encode().unwrap()), Ok(release.clone()));
-    release.add_variant(engine_version(1), "large", vec![0; FILE_BYTES_MAX as usize], &signing_key_from_seed(1));
+    release.add_variant(
+        engine_version(1),
+        "large",
+        vec![0; RELEASE_FILE_BYTES_MAX as usize],
+        &signing_key_from_seed(1),
+    );
     assert!(release.encode().unwrap_err().to_string().contains("select fewer variants with -target"));
 }
 

@@ -3,8 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{CHUNK_BYTES, FILE_BYTES_MAX, Plugin, PluginIndexes, PluginVersion, STORE_BYTES_MAX, UPLOADS_MAX};
+use super::{
+    CHUNK_BYTES, FILE_BYTES_MAX, LARGE_STORE_BYTES_MAX, Plugin, PluginIndexes, PluginVersion, RELEASE_FILE_BYTES_MAX,
+    STORE_BYTES_MAX, UPLOADS_MAX,
+};
 use crate::digest::Digest;
+use crate::level::LARGE_PLUGINS_LEVEL;
 use crate::state::command::Refusal;
 use crate::state::tables::{Chunk, Index, Record, RecordError, State, StateRestorer};
 use crate::state::write::WriteContext;
@@ -92,7 +96,7 @@ impl WriteContext<'_> {
         offset: u64,
         bytes: &Arc<[u8]>,
     ) -> Result<(), Refusal> {
-        check_size(size)?;
+        check_size(size, if self.has_large_store() { RELEASE_FILE_BYTES_MAX } else { FILE_BYTES_MAX })?;
         let there = self.state.plugin_files.get(digest).filter(|file| file.size == size || file.is_complete());
         let have = there.map_or(0, |file| file.uploaded_bytes());
         if offset < have {
@@ -137,9 +141,10 @@ impl WriteContext<'_> {
         self.state.plugin_files.remove(digest);
         let kept = self.state.pinned_plugin_files();
         let kept_bytes = self.state.total_plugin_file_bytes(|digest| kept.contains(digest));
-        if kept_bytes + size > STORE_BYTES_MAX {
+        let capacity = self.plugin_store_capacity();
+        if kept_bytes + size > capacity {
             return Err(Refusal::Other(format!(
-                "the plugin store is full ({kept_bytes} of {STORE_BYTES_MAX} bytes in use) and has no space for \
+                "the plugin store is full ({kept_bytes} of {capacity} bytes in use) and has no space for \
                  this {size}-byte file: remove a plugin first"
             )));
         }
@@ -171,7 +176,15 @@ impl WriteContext<'_> {
     }
 
     fn plugin_store_lacks_space(&self, size: u64) -> bool {
-        self.state.total_plugin_file_bytes(|_| true) + size > STORE_BYTES_MAX
+        self.state.total_plugin_file_bytes(|_| true) + size > self.plugin_store_capacity()
+    }
+
+    fn plugin_store_capacity(&self) -> u64 {
+        if self.has_large_store() { LARGE_STORE_BYTES_MAX } else { STORE_BYTES_MAX }
+    }
+
+    fn has_large_store(&self) -> bool {
+        self.state.level() >= LARGE_PLUGINS_LEVEL
     }
 
     /// Removes a file and all references to the file. The file must not be any plugin's newest version.
@@ -197,10 +210,10 @@ impl WriteContext<'_> {
     }
 }
 
-fn check_size(size: u64) -> Result<(), Refusal> {
+fn check_size(size: u64, bytes_max: u64) -> Result<(), Refusal> {
     match size {
         0 => Err(Refusal::Other("the plugin file is empty".to_string())),
-        1..=FILE_BYTES_MAX => Ok(()),
-        _ => Err(Refusal::Other(format!("the file has {size} bytes; the limit for a plugin is {FILE_BYTES_MAX}"))),
+        _ if size <= bytes_max => Ok(()),
+        _ => Err(Refusal::Other(format!("the file has {size} bytes; the limit for a plugin is {bytes_max}"))),
     }
 }

@@ -125,11 +125,12 @@ fn node_config(settings: &Settings, plugins: PluginDeclarations) -> NodeConfig {
 /// policy that limits what definitions may do.
 ///
 /// Unlike [`StoredHubDefinitions::load`], this function writes nothing to disk.
-pub(super) async fn add_plugins_for_validation(settings: &mut Settings) {
+pub(super) async fn add_plugins_for_validation(settings: &mut Settings) -> PluginDeclarations {
     let config = node_config(settings, settings.config.plugins.declared.clone());
     let plan = NodePlan::build_without_tokens(&config, &source::load(settings.config.data_dir.as_deref()).await);
     settings.local.plugins = plan.plugins.keys().map(|name| (name.clone(), None)).collect();
     settings.local.policy = plan.policy;
+    plan.plugins
 }
 
 struct NodePlanInputs {

@@ -188,6 +188,7 @@ fn validate_and_print_plan(
     if let Some(warning) = releases::outdated_sites_warning(hub, directory, &sites)? {
         warn(run, warning);
     }
+    releases::plugin_engine_warnings(directory, &sites).into_iter().for_each(|warning| warn(run, warning));
     let rejections = rejection_warnings(directory, &sites, &hub.site_limits()?);
     let warn_about_rejections =
         |run: &mut Invocation| print_limited_warnings(run, &rejections, "reasons in total would cause a rejection");

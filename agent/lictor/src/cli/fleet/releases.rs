@@ -10,12 +10,14 @@ use agent_cli::command::{Failure, Invocation};
 use agent_compat::duration::parse_ms;
 use agent_compat::go::format_io_error;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::Assignment;
 use agent_core::fleet::desired::check::LabelsBySite;
 use agent_core::fleet::desired::plan::Plan;
+use agent_core::fleet::desired::{Assignment, Item, ItemKind};
 use agent_core::fleet::release::transfer::{CHUNK_BYTES, release_part_for_bundle_item};
 use agent_core::fleet::release::{Manifest, ReleaseFile, ReleasePart, SignedRelease};
+use agent_core::plugin::release::{self as plugin_release, PORTABLE_TARGET, storage_name_for_releases};
 use agent_fleet_rules::release::shortest_rolling_restart_timeout;
+use agent_wasm::{Host, PLATFORM};
 
 use super::directory::Directory;
 use super::hub::HubClient;
@@ -92,6 +94,52 @@ pub fn outdated_sites_warning(
     }))
 }
 
+/// Returns a warning for each precompiled plugin that the engine of a release for the same site cannot load. Where the
+/// engine of a binary or a `.cwasm` file is unknown, it is taken to be that of this binary.
+pub fn plugin_engine_warnings(directory: &Directory, sites: &LabelsBySite) -> BTreeSet<String> {
+    let items = || directory.revision.assignments.iter().flat_map(|it| it.items.iter().map(move |item| (it, item)));
+    let is_agent = |item: &Item| release_part_for_bundle_item(item.kind, &item.name) == Some(ReleasePart::Agent);
+    let mut warnings = BTreeSet::new();
+    for (updated, item) in items().filter(|(_, item)| is_agent(item)) {
+        let Some(release) = directory.content(&item.content).and_then(parse_manifest) else { continue };
+        let selected: Vec<_> = sites.iter().filter(|(name, labels)| updated.selects(name, labels)).collect();
+        for (assignment, plugin) in items().filter(|(_, item)| item.kind == ItemKind::Plugin) {
+            if selected.iter().any(|(name, labels)| assignment.selects(name, labels)) {
+                warnings.extend(missing_variant_warning(directory, assignment, &plugin.name, &release));
+            }
+        }
+    }
+    warnings
+}
+
+fn missing_variant_warning(
+    directory: &Directory,
+    assignment: &Assignment,
+    plugin: &str,
+    release: &Manifest,
+) -> Option<String> {
+    let file = |name: &str| {
+        let item = assignment.items.iter().find(|item| item.kind == ItemKind::PluginFile && item.name == name)?;
+        directory.content(&item.content)
+    };
+    let compiled =
+        file(&storage_name_for_releases(plugin)).and_then(|file| plugin_release::Manifest::decode(file).ok());
+    let variants = compiled.map(|(manifest, _)| manifest.variants).unwrap_or_default();
+    release.builds.iter().find_map(|(platform, build)| {
+        let engine = build.engine.unwrap_or(PLATFORM.engine);
+        let for_cpu = variants.iter().filter(|it| it.target == PORTABLE_TARGET || platform.starts_with(&it.target));
+        let mut engines: Vec<_> = for_cpu.map(|variant| variant.engine).collect();
+        engines.extend(file(plugin).is_some_and(Host::is_compiled).then_some(PLATFORM.engine));
+        (!engines.is_empty() && !engines.contains(&engine)).then(|| {
+            format!(
+                "plugin {plugin:?} is not precompiled for engine {engine} of release {} ({platform}), so nodes without \
+                 the compiler will refuse the release: run `lictor plugin sign -release` with the new version",
+                release.name
+            )
+        })
+    })
+}
+
 /// Returns a warning if a plan delivers a release and `timeout` is too short for a site with several servers. The check
 /// assumes such a site, because the hub does not know how many servers each site has.
 pub fn rollout_timeout_warning(plan: &Plan, timeout: &str) -> Option<String> {
@@ -155,7 +203,8 @@ pub(super) mod tests {
             name: format!("r{sequence}"),
             sequence,
             version: "0.8.1".into(),
-            builds: [("aarch64-edge".to_owned(), PlatformBuild { binary, plugins: BTreeMap::new() })].into(),
+            builds: [("aarch64-edge".to_owned(), PlatformBuild { engine: None, binary, plugins: BTreeMap::new() })]
+                .into(),
             config: Some(file(vec![package(b"fragment", Encoding::Lzma2, None)])),
             ..Manifest::default()
         }

@@ -31,7 +31,7 @@ use std::sync::Arc;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_core::plugin::signature::Signature;
-use agent_core::state::plugin::{FILE_BYTES_MAX, check_name};
+use agent_core::state::plugin::{FILE_BYTES_MAX, RELEASE_FILE_BYTES_MAX, check_name};
 use agent_local::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
 use agent_wasm::{
     COMPILED_BYTES_MAX, Host, HostSettings, LogLine, NameResolver, PLATFORM, Plugin, PluginLog, SystemResolver,
@@ -51,9 +51,10 @@ pub(super) fn single_argument(run: &Invocation, what: &str) -> Result<String, Fa
 
 /// Reads a plugin file.
 fn read_plugin(path: &str) -> Result<Vec<u8>, Failure> {
-    let is_too_large = Path::new(path).metadata().is_ok_and(|file| file.len() > FILE_BYTES_MAX);
+    let bytes_max = if path.ends_with(".release") { RELEASE_FILE_BYTES_MAX } else { FILE_BYTES_MAX };
+    let is_too_large = Path::new(path).metadata().is_ok_and(|file| file.len() > bytes_max);
     let bytes =
-        read_bounded_file(path, FILE_BYTES_MAX).map_err(|failure| match is_too_large && path.ends_with(".wasm") {
+        read_bounded_file(path, bytes_max).map_err(|failure| match is_too_large && path.ends_with(".wasm") {
             true => Failure::new(format!("{}: compress it with gzip, and use the .wasm.gz file", failure.message)),
             false => failure,
         })?;

@@ -130,7 +130,8 @@ impl Distribution {
         if !omitted.is_empty() {
             self.warnings.push(format!("{platform} lacks the plugins that {archive} has not precompiled: {omitted}"));
         }
-        self.builds.insert(platform, PlatformBuild { binary: contents.insert_file(binary), plugins });
+        let engine = agent_wasm::engine_of_binary(&binary);
+        self.builds.insert(platform, PlatformBuild { binary: contents.insert_file(binary), plugins, engine });
         Ok(())
     }
 }

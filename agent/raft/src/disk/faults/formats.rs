@@ -146,7 +146,7 @@ fn a_newer_format_is_rejected_and_not_repaired() {
 
 #[test]
 fn opening_a_data_dir_does_not_change_its_format_version() {
-    for (name, format) in [("format-4", 4), ("format-5", 5)] {
+    for (name, format) in [("format-4", 4), ("format-5", 5), ("format-6", 6)] {
         let files = golden_directory(name);
         read_stored_contents(&files).unwrap();
         assert_eq!(manifest_formats(&files), [Some(format); 2], "{name}");

@@ -1,0 +1,22 @@
+//! Makes variants for engines other than this one.
+
+use std::env::consts::ARCH;
+use std::fs;
+
+use agent_core::plugin::release::{EngineVersion, Release};
+use agent_core::plugin::signature::SigningKey;
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+/// Replaces the variants in `FILE.release` with `code` for another major version of wasmtime. An `offset` of 1 selects
+/// the version after the file's, and -1 selects the version before it. The file must then be signed again.
+pub fn replace_variants(file: &str, key_file: &str, offset: i32, code: &[u8]) -> EngineVersion {
+    let path = format!("{file}.release");
+    let ours = Release::decode(&fs::read(&path).expect("the release file")).expect("a release").manifest().clone();
+    let pem = fs::read_to_string(key_file).expect("the key file");
+    let der = BASE64_STANDARD.decode(pem.lines().nth(1).expect("one line of base64")).expect("base64");
+    let engine = EngineVersion { wasmtime: ours.variants[0].engine.wasmtime.strict_add_signed(offset), revision: 1 };
+    let mut release = Release::new(ours.component, &ours.name, &ours.version, &ours.summary);
+    release.add_variant(engine, ARCH, code.to_vec(), &SigningKey::from_pkcs8(&der).expect("a key"));
+    fs::write(&path, release.encode().expect("a release within the limits")).expect("the directory is writable");
+    engine
+}
