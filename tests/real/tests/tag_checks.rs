@@ -34,6 +34,8 @@ fn the_name_of_the_primary_follows_a_switchover() {
         let service = json!({"ID": id, "Name": "db", "Address": address.ip(), "Check": check});
         assert_eq!(agent.request("PUT", "/v1/agent/service/register", &service).status, 200);
     }
+    let of_node = json!({"Name": "role", "TTL": "1s", "SetsTag": "primary"});
+    assert!(agent.request("PUT", "/v1/agent/check/register", &of_node).text().contains("SetsTag needs ServiceID"));
     let wait_for_primary = |expected: String| {
         poll_until(AGENT_TIMEOUT, &format!("the primary {expected:?}"), || {
             assert_eq!(get(agent.agent.address, "/v1/health/state/critical"), json!([]));

@@ -81,6 +81,9 @@ pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, Dec
         return Err(validation_error("Missing check name"));
     }
     let status = raw.parse_initial_status().ok_or_else(|| validation_error("Bad check status"))?;
+    if raw.sets_tag.is_some() && raw.service_id.is_empty() {
+        return Err(validation_error("Invalid check: SetsTag needs ServiceID, because a node has no tags"));
+    }
     let mut spec = raw.into_spec(status)?;
     if spec.id.is_empty() {
         spec.id.clone_from(&spec.name);

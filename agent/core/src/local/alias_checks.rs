@@ -10,7 +10,7 @@ use crate::health::alias;
 use crate::health::spec::{CheckKind, CheckOutcome};
 use crate::health::text;
 use crate::origin::{DefinitionAuthor, PrivilegedAction};
-use crate::state::tables::NodeName;
+use crate::state::tables::{NodeName, Status};
 
 impl LocalState {
     /// Records that a local service or one of its checks has changed, so that the alias checks that reflect its health
@@ -56,7 +56,9 @@ impl LocalState {
         }
         let author = DefinitionAuthor { origin: local.spec.origin, service: &local.check.service_name };
         let copies_output = self.view.policy.allows(author, PrivilegedAction::CopyCheckOutput);
-        if node.is_empty() {
+        if node.is_empty() && local.spec.sets_tag.is_some() && self.has_unverified_checks(service) {
+            Some(CheckOutcome::new(Status::Critical, "an aliased check has no passing result yet".to_owned()))
+        } else if node.is_empty() {
             let exists = self.view.services.contains_key(service);
             let checks = self.view.checks.values().map(|c| &c.check);
             Some(alias::compute_outcome(id, node, service, exists, copies_output, checks))

@@ -346,9 +346,9 @@ pub enum Refusal {
     /// Only the agent itself creates checks with such an ID.
     #[error("the check ID {0:?} is reserved: choose another ID")]
     ReservedCheckId(CheckId),
-    /// The check cannot set a tag. Holds the reason.
-    #[error("SetsTag is invalid because {0}")]
-    InvalidTagCheck(&'static str),
+    /// A check from the hub would set a tag of one of the node's own services.
+    #[error("sets_tag cannot change a service that is not the hub's: define the check on the node")]
+    TagOfLocalService,
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),

@@ -80,6 +80,8 @@ pub(super) struct CheckTracker {
     pub(super) is_resumed: bool,
     /// Whether the latest result of a check with `sets_tag` was passing.
     pub(super) holds_tag: bool,
+    /// Whether the status is a result that this process has seen.
+    pub(super) has_result: bool,
 }
 
 /// The services and checks registered with this agent.

@@ -117,7 +117,12 @@ impl LocalState {
         if !local.spec.kind.is_probed() {
             self.awaited.remove(id);
         }
+        let is_first = self.tracks.get_mut(id).is_some_and(|track| !std::mem::replace(&mut track.has_result, true));
         if local.check.status == status && local.check.output == output {
+            if is_first {
+                let service_id = local.check.service_id.clone();
+                self.mark_alias_target_changed(&service_id);
+            }
             return;
         }
         let is_new_status =

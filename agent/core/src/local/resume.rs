@@ -72,7 +72,8 @@ impl LocalState {
         });
         for (id, outcome) in resumed.collect::<Vec<_>>() {
             self.set_result(now, &id, outcome);
-            self.tracks.entry(id.clone()).or_default().is_resumed = self.unprobed.remove(&id);
+            let track = self.tracks.entry(id.clone()).or_default();
+            (track.is_resumed, track.has_result) = (self.unprobed.remove(&id), false);
         }
     }
 

@@ -17,14 +17,10 @@ pub(super) const INITIAL_OUTPUT: &str = "Tag not set: the check has no result ye
 
 impl LocalState {
     pub(super) fn admit_tag_check(&self, spec: &CheckSpec, source: DefinitionSource) -> Result<(), Refusal> {
-        Err(Refusal::InvalidTagCheck(match spec {
-            _ if spec.sets_tag.is_none() => return Ok(()),
-            _ if spec.service_id.is_empty() => "a node has no tags: set ServiceID",
-            _ if !self.may_set_tags(source, &spec.service_id) => {
-                "the service is not the hub's: define the check locally"
-            }
-            _ => return Ok(()),
-        }))
+        match spec.sets_tag.is_none() || self.may_set_tags(source, &spec.service_id) {
+            true => Ok(()),
+            false => Err(Refusal::TagOfLocalService),
+        }
     }
 
     /// Tags are written with the service's token, which the hub must not borrow.
@@ -59,6 +55,14 @@ impl LocalState {
 
     pub(super) fn holds_tag(&self, local: &LocalCheck) -> bool {
         self.tracks.get(&local.check.id).is_some_and(|track| track.holds_tag)
+    }
+
+    /// Whether a local alias would mirror a status that is only an initial or a restored one.
+    pub(super) fn has_unverified_checks(&self, service_id: &str) -> bool {
+        let mut checks = self.view.checks_of("").chain(self.view.checks_of(service_id));
+        checks.any(|it| {
+            it.spec.sets_tag.is_none() && self.tracks.get(&it.check.id).is_some_and(|track| !track.has_result)
+        })
     }
 
     /// Applies the result of a tag check to its service, and returns the result that the catalog shows instead. The

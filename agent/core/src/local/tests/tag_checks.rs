@@ -73,7 +73,11 @@ fn a_service_is_withdrawn_when_acls_deny_removing_its_tag() {
 }
 
 #[test]
-fn a_node_check_cannot_set_a_tag() {
-    let reply = World::new().add_check(role(ttl_check_spec("role", 1)));
-    assert!(matches!(reply, Some(Err(Refusal::InvalidTagCheck(_)))));
+fn an_alias_sets_its_tag_only_once_its_target_has_a_result() {
+    let mut world = World::new();
+    world.add_service("target", vec![CheckSpec { initial_status: Some(Passing), ..ttl_check_spec("beat", 600) }]);
+    world.add_service("db", vec![role(alias_check_spec("role", "", "target"))]);
+    assert_eq!(tags(&world), [""; 0]);
+    world.update_ttl_check("beat", Passing, "");
+    assert_eq!(tags(&world), ["primary"]);
 }
