@@ -84,16 +84,13 @@ pub(crate) fn is_success(ended: wasmtime::Result<Result<(), ()>>) -> wasmtime::R
         .or_else(|error| error.downcast_ref().map(|I32Exit(code)| *code == 0).ok_or(error))
 }
 
-/// Accepts `WARNING: ...`, and the form `DISK WARNING - ...` of the Nagios guidelines.
+/// Accepts `WARNING: ...`, also after a name in capitals, as in the `DISK WARNING - ...` of the Nagios guidelines.
 fn starts_with_warning(output: &str) -> bool {
-    let is_warning =
-        |text: &str| text.strip_prefix("WARNING").is_some_and(|rest| !rest.starts_with(char::is_alphanumeric));
-    let is_service = |word: &str| {
-        word.bytes().all(|byte| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_'))
-            && !["CRITICAL", "UNKNOWN", "ERROR"].contains(&word)
-    };
-    let output = output.trim_start();
-    is_warning(output) || output.split_once(' ').is_some_and(|(first, rest)| is_service(first) && is_warning(rest))
+    let line = output.trim_start().lines().next().unwrap_or_default();
+    let mut words = line.split(|it: char| !it.is_alphanumeric() && it != '_').filter(|word| !word.is_empty()).take(4);
+    let is_status = |word: &str| ["OK", "WARN", "WARNING", "CRIT", "CRITICAL", "UNKNOWN", "ERROR"].contains(&word);
+    let verdict = words.find(|word| is_status(word) || word.contains(char::is_lowercase));
+    matches!(verdict, Some("WARN" | "WARNING" | "Warning"))
 }
 
 /// The start of standard output or error.
@@ -139,6 +136,7 @@ mod tests {
             (None, "CRITICAL WARNING light is on", Status::Critical),
             (None, "invalid WARNING threshold", Status::Critical),
             (None, "WARNINGS CRITICAL - 9", Status::Critical),
+            (None, "RPI TEMP: WARN 71", Status::Warning),
             (None, "OK", Status::Critical),
             (Some(1), "warm", Status::Warning),
             (Some(2), "WARNING", Status::Critical),

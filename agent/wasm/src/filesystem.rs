@@ -63,8 +63,11 @@ impl RunState {
     ) -> io::Result<std::fs::File> {
         let shown = host.display().to_string();
         spawn_blocking(move || open(&host)).await.map_err(io::Error::other)?.inspect_err(|error| {
-            let cause = describe_io_error(error);
-            self.denials.add(|| format!("could not open {shown}, which is listed in allow.{setting}: {cause}"));
+            // Many checks test whether a file exists.
+            if error.kind() != io::ErrorKind::NotFound || setting != "files" {
+                let cause = describe_io_error(error);
+                self.denials.add(|| format!("could not open {shown}, which is listed in allow.{setting}: {cause}"));
+            }
         })
     }
 

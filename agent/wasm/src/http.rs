@@ -163,8 +163,8 @@ impl HttpClient {
         }
         if !self.grants.allows_url(scheme, host, port, uri.path()) {
             let url = sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
-            let after_host = if uri.path() == "/" { uri.query().unwrap_or_default() } else { uri.path() };
-            let (shown, hint) = if after_host.contains('@') {
+            let before_values = uri.query().and_then(|query| query.split('=').next()).unwrap_or_default();
+            let (shown, hint) = if uri.path().contains('@') || before_values.contains('@') {
                 ("a URL with @ after its host", " (in a password, write / as %2F and ? as %3F)")
             } else if uri.path().to_ascii_uppercase().contains("%2F") {
                 (&*url, " (a grant's path must include each %2F)")

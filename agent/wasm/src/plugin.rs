@@ -365,15 +365,20 @@ impl Plugin {
         (run, key)
     }
 
-    /// Ends a run, and saves its state if the plugin returned normally.
+    /// Ends a run, and saves its state if the plugin returned normally, or else its fallback state.
     fn finish_run<T>(
         &self,
         mut run: PluginRun,
         key: Option<StateKey>,
         ended: Result<wasmtime::Result<T>, Interruption>,
     ) -> RunReport<Result<T, Failure>> {
-        if let (Some(key), Ok(Ok(_)), false) = (key, &ended, run.is_starved_of_memory()) {
-            self.inner.states.set(key, std::mem::take(&mut run.store.data_mut().capabilities.state));
+        let capabilities = &mut run.store.data_mut().capabilities;
+        let state = match ended {
+            Ok(Ok(_)) => Some(std::mem::take(&mut capabilities.state)),
+            _ => capabilities.fallback_state.take(),
+        };
+        if let (Some(key), Some(state), false) = (key, state, run.is_starved_of_memory()) {
+            self.inner.states.set(key, state);
         }
         run.finish(ended)
     }

@@ -75,7 +75,8 @@ pub fn check_processes(findings: &mut Findings, wanted: &[Process]) -> Result<()
     for Process { name, count, memory_bytes } in wanted {
         let running = || processes.iter().filter(|process| process.has_name(name));
         let (found, memory) = (running().count() as f64, running().map(|process| process.memory).sum::<u64>());
-        let count = Thresholds { critical_below: count.critical_below.or(Some(1.0)), ..*count };
+        let is_unwanted = [count.warning_above, count.critical_above].contains(&Some(0.0));
+        let count = Thresholds { critical_below: count.critical_below.or((!is_unwanted).then_some(1.0)), ..*count };
         findings.add_threshold_result(format!("processes named {name}: {found}"), found, &count, "");
         findings.add_gauge("processes", found, &[("name", name)]);
         if found > 0.0 {

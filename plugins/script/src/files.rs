@@ -11,20 +11,21 @@ use rquickjs::Object;
 
 use crate::call::{Call, READ_BYTES_MAX, define_function, define_namespace};
 use crate::report::SharedReport;
-use crate::saved_state::SavedState;
+use crate::saved_state::{LOGS_MAX, SavedState};
 use crate::{legibility, log_file};
 
 /// How far in the future a file's time may be, because the clock of a file server differs a little.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// The part of a log that a slow CPU can search within the default `limits.cpu`.
 const LOG_BYTES_DEFAULT: usize = 256 << 10;
-/// The maximum number of logs per script, whose cursors must fit into the saved state.
-const LOGS_MAX: usize = 32;
 
 /// Defines `files`.
 pub fn define_functions(globals: &Object<'_>, report: &SharedReport) -> Result<()> {
     let namespace = define_namespace(globals, "files")?;
     define_function(&namespace, "read", read)?;
+    define_function(&namespace, "readBytes", |call| {
+        call.create_byte_array(&files::read(path(call)?, READ_BYTES_MAX as u64)?)
+    })?;
     define_function(&namespace, "list", |call| Ok(files::list(path(call)?)?))?;
     define_function(&namespace, "age", |call| age_seconds(&path(call)?))?;
     define_function(&namespace, "size", |call| Ok(files::metadata(path(call)?)?.len() as f64))?;
@@ -76,17 +77,18 @@ fn read_new_lines(call: &Call<'_>, path: &str, report: &SharedReport) -> Result<
         }
     }
     let mut saved = SavedState::load()?;
-    let cursor = match saved.cursors.iter().position(|(known, _)| known == path) {
-        Some(position) => Ok(saved.cursors.remove(position).1),
-        None => log_file::cursor_before_end(path.as_ref(), initial_bytes as u64),
-    };
-    let new = cursor.and_then(|cursor| log_file::read_after(path.as_ref(), cursor, bytes_max as u64));
-    let new = new.map_err(|error| files::explain(path.as_ref(), &error))?;
-    saved.cursors.push((path.to_owned(), new.cursor));
-    saved.cursors.drain(..saved.cursors.len().saturating_sub(LOGS_MAX));
-    saved.save()?;
+    let explain = |error| files::explain(path.as_ref(), &error);
+    let first = || log_file::cursor_before_end(path.as_ref(), initial_bytes as u64).map_err(explain);
+    let cursor = saved.cursor(path).map_or_else(first, Ok)?;
+    SavedState::set_fallback_cursor(path, cursor.with_smaller_reads())?;
+    let new = log_file::read_after(path.as_ref(), cursor, bytes_max as u64);
+    saved.set_cursor(path, new.as_ref().map_or(cursor, |new| new.cursor)).save()?;
+    let new = new.map_err(explain)?;
     if new.backlog > 0 {
-        let line = format!("{} bytes of {path} are still unread: raise max_bytes if this persists", new.backlog);
+        let line = format!(
+            "{} bytes of {path} are still unread: if this persists, raise limits.cpu and max_bytes",
+            new.backlog
+        );
         report.borrow_mut().add_note(Status::Warning, line);
     }
     if new.has_gap {

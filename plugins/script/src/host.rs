@@ -40,5 +40,7 @@ fn load_state<'js>(call: &Call<'js>) -> Result<Option<Value<'js>>> {
 
 fn save_state(call: &Call<'_>) -> Result<()> {
     let value = Some(RawValue::from_string(call.argument(0, "the state").json()?)?);
-    SavedState { value, ..SavedState::load()? }.save()
+    let mut saved = SavedState::load()?;
+    saved.value = value;
+    saved.save()
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// The number of bytes at the start of a file, and before a cursor, that identify the file.
 const FINGERPRINT_BYTES: u64 = 512;
-/// How far the first run looks back for the start of a line.
+/// How far the first run looks back for the start of a line, and the size below which reads are not halved.
 const LINE_BYTES_MAX: u64 = 4096;
 /// The maximum number of rotated files that are searched for a cursor.
 const ROTATED_FILES_MAX: usize = 32;
@@ -25,6 +25,19 @@ pub struct Cursor {
     fingerprint: u64,
     /// In microseconds. Only this tells which files follow an empty one.
     modified: u64,
+    /// How often the size of a read is halved, until the backlog is gone.
+    halvings: u8,
+}
+
+impl Cursor {
+    /// The cursor after a run that has exceeded a limit. With the same lines, every later run would do so too.
+    pub fn with_smaller_reads(self) -> Cursor {
+        Cursor { halvings: self.halvings.saturating_add(1), ..self }
+    }
+
+    fn read_size(self, bytes_max: u64) -> u64 {
+        bytes_max.unbounded_shr(self.halvings.into()).max(bytes_max.min(LINE_BYTES_MAX)) & !1
+    }
 }
 
 /// The result of one read.
@@ -38,9 +51,14 @@ pub struct NewLines {
     pub has_gap: bool,
 }
 
-/// Returns the cursor at the start of a line, about `bytes` before the end.
+/// Returns the cursor at the start of a line, about `bytes` before the end. A missing file is later read whole.
 pub fn cursor_before_end(path: &Path, bytes: u64) -> io::Result<Cursor> {
-    let log = Log::open(path)?;
+    let log = match Log::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(Cursor { offset: 0, fingerprint: 0, modified: microseconds(SystemTime::now()), halvings: 0 });
+        }
+        log => log?,
+    };
     let end = log.size.saturating_sub(bytes);
     let start = end.saturating_sub(LINE_BYTES_MAX) & !1;
     log.cursor_at(start + log.length_of_whole_lines(&log.read(start, end)?) as u64)
@@ -50,8 +68,11 @@ pub fn cursor_before_end(path: &Path, bytes: u64) -> io::Result<Cursor> {
 pub fn read_after(path: &Path, cursor: Cursor, bytes_max: u64) -> io::Result<NewLines> {
     let (logs, has_gap) = find_unread_logs(path, cursor)?;
     let mut new = NewLines { parts: Vec::new(), cursor, backlog: 0, has_gap };
-    let (mut start, mut budget) = (if has_gap { 0 } else { cursor.offset }, bytes_max & !1);
+    let (mut start, mut budget) = (if has_gap { 0 } else { cursor.offset }, cursor.read_size(bytes_max));
     for (position, log) in logs.iter().enumerate() {
+        if start == 0 {
+            start = log.end_of_hole()?;
+        }
         let (unread, is_newest) = (log.size - start, position + 1 == logs.len());
         if new.backlog > 0 {
             new.backlog += unread;
@@ -72,30 +93,40 @@ pub fn read_after(path: &Path, cursor: Cursor, bytes_max: u64) -> io::Result<New
         new.backlog = if is_cut { unread - length } else { 0 };
         (start, budget) = (0, budget - length);
     }
+    new.cursor.halvings = if new.backlog > 0 { cursor.halvings } else { 0 };
+    if has_gap {
+        // The same compressed file must not be reported again.
+        new.cursor.modified = new.cursor.modified.max(microseconds(SystemTime::now()));
+    }
     Ok(new)
 }
 
 /// Returns the cursor's file and all newer ones, oldest first, and whether the cursor's file is missing from them.
 fn find_unread_logs(path: &Path, cursor: Cursor) -> io::Result<(Vec<Log>, bool)> {
-    let (mut logs, mut is_found) = (vec![Log::open(path)?], false);
-    if logs[0].contains(cursor)? {
-        return Ok((logs, false));
-    }
-    for log in rotated_files(path).iter().filter_map(|path| Log::open(path).ok()) {
+    let current = match Log::open(path) {
+        Ok(current) if current.contains(cursor)? => return Ok((vec![current], false)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        current => current,
+    };
+    let (mut logs, mut is_found, mut has_lost_lines) = (Vec::new(), false, cursor.offset > 0);
+    for (path, log) in rotated_files(path).iter().filter_map(|path| Some((path, Log::open(path).ok()?))) {
+        if COMPRESSED_SUFFIXES.iter().any(|suffix| path.to_string_lossy().ends_with(suffix)) {
+            has_lost_lines |= log.modified > cursor.modified;
+            continue;
+        }
         is_found = log.contains(cursor)?;
         logs.push(log);
         if is_found {
             break;
         }
     }
-    let current = logs.remove(0);
     logs.retain(|log| log.size > 0 && (is_found || log.modified > cursor.modified));
     logs.reverse();
-    // Until a program has reopened its log, it still writes to the renamed file.
-    if current.size > 0 || logs.is_empty() {
-        logs.push(current);
+    // Until a program has reopened its log, it still writes to the renamed file, and the new one may not exist.
+    if logs.is_empty() || current.as_ref().is_ok_and(|current| current.size > 0) {
+        logs.push(current?);
     }
-    Ok((logs, !is_found && cursor.offset > 0))
+    Ok((logs, has_lost_lines && !is_found))
 }
 
 /// Returns files such as `app.log.1`, `app.log.old`, `app.log-20270101` and `app-2027-01-01.log`, newest first.
@@ -106,9 +137,8 @@ fn rotated_files(path: &Path) -> Vec<PathBuf> {
     let is_rotated = |other: &str| {
         let after = |prefix: &str| other.strip_prefix(prefix)?.strip_prefix(['.', '-', '_']);
         let date = after(stem).and_then(|rest| rest.strip_suffix(extension));
-        !COMPRESSED_SUFFIXES.iter().any(|suffix| other.ends_with(suffix))
-            && (after(&name).is_some_and(|rest| is_number(rest) || rest == "old")
-                || date.is_some_and(|date| is_number(date) && date.len() >= "20270101".len()))
+        after(&name).is_some_and(|rest| is_number(rest) || rest == "old")
+            || date.is_some_and(|date| is_number(date) && date.len() >= "20270101".len())
     };
     let entries = path.parent().and_then(|directory| fs::read_dir(directory).ok()).into_iter().flatten().flatten();
     let paths = entries.filter(|entry| is_rotated(&entry.file_name().to_string_lossy())).map(|entry| entry.path());
@@ -118,6 +148,10 @@ fn rotated_files(path: &Path) -> Vec<PathBuf> {
     });
     paths.truncate(ROTATED_FILES_MAX);
     paths
+}
+
+fn microseconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
 }
 
 struct Log {
@@ -132,7 +166,6 @@ impl Log {
     fn open(path: &Path) -> io::Result<Log> {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
-        let microseconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
         let (size, modified) = (metadata.len(), microseconds(metadata.modified()?));
         let log = Log { file, size, modified, byte_order_mark: b"", newline: b"\n" };
         Ok(match &log.read(0, 2)?[..] {
@@ -149,6 +182,17 @@ impl Log {
         Ok(bytes)
     }
 
+    /// A truncated log starts with a hole if its program goes on writing at the old offset.
+    fn end_of_hole(&self) -> io::Result<u64> {
+        let is_hole = |at| self.read(at, at + 2).map(|bytes| bytes == [0, 0]);
+        let (mut low, mut high) = (0, if is_hole(0)? { self.size } else { 0 });
+        while low + 1 < high {
+            let middle = u64::midpoint(low, high);
+            (low, high) = if is_hole(middle)? { (middle, high) } else { (low, middle) };
+        }
+        Ok(low)
+    }
+
     fn length_of_whole_lines(&self, bytes: &[u8]) -> usize {
         let last = bytes.chunks_exact(self.newline.len()).rposition(|unit| unit == self.newline);
         last.map_or(0, |position| (position + 1) * self.newline.len())
@@ -157,7 +201,7 @@ impl Log {
     fn cursor_at(&self, offset: u64) -> io::Result<Cursor> {
         let (length, mut hasher) = (offset.min(FINGERPRINT_BYTES), DefaultHasher::new());
         (self.read(0, length)?, self.read(offset - length, offset)?).hash(&mut hasher);
-        Ok(Cursor { offset, fingerprint: hasher.finish(), modified: self.modified })
+        Ok(Cursor { offset, fingerprint: hasher.finish(), modified: self.modified, halvings: 0 })
     }
 
     fn contains(&self, cursor: Cursor) -> io::Result<bool> {
@@ -216,6 +260,20 @@ mod tests {
         fs::copy(&log.0, log.0.with_extension("log.1")).unwrap();
         fs::write(&log.0, "last\n").unwrap();
         assert_eq!([log.read(100).0, log.read(100).0], ["copied\nlast\n", ""]);
+    }
+
+    #[test]
+    fn a_late_file_and_a_hole_lose_no_lines() {
+        let mut log = Reader::new("late", "");
+        fs::remove_file(&log.0).unwrap();
+        log.1 = cursor_before_end(&log.0, 0).unwrap();
+        log.append("log", "first\n");
+        assert_eq!(log.read(100).0, "first\n");
+        fs::rename(&log.0, log.0.with_extension("log.1")).unwrap();
+        assert_eq!(log.read(100), (String::new(), 0, false));
+        File::create(&log.0).unwrap().set_len(20 << 20).unwrap();
+        log.append("log", "error\n");
+        assert_eq!(log.read(100).0.trim_matches('\0'), "error\n");
     }
 
     #[test]

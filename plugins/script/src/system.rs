@@ -11,14 +11,15 @@ use crate::call::{Call, define_function, define_namespace};
 
 type Reading = fn(&Call<'_>) -> Result<Value>;
 
-const READINGS: [(&str, Reading); 7] = [
+const READINGS: [(&str, Reading); 8] = [
     ("uptime", |_| Ok(system::uptime()?.as_secs_f64().into())),
     ("cpu", cpu),
     ("memory", memory),
     ("load", load),
     ("disk", disk),
     ("mounts", mounts),
-    ("processes", processes),
+    ("processes", |call| select_processes(call, system::processes()?)),
+    ("zombies", |call| select_processes(call, system::zombies()?)),
 ];
 
 /// Defines `system`.
@@ -61,13 +62,13 @@ fn mounts(_: &Call<'_>) -> Result<Value> {
     Ok(system::mounts()?.into_iter().map(encode).collect())
 }
 
-fn processes(call: &Call<'_>) -> Result<Value> {
-    let mut processes = system::processes()?;
+fn select_processes(call: &Call<'_>, mut processes: Vec<Process>) -> Result<Value> {
     // An argument that is undefined is a mistyped setting, and must not select every process.
     if !call.arguments.is_empty() {
         let name = call.argument(0, "the name").text()?;
         processes.retain(|process| process.has_name(&name));
     }
-    let encode = |Process { id, name, memory }| json!({"pid": id, "name": name, "memory": memory});
+    let encode =
+        |Process { id, name, state, memory }| json!({"pid": id, "name": name, "state": state, "memory": memory});
     Ok(processes.into_iter().map(encode).collect())
 }

@@ -74,6 +74,7 @@ pub fn explain(path: &Path, error: &io::Error) -> io::Error {
     if !is_granted(path) || error.raw_os_error() == Some(NOT_PERMITTED) {
         let remedy = match path.starts_with("/proc") {
             true => "add single files to allow.files, or use allow.system for uptime, CPU use, mounts and processes",
+            false if is_granted(path) => "a symlink or .. leads out of them, so add it to allow.files",
             false => "add it to allow.files, or its directory to allow.directories",
         };
         let message = format!("{shown} is outside the granted directories: {remedy}");

@@ -10,3 +10,12 @@ pub fn found(status: Status, line: &str) {
         progress::found(line, status != Status::Passing);
     }
 }
+
+/// Sets the [state](crate::state) that the next run gets if this one crashes or exceeds a limit.
+///
+/// # Errors
+/// The value cannot be encoded as JSON.
+pub fn set_fallback_state(value: &impl serde::Serialize) -> std::io::Result<()> {
+    progress::set_fallback_state(&serde_json::to_vec(value)?);
+    Ok(())
+}

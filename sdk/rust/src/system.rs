@@ -82,12 +82,20 @@ pub fn mounts() -> io::Result<Vec<Mount>> {
 /// # Errors
 /// `allow.system` is not set, or the processes of other users are hidden from the agent.
 pub fn processes() -> io::Result<Vec<Process>> {
-    machine::processes().map_err(io_error)
+    Ok(machine::processes().map_err(io_error)?.into_iter().filter(|process| process.state != 'Z').collect())
+}
+
+/// Returns the processes that have exited, and that their parents have not collected.
+///
+/// # Errors
+/// As for [`processes`].
+pub fn zombies() -> io::Result<Vec<Process>> {
+    Ok(machine::processes().map_err(io_error)?.into_iter().filter(|process| process.state == 'Z').collect())
 }
 
 impl Process {
     /// Whether the process has this name, of which Linux keeps only the first 15 bytes.
     pub fn has_name(&self, name: &str) -> bool {
-        self.name == name || Some(self.name.as_bytes()) == name.as_bytes().get(..15)
+        self.name == name || name.as_bytes().get(..15).is_some_and(|start| self.name == String::from_utf8_lossy(start))
     }
 }

@@ -25,6 +25,7 @@ fn a_script_reads_the_host_without_a_grant_for_proc() {
         ("passing(Math.abs(system.uptime() - parseFloat(files.read('/proc/uptime'))) < 5)", "passing", "true"),
         ("passing(system.cpu(0.5).used_percent <= 100)", "passing", "true"),
         ("passing(system.mounts().find(it => it.path == '/proc').type)", "passing", "proc"),
+        ("passing(files.readBytes('/proc/uptime').at(-1), system.zombies('absent'))", "passing", "10 []"),
         (&own, "passing", "\"name\""),
         ("passing(system.processes(config.mistyped))", "critical", "the name must be a string"),
         ("files.read('/proc/self/environ')", "critical", "add single files to allow.files"),
@@ -72,6 +73,19 @@ fn a_script_follows_a_large_log_across_a_rotation() {
     fs::rename(path("syslog"), path("syslog.1")).unwrap();
     fs::write(path("syslog"), "new\nunfinished").unwrap();
     agent.wait_for("log", "passing", r#"["Störung","new"]"#);
+}
+
+#[test]
+fn a_burst_that_exceeds_a_limit_is_read_in_smaller_parts() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&log, "123456789\n".repeat(20_000)).unwrap();
+    let agent = start_agent(&format!("files = [{:?}] state = true", log.path()));
+    let source = "const count = files.newLines(config.path, {initial_bytes: 1e6}).length;
+        state.save((state.load() ?? 0) + count);
+        if (count > 15000) sleep(60000);
+        passing('read', state.load(), 'lines')";
+    agent.register("log", "script", &json!({"source": source, "path": log.path()}));
+    agent.wait_for("log", "passing", "read 20000 lines");
 }
 
 #[test]

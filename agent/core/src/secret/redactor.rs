@@ -69,7 +69,10 @@ impl<'a> Url<'a> {
         // A password such as `123/abc` or `p@ss/word` leaves a valid address, but hardly one with a dot in its host.
         let host = authority(rest).rsplit('@').next().unwrap_or_default();
         let is_doubtful = authority(rest).contains(':') && !host.contains(['.', '[']) && !host.starts_with("localhost");
-        let before_query = rest.split('?').next().filter(|_| is_doubtful).unwrap_or(authority(rest));
+        let has_second_address =
+            |text: &&str| text.rsplit_once('@').is_some_and(|(_, end)| end.contains(['.', ':', '/']));
+        let before_query =
+            rest.split('?').next().filter(|text| is_doubtful && has_second_address(text)).unwrap_or(authority(rest));
         let user_end = before_query.rfind('@').or_else(|| rest.rfind('@').filter(|_| has_bad_port));
         let (user, rest) = user_end.map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
         let host = authority(rest);
@@ -277,6 +280,8 @@ mod tests {
             ("http://h:80/a@b", "http://h:80/a@b"),
             ("http://u:p@h/", "http://<hidden>@h/"),
             ("http://admin:pa/ss#1@h/", "http://<hidden>@h/"),
+            ("http://admin:123/abc@h/", "http://<hidden>@h/"),
+            ("http://admin:p@ss/word@h/", "http://<hidden>@h/"),
             ("admin:hunter@h:80/", "<hidden>@h:80/"),
             ("http://h/?key=1&appid=QUERYSECRET&x=y", "http://h/?key=<hidden>&appid=<hidden>&x=y"),
             ("http://h/?0123abcd", "http://h/?<hidden>"),

@@ -1,6 +1,7 @@
 //! The host's uptime, CPU counters, mounts and processes, without the secrets that `/proc` also holds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use agent_runtime::task::spawn_blocking;
@@ -52,19 +53,26 @@ fn parse_cpu_times(stat: &str) -> Option<CpuTimes> {
 /// Reads the options of each file system, and not those of its mount point, which the agent's own sandbox may have made
 /// read-only. The source is left out, because that of a network share can contain a password.
 fn parse_mounts(mountinfo: &str) -> Option<Vec<Mount>> {
-    let mut mounts = BTreeMap::new();
+    let (mut mounts, mut places) = (Vec::new(), BTreeSet::new());
     for line in mountinfo.lines() {
         let (mount_point, file_system) = line.split_once(" - ")?;
         let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
-        let path = mount_point.split(' ').nth(4)?.to_owned();
+        let mut fields = mount_point.split(' ');
+        let (id, parent, path) = (fields.next()?, fields.next()?, fields.nth(2)?.to_owned());
         let path = escapes.iter().fold(path, |path, (escape, character)| path.replace(escape, character));
         let mut fields = file_system.split(' ');
         let (file_system, options) = (fields.next()?.to_owned(), fields.nth(1)?);
         // After an error, ext4 in newer kernels keeps `rw`, and adds one of the other two options.
         let read_only = options.split(',').any(|option| matches!(option, "ro" | "emergency_ro" | "shutdown"));
-        mounts.insert(path.clone(), Mount { path, file_system, read_only });
+        places.extend((id != parent).then(|| (parent, PathBuf::from(&path))));
+        mounts.push((parent, Mount { path, file_system, read_only }));
     }
-    Some(mounts.into_values().collect())
+    // A later mount on a directory above a mount point has the same parent, and hides it.
+    mounts.retain(|(parent, it)| {
+        !Path::new(&it.path).ancestors().skip(1).any(|up| places.contains(&(*parent, up.into())))
+    });
+    let topmost: BTreeMap<_, _> = mounts.into_iter().map(|(_, mount)| (mount.path.clone(), mount)).collect();
+    Some(topmost.into_values().collect())
 }
 
 fn list_processes() -> io::Result<Vec<Process>> {
@@ -87,12 +95,16 @@ fn list_processes() -> io::Result<Vec<Process>> {
     Ok(processes)
 }
 
-/// Returns `None` for a process that has exited.
 fn parse_process(id: u32, status: &str) -> Option<Process> {
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    let has_exited = field("State:")?.starts_with(['Z', 'X']) && matches!(field("Threads:"), None | Some("0" | "1"));
+    let state = match field("State:")?.chars().next()? {
+        // Only the main thread has exited.
+        'Z' if !matches!(field("Threads:"), None | Some("0" | "1")) => 'S',
+        'X' => return None,
+        state => state,
+    };
     let kibibytes = field("VmRSS:").and_then(|size| size.split(' ').next()?.parse().ok()).unwrap_or(0_u64);
-    (!has_exited).then_some(Process { id, name: field("Name:")?.to_owned(), memory: kibibytes << 10 })
+    Some(Process { id, state, name: field("Name:")?.to_owned(), memory: kibibytes << 10 })
 }
 
 #[cfg(test)]
@@ -105,6 +117,7 @@ mod tests {
             "1 0 8:1 / / ro shared:1 - ext4 /dev/sda1 rw,errors=remount-ro\n\
              2 1 8:2 / /a\\040b rw - autofs systemd-1 rw\n\
              3 2 8:2 / /a\\040b rw - vfat /dev/sda2 ro\n\
+             5 1 8:4 / /data/hidden rw - ext4 /dev/sda4 rw\n\
              4 1 8:3 / /data rw - ext4 /dev/sda3 rw,emergency_ro\n",
         );
         let found: Vec<_> = mounts.iter().flatten().map(|it| (&*it.path, &*it.file_system, it.read_only)).collect();
@@ -112,9 +125,9 @@ mod tests {
     }
 
     #[test]
-    fn a_zombie_is_not_listed() {
+    fn a_process_has_its_name_state_and_memory() {
         let parse = |state| parse_process(7, &format!("Name:\ta b\nState:\t{state}\nVmRSS:\t  2 kB\nThreads:\t1\n"));
-        assert_eq!(parse("S (sleeping)"), Some(Process { id: 7, name: "a b".to_owned(), memory: 2048 }));
-        assert_eq!(parse("Z (zombie)"), None);
+        assert_eq!(parse("S (sleeping)"), Some(Process { id: 7, state: 'S', name: "a b".to_owned(), memory: 2048 }));
+        assert_eq!(parse("Z (zombie)").unwrap().state, 'Z');
     }
 }

@@ -48,6 +48,8 @@ pub(crate) struct Capabilities {
     job: Arc<str>,
     /// The plugin's saved state. If this run returns normally, the next run receives this value.
     pub(crate) state: Vec<u8>,
+    /// The state that the next run receives if this one fails.
+    pub(crate) fallback_state: Option<Vec<u8>>,
     /// When to retry the delivery. Applies if a notifier's run returns an error.
     pub(crate) retry: RetryTiming,
     pub(crate) findings: progress::Findings,

@@ -1,5 +1,6 @@
 //! Keeps what a check has found so far, so that a crash or a limit later in the run does not hide it.
 
+use super::saved_state::STATE_BYTES_MAX;
 use crate::bindings::progress;
 use crate::state::RunState;
 
@@ -32,6 +33,11 @@ impl progress::Host for RunState {
         if saved.len() + line.len() < SAVED_BYTES_MAX {
             saved.extend([&line, "\n"]);
         }
+        Ok(())
+    }
+
+    fn set_fallback_state(&mut self, bytes: Vec<u8>) -> wasmtime::Result<()> {
+        self.capabilities.fallback_state = (bytes.len() <= STATE_BYTES_MAX).then_some(bytes);
         Ok(())
     }
 }

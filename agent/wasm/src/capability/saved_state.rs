@@ -15,7 +15,7 @@ use crate::bindings::state;
 use crate::state::RunState;
 
 /// The maximum size of the state that a plugin run can save, in bytes.
-const STATE_BYTES_MAX: usize = 8 << 10;
+pub(super) const STATE_BYTES_MAX: usize = 8 << 10;
 /// The maximum total size, in bytes, of the states that one plugin saves for all its checks, notifiers and discoverers.
 /// Beyond this size, the least recently saved states are evicted.
 const TOTAL_BYTES_MAX: usize = 4 << 20;

@@ -63,7 +63,7 @@ pub(super) fn open_directory(path: &Path) -> io::Result<File> {
 
 /// Opens a granted file, with `access` as either `RDONLY` or `PATH`. Blocks.
 pub(super) fn open_file(path: &Path, access: OFlags) -> io::Result<File> {
-    let denied = |reason| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+    let denied = |reason| Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
     let entry = path.symlink_metadata()?;
     // A service could otherwise replace its own log with a link to the agent's keys.
     let links = match entry.is_symlink() {

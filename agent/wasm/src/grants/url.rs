@@ -33,9 +33,10 @@ impl UrlGrant {
     /// Parses a URL such as `https://api.example.com/v1/status` or `http://127.0.0.1:8080`. The path is matched as a
     /// prefix of whole segments. A subnet goes in brackets, as in `http://[10.0.0.0/8]:8080/status`.
     pub fn parse(text: &str) -> Result<UrlGrant, GrantError> {
+        let shown = text.rsplit_once('@').map_or_else(|| text.to_owned(), |(_, rest)| format!("...@{rest}"));
         let wrong = |why: &str| {
             GrantError(format!(
-                "allow.urls {text:?}: {why}; write a URL such as \"https://api.example.com/v1\" or \"http://127.0.0.1:8080\""
+                "allow.urls {shown:?}: {why}; write a URL such as \"https://api.example.com/v1\" or \"http://127.0.0.1:8080\""
             ))
         };
         let (url, subnet) = split_off_subnet(text);

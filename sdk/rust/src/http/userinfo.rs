@@ -22,8 +22,10 @@ pub fn display_url(url: &str) -> String {
 /// whose parts then look like a host, port or path.
 pub(super) fn url_for_errors(url: &str) -> String {
     let (scheme, userinfo, address, rest) = split(url);
-    let path = if rest.starts_with('/') { without_query(rest) } else { rest };
-    match path.contains('@') && (userinfo.contains(':') || address.contains(':')) {
+    let before_values = rest.split('=').next().unwrap_or_default();
+    match (without_query(rest).contains('@') || before_values.contains('@'))
+        && (userinfo.contains(':') || address.contains(':'))
+    {
         true => format!("{scheme}..."),
         false => display_url(url),
     }
@@ -64,7 +66,7 @@ mod tests {
 
     #[test]
     fn an_error_has_no_part_of_a_password_with_a_slash() {
-        for url in ["http://a:123/abc@h/", "http://a:p@ss/word@h/", "http://a:123?abc@h/"] {
+        for url in ["http://a:123/abc@h/", "http://a:p@ss/word@h/", "http://a:12/3?abc@h/"] {
             assert_eq!(url_for_errors(url), "http://...");
         }
         assert_eq!(url_for_errors("http://h:81/send?to=a@b"), "http://h:81/send");

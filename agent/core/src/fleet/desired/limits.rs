@@ -24,7 +24,7 @@ pub(crate) const BUNDLE_ITEMS_MAX: u64 = 10_000;
 pub(crate) const BUNDLE_BYTES_MAX: u64 = 8 << 20;
 
 /// The maximum total size of one site's plugin files.
-pub(crate) const BUNDLE_PLUGIN_BYTES_MAX: u64 = REVISION_BYTES_MAX;
+pub(crate) const BUNDLE_PLUGIN_BYTES_MAX: u64 = REVISION_BYTES_MAX - BUNDLE_BYTES_MAX;
 
 /// The maximum total size of one site's expanded content. Only items with placeholders count. The hub builds and hashes
 /// this content for each site.

@@ -94,7 +94,7 @@ fn validation_reports_why_a_malformed_revision_is_invalid() {
         )
     };
     let large = |name: &str| Item {
-        content: BlobRef { size: 13 << 20, ..BlobRef::of(b"") },
+        content: BlobRef { size: 21 << 20, ..BlobRef::of(b"") },
         ..item(ItemKind::PluginFile, name, "")
     };
     for (items, expected) in [
@@ -106,7 +106,7 @@ fn validation_reports_why_a_malformed_revision_is_invalid() {
         (vec![item(ItemKind::Policy, "global-management", "")], "built-in"),
         (vec![item(ItemKind::Template, "/etc/../x", "")], "absolute path"),
         (vec![item(ItemKind::Service, "a\u{1b}", "")], "control characters"),
-        (vec![large("a"), large("b")], "site \"shop\": 27262976 bytes of plugin files exceed"),
+        (vec![large("a"), large("b")], "site \"shop\": 44040192 bytes of plugin files exceed"),
     ] {
         let found = with(items);
         assert!(found.contains(expected), "{expected}: {found}");

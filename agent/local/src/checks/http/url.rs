@@ -47,7 +47,9 @@ impl Url {
             Some((user, host)) => (Some(user.to_owned()), host),
             None => (None, authority),
         };
-        check_host(host)?;
+        // What looks like a port may be the start of a password.
+        let hint = r#"invalid port "..." after host; in a password, write / as %2F and ? as %3F"#;
+        check_host(host).map_err(|error| if behind.contains('@') { hint.to_owned() } else { error })?;
         Ok(Url {
             scheme: scheme.to_ascii_lowercase(),
             user,
