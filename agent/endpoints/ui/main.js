@@ -9,7 +9,7 @@ import { Icon, Instead, useNow, worst } from './parts.js';
 import { visitor } from './visitor.js';
 import { linkTo, useRoute } from './route.js';
 import { duration } from './time.js';
-import { Access } from './access.js';
+import { Access } from './access-loader.js';
 import { Agent } from './agent.js';
 import { Approvals } from './approvals.js';
 import { Cluster } from './cluster.js';
