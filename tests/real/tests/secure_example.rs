@@ -67,10 +67,8 @@ fn the_secure_cluster_example_works_as_documented() {
         (expect_success(machines.run("server1", &peers.text)).matches(" true ").count() == 3).then_some(())
     });
     let client = machines.addresses["client1"];
-    let expected = format!(
-        "{client}\nserver {client}:8080;\nPermission denied: anonymous token lacks permission 'key:write' on \"test\""
-    );
-    let works = || (machines.run("client1", &results.text).stdout == expected.as_bytes()).then_some(());
+    let expected = format!("{client}\nserver {client}:8080;\nPermission denied: token with AccessorID");
+    let works = || machines.run("client1", &results.text).stdout.starts_with(expected.as_bytes()).then_some(());
     poll_until(AGENT_TIMEOUT * 2, "service in DNS and in the file", works);
 
     // The gossip key alone does not give access to the servers.

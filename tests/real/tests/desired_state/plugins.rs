@@ -80,7 +80,7 @@ fn a_signed_plugin_from_a_revision_or_from_kv_replication_runs_without_a_compile
     let sign = || hub.run_cli_ok(&["plugin", "sign", &file, "-key", &key, "-release", "-target=portable"]);
     sign();
     crate::plugin_releases::variants::replace_variants(&file, &key, -1, &vec![0; 16 << 20]);
-    sign();
+    assert!(sign().contains("Wrote 2 precompiled variants"));
     hub.run_cli_ok(&["plugin", "push", &file, "-name=pushed"]);
     lab.apply(&hub, FLEET_ASSIGNMENT);
     let own = r#"plugin "pushed" {} check { id = "pushed" plugin = "pushed" interval = "1s" }"#;
