@@ -8,6 +8,7 @@ use real::client_scenario::ClientScenario;
 fn without_denial_details(transcript: &str) -> String {
     let details = r#": (anonymous token|token with AccessorID 'UUID') lacks permission '\w+:\w+'( on \\"[^"]*")?"#;
     let transcript = regex::Regex::new(details).expect("a valid pattern").replace_all(transcript, "");
+    let transcript = transcript.replace(": no binding rule of the auth method matches this login", "");
     transcript.replace(r#"forbidden","status":403"#, r#"Permission denied","status":403"#)
 }
 
