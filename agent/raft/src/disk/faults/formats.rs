@@ -140,7 +140,7 @@ fn a_newer_format_is_rejected_and_not_repaired() {
     let opened = open::open(&files.dir(), 1 << 20, OnDamage::Repair { expects_other_voters: true });
 
     let error = opened.map(drop).unwrap_err().to_string();
-    assert!(error.contains("has format version 6, but this agent reads versions up to 5"), "{error}");
+    assert!(error.contains("has format version 7, but this agent reads versions up to 6"), "{error}");
     assert!(files.files() == before);
 }
 
