@@ -163,7 +163,8 @@ mod tests {
         let named = INDEX.split(&before).skip(1).filter_map(|rest| rest.split('"').next());
         assert!(named.clone().count() > 10 && named.clone().all(served), "{INDEX}");
         let scripts = FILES.iter().filter(|(name, _)| name.ends_with(".js"));
-        assert!(scripts.clone().all(|(script, _)| named.clone().any(|name| name == *script)), "load them at once");
+        let deferred = scripts.map(|(script, _)| *script).filter(|script| named.clone().all(|name| name != *script));
+        assert_eq!(deferred.collect::<Vec<_>>(), ["access-form.js", "access.js"], "load all others at once");
     }
 
     #[tokio::test]
