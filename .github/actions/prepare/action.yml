@@ -4,7 +4,7 @@ runs:
   using: composite
   steps:
     # The setup scripts get oras, actionlint and Helm from conda-forge.
-    - uses: mamba-org/setup-micromamba@v2
+    - uses: mamba-org/setup-micromamba@v3
       with:
         micromamba-binary-path: /usr/local/bin/micromamba
         init-shell: none
