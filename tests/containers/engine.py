@@ -84,7 +84,7 @@ def critical(service):
 def check_image():
     Path("dist").mkdir()
     Path(f"dist/lictor-{os.environ['VERSION']}-image-amd64.tar").symlink_to(os.environ["IMAGE_ARCHIVE"])
-    run_example("installation.md", "docker load")
+    run_example("guide/install.md", "docker load")
     until("the published API", lambda: http("PUT", f"http://{AGENT}/v1/kv/kept", "yes"))
     remove("lictor")
     passed("the manual's image example")

@@ -1,32 +1,38 @@
-//! Runs the first example of `docs/security.md` as printed: three servers and a client agent.
+//! Runs `docs/guide/cluster.md` as printed: three servers and a client agent, a DNS token and HTTPS.
 
 use std::collections::BTreeMap;
 
 use real::machines::{Machine, SimulatedInternet};
-use real::readme;
+use real::readme::{self, CodeBlock};
 
 use super::{
     assert_anonymous_access_denied, disk_image_with_lictor, kill_agent, retry_script_until_success,
     wait_until_doctor_passes,
 };
 
-const SECURITY_PAGE: &str = include_str!("../../../../docs/security.md");
+const PAGE: &str = include_str!("../../../../docs/guide/cluster.md");
 
 #[test]
 fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_init() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let (internet, image) = (SimulatedInternet::with_names(&[("server1.example.com", 2)]), disk_image_with_lictor());
     let names = ["server1", "server2", "server3", "client1"].into_iter().zip(2..);
     let machines: BTreeMap<_, _> =
         names.map(|(name, number)| (name, internet.add(Machine::boot(name, Some(&image)), number))).collect();
     let (server1, server2, client1) = (&machines["server1"], &machines["server2"], &machines["client1"]);
 
-    // Run the shell blocks of the first example. Each block starts with a comment, such as `# server1`, that says which
-    // machine runs it. Pass the first server's shell variables to each block, as an operator would do by hand.
-    let (example, _) = SECURITY_PAGE.split_once("\n## Without init").expect("the second example");
-    for block in readme::blocks(example).iter().filter(|block| block.language == "sh") {
-        let variables = server1.run_ok(r#"export -p | grep -E ' (SERVER|CLIENT|WEB_)' || true"#);
-        let name = block.text.lines().next().unwrap().trim_start_matches("# ");
-        machines[name].run_ok(&format!("{variables}\nset -a\n{}", block.text));
+    // Each block starts with a comment, such as `# On server1`, that says which machine runs it. Pass the first
+    // server's shell variables to each block, as an operator would do by hand.
+    let run = |block: &CodeBlock| {
+        let variables = server1.run_ok(r#"export -p | grep -E ' (SERVER|CLIENT|WEB_|DNS_)' || true"#);
+        let name = block.text.lines().next().unwrap().trim_start_matches("# On ");
+        machines[name].run_ok(&format!("{variables}\nset -a\n{}", block.text))
+    };
+    let blocks = readme::blocks(PAGE);
+    let [setup @ .., create_token, set_token, answer, enable_https, use_https] = &blocks[..] else {
+        panic!("the page ends with the DNS token and HTTPS")
+    };
+    for block in setup {
+        run(block);
     }
     retry_script_until_success(server1, "[ $(lictor operator raft list-peers | grep -c ' true ') = 3 ]");
     retry_script_until_success(server1, "lictor catalog services | grep web");
@@ -47,6 +53,10 @@ fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_ini
         assert!(!machine.run_ok("cat /etc/lictor.d/*").contains("lictor-invitation"), "{}", machine.name);
     }
 
+    run(create_token);
+    assert!(readme::contains_lines(&run(set_token), &answer.text));
+    run(enable_https);
+
     // The client must be able to restart while the first server is down, although the client's invitation listed only
     // that server.
     let token = server1.run_ok("cat /etc/lictor.d/management.token");
@@ -61,6 +71,9 @@ fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_ini
     // directory, `init` must fail instead of forming a second cluster.
     server1.run_ok("lictor init -start");
     retry_script_until_success(server1, "lictor kv get config/a");
+    // That restart has also enabled HTTPS.
+    std::fs::copy(server1.home().join("consul-agent-ca.pem"), client1.home().join("consul-agent-ca.pem")).unwrap();
+    assert!(run(use_https).lines().any(|service| service == "web"));
     kill_agent(server1);
     let error = server1.run_ok("rm -r /var/lib/lictor/*; ! lictor init -start 2>&1");
     assert!(error.contains("lacks the data that belongs to it"), "{error}");

@@ -1,22 +1,53 @@
-//! Federations that `init` sets up, starting with the first section of `docs/federation.md` as printed.
+//! Federations that `init` sets up, starting with `docs/guide/federation.md` and the first section of
+//! `docs/federation.md` as printed.
 
 use real::machines::{Machine, SimulatedInternet};
 use real::readme;
 
 use super::{
-    assert_anonymous_access_denied, disk_image_with_lictor, kill_agent, retry_script_until_success,
-    wait_until_doctor_passes,
+    SET_TOKEN_ENV_COMMAND, assert_anonymous_access_denied, disk_image_with_lictor, kill_agent,
+    retry_script_until_success, wait_until_doctor_passes,
 };
 
+const GUIDE: &str = include_str!("../../../../docs/guide/federation.md");
 const PAGE: &str = include_str!("../../../../docs/federation.md");
 
 const CREATE_TOKEN: &str = "lictor acl token create -policy-name=global-management | awk '/SecretID/ { print $2 }'";
 
 #[test]
+fn the_guide_adds_queries_and_removes_a_datacenter() {
+    let blocks = readme::blocks(GUIDE);
+    let [invite, join, query, printed, fail_over, remove] = &Vec::from_iter(blocks.iter().map(|block| &block.text))[..]
+    else {
+        panic!("the guide has other blocks than this test runs")
+    };
+    let (image, internet) = (disk_image_with_lictor(), SimulatedInternet::with_names(&[]));
+    let lan = internet.add_lan(3);
+    let (dc1, dc2) =
+        (internet.add(Machine::boot("m1", Some(&image)), 2), lan.add(Machine::boot("m2", Some(&image)), 2));
+    dc1.run_ok("lictor init -start");
+
+    dc2.run_ok(&join.replace("INVITATION", &dc1.run_ok(invite)));
+    let output = dc1.run_ok(query);
+    assert!(readme::contains_lines(&output, printed), "{output}");
+
+    dc1.run_ok(fail_over);
+    dc2.run_ok(&format!("{SET_TOKEN_ENV_COMMAND}; lictor services register -name=postgres -address=192.0.2.7"));
+    dc1.run_ok(
+        "lictor acl set-agent-token dns $(lictor acl token create -templated-policy=builtin/dns |
+            awk '/SecretID/ { print $2 }')",
+    );
+    retry_script_until_success(&dc1, "dig @127.0.0.1 -p 8600 +short db.query.consul | grep 192.0.2.7");
+
+    dc1.run_ok(remove);
+    retry_script_until_success(&dc1, r#"[ "$(lictor catalog datacenters)" = dc1 ]"#);
+}
+
+#[test]
 fn three_secure_datacenters_take_one_invite_and_one_init_per_machine() {
-    let blocks = readme::blocks(PAGE);
-    let [primary, invite_datacenter, secondary, invite_server, member, list, listed] =
-        std::array::from_fn(|place| blocks[place].text.as_str());
+    let (guide, details) = (readme::blocks(GUIDE), readme::blocks(PAGE));
+    let [invite_datacenter, secondary] = std::array::from_fn(|place| guide[place].text.as_str());
+    let [invite_server, member, list, listed] = std::array::from_fn(|place| details[place].text.as_str());
     let (image, internet, mut number) = (disk_image_with_lictor(), SimulatedInternet::with_names(&[]), 1);
     let mut set_up = |script: &str, invitation: &str| {
         number += 1;
@@ -25,7 +56,7 @@ fn three_secure_datacenters_take_one_invite_and_one_init_per_machine() {
         machine
     };
 
-    let dc1 = set_up(primary, "");
+    let dc1 = set_up("lictor init -start -datacenter=dc1", "");
     let [dc2, dc3] = ["dc2", "dc3"].map(|name| set_up(&secondary.replace("dc2", name), &dc1.run_ok(invite_datacenter)));
     let others = [&dc1, &dc2, &dc3].map(|first| [(); 2].map(|()| set_up(member, &first.run_ok(invite_server))));
     let client = set_up(member, &dc2.run_ok("lictor invite"));

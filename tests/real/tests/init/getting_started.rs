@@ -1,4 +1,4 @@
-//! Runs `docs/getting-started.md` as printed, on a hub and on a site behind NAT.
+//! Runs `docs/guide/fleet.md` as printed, on a hub and on a site behind NAT.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use real::readme;
 
 use super::TIMEOUT;
 
-const GETTING_STARTED_PAGE: &str = include_str!("../../../../docs/getting-started.md");
+const GETTING_STARTED_PAGE: &str = include_str!("../../../../docs/guide/fleet.md");
 
 /// Counts the commands of a script, without the lines of its here-documents.
 fn count_commands(script: &str) -> usize {

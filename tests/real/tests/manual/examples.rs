@@ -10,7 +10,7 @@ use real::agent::Binary;
 use real::readme::{blocks, contains_lines};
 use real::tools::target_dir;
 
-use super::{read_page, user_guide_pages};
+use super::{read_page, repository_root, user_guide_pages};
 
 /// Shell functions that set up what the examples on each documentation page need.
 const FIXTURES: &str = include_str!("fixtures.sh");
@@ -35,48 +35,61 @@ macro_rules! pages {
 }
 
 pages! {
-    readme: "README.md", "prebuilt_checkout";
+    readme: "README.md", "bundled_plugins; prebuilt_checkout";
+    guide_backup: "docs/guide/backup.md", "running_agent -dev";
+    guide_change_fleet: "docs/guide/change-fleet.md", "";
+    guide_checks: "docs/guide/checks.md", "bundled_plugins";
+    guide_first_service: "docs/guide/first-service.md", "";
+    guide_mesh: "docs/guide/mesh.md", "";
+    guide_migrate: "docs/guide/migrate.md", "running_consul; running_agent -dev";
+    guide_monitor: "docs/guide/monitor.md", "bundled_plugins";
+    guide_repair_site: "docs/guide/repair-site.md", "";
+    guide_services: "docs/guide/services.md", "";
+    guide_templates: "docs/guide/templates.md", "running_agent -dev";
+    guide_upgrade: "docs/guide/upgrade.md", "running_agent -dev";
     access: "docs/access.md", "agent_with_acls; signed_jwt";
-    alerts: "docs/alerts.md", "";
-    backup: "docs/backup.md", "running_agent -dev";
     caching: "docs/caching.md", "running_agent -dev";
     certificates: "docs/certificates.md", "";
     clusters: "docs/clusters.md", "";
-    desired_state: "docs/desired-state.md", "";
     gateways: "docs/gateways.md", "";
     installation: "docs/installation.md", "";
-    mesh: "docs/mesh.md", "";
-    monitoring: "docs/monitoring.md", "running_agent -dev";
-    moving: "docs/moving.md", "running_consul; running_agent -dev";
     peering: "docs/peering.md", "";
     plugin_releases: "docs/plugin-releases.md", "";
     plugin_tests: "docs/plugin-tests.md", "";
     plugins: "docs/plugins.md", "";
-    scripts: "docs/scripts.md", "bundled_plugins";
-    services: "docs/services.md", "";
+    scripts: "docs/scripts.md", "bundled_plugins; ups_script";
+    services: "docs/services.md", "running_agent -dev";
     fleet: "docs/fleet.md", "";
-    site_reports: "docs/site-reports.md", "";
     measured_values: "docs/measured-values.md", "";
     federation: "docs/federation.md", "";
-    first_service: "docs/first-service.md", "";
     storage: "docs/storage.md", "stopped_server";
     streams: "docs/streams.md", "running_agent -dev";
-    templates: "docs/templates.md", "running_agent -dev";
     troubleshooting: "docs/troubleshooting.md", "running_agent -dev";
-    upgrading: "docs/upgrading.md", "running_agent -dev";
 }
+
+/// The pages whose blocks that start with `# On MACHINE` run in the module `init`.
+const PAGES_WITH_MACHINES: [&str; 6] = [
+    "docs/federation.md",
+    "docs/guide/change-fleet.md",
+    "docs/guide/cluster.md",
+    "docs/guide/federation.md",
+    "docs/guide/fleet.md",
+    "docs/guide/repair-site.md",
+];
 
 #[test]
 fn every_page_with_an_example_is_tested() {
-    // Skip two pages whose examples span several machines. The modules `init` and `secure_example` run those examples.
-    for page in user_guide_pages()
-        .iter()
-        .filter(|page| !["docs/getting-started.md", "docs/security.md"].contains(&page.as_str()))
-    {
+    // Skip the page whose example the module `secure_example` runs.
+    for page in user_guide_pages().iter().filter(|page| *page != "docs/security.md") {
         assert_eq!(
             TESTED_PAGES.contains(&page.as_str()),
             !extract_examples(page).is_empty(),
             "update `pages!` for {page}"
+        );
+        assert_eq!(
+            PAGES_WITH_MACHINES.contains(&page.as_str()),
+            blocks(&read_page(page)).iter().any(|block| block.text.starts_with("# On ")),
+            "run {page} in the module `init`, and update `PAGES_WITH_MACHINES`"
         );
     }
 }
@@ -134,6 +147,7 @@ fn run(script: &str) -> String {
         .envs(env::vars_os().filter(|(name, _)| RUST_LOCATION_VARIABLES.iter().any(|kept| name == kept)))
         .env("PATH", format!("{}:{}:/usr/sbin:/sbin", binaries.display(), env::var("PATH").expect("PATH is set")))
         .env("TMPDIR", directory.path())
+        .env("MANUAL", repository_root().join("docs"))
         .env("REAL_CONSUL", Binary::Consul.path())
         .output()
         .expect("unshare is installed");

@@ -26,11 +26,23 @@ prebuilt_checkout() {
   }
 }
 
-# Lets `plugin run` and the `fleet` commands find the plugins of the checkout, as if a package had installed them.
+# Lets the agent and the commands find the plugins of the checkout, as if a package had installed them.
 bundled_plugins() {
   plugin_directory=$PWD/target/plugins/wasm32-wasip2/release
   # shellcheck disable=SC2317,SC2329 # The page calls it.
-  lictor() { command lictor "$1" "$2" -plugin-dir="$plugin_directory" "${@:3}"; }
+  lictor() {
+    case "$1 $2" in
+      # An agent runs in the background. It replaces that subshell, so that `kill` reaches it.
+      'agent '*) exec lictor "$@" -hcl="plugin_dir = \"$plugin_directory\"" ;;
+      'plugin run' | 'fleet validate') command lictor "$1" "$2" -plugin-dir="$plugin_directory" "${@:3}" ;;
+      *) command lictor "$@" ;;
+    esac
+  }
+}
+
+# Writes `ups.js` with the command in the guide.
+ups_script() {
+  sed -n '/^cat > ups.js/,/^END/p' "$MANUAL/guide/checks.md" | bash
 }
 
 agent_with_acls() {

@@ -5,7 +5,7 @@ use std::fs;
 
 use regex::Regex;
 
-use super::{markdown_files, read_page, repository_root, user_guide_pages};
+use super::{markdown_files, read_page, repository_root};
 
 /// The lines outside fenced blocks.
 fn lines_outside_fences(text: &str) -> impl Iterator<Item = &str> {
@@ -62,10 +62,11 @@ fn all_links_resolve() {
 
 #[test]
 fn the_index_links_to_every_page() {
-    assert!(links(&read_page("README.md")).iter().any(|link| link == "docs/README.md"));
-    let linked = links(&read_page("docs/README.md"));
-    for page in user_guide_pages().iter().filter_map(|page| page.strip_prefix("docs/")) {
-        assert!(page == "README.md" || linked.iter().any(|link| link == page), "add {page} to docs/README.md");
+    let [readme, guide, index] = ["README.md", "docs/README.md", "docs/SUMMARY.md"].map(|page| links(&read_page(page)));
+    assert!(["docs/README.md", "docs/SUMMARY.md"].iter().all(|page| readme.iter().any(|link| link == page)));
+    for page in markdown_files().iter().filter_map(|page| page.strip_prefix("docs/")) {
+        assert!(index.iter().any(|link| link == page), "add {page} to docs/SUMMARY.md");
+        assert!(!page.starts_with("guide/") || guide.iter().any(|link| link == page), "add {page} to docs/README.md");
     }
 }
 

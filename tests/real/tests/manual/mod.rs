@@ -31,14 +31,13 @@ fn markdown_files() -> Vec<String> {
             }
         }
     }
-    assert!(files.iter().any(|file| file == "docs/installation.md"), "the manual is missing from {files:?}");
+    assert!(files.iter().any(|file| file == "docs/guide/install.md"), "the manual is missing from {files:?}");
     files
 }
 
-/// The README and the pages in `docs/`, except the generated reference, the benchmark results and the navigation pages.
+/// The README and the pages in `docs/`, except the generated reference, the benchmark results and the index.
 fn user_guide_pages() -> Vec<String> {
-    let is_task =
-        |page: &str| !page.starts_with("reference/") && !["performance.md", "SUMMARY.md", "sites.md"].contains(&page);
+    let is_task = |page: &str| !page.starts_with("reference/") && !["performance.md", "SUMMARY.md"].contains(&page);
     let mut pages = markdown_files();
     pages.retain(|page| page == "README.md" || page.strip_prefix("docs/").is_some_and(is_task));
     pages

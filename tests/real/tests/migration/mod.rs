@@ -1,4 +1,4 @@
-//! Replaces the real Consul as `docs/moving.md` describes.
+//! Replaces the real Consul as `docs/guide/migrate.md` describes.
 
 mod federation;
 mod repetition;

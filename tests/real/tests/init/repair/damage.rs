@@ -6,11 +6,11 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use super::*;
 
 /// Flips a bit in the second key of `write_receipts`.
-const FLIP_BIT: &str =
+pub(super) const FLIP_BIT: &str =
     "for file in $(grep -l QQQQQQQQ raft/*); do for at in $(grep -abo 'QQQQQQQQ*' $file | cut -d: -f1)
     do printf P | dd of=$file bs=1 seek=$at conv=notrunc; done; done";
 
-fn write_receipts(shop: &Shop) {
+pub(super) fn write_receipts(shop: &Shop) {
     shop.server.run_ok(
         "lictor kv put first kept; lictor kv put second QQQQQQQQQQQQ; for n in $(seq 20); do lictor kv put $n; done",
     );

@@ -2,6 +2,7 @@
 
 mod admission;
 mod damage;
+mod guide;
 mod other_nodes;
 mod quorum;
 
@@ -80,15 +81,21 @@ impl Shop {
         );
     }
 
-    /// Assigns a release whose binary runs the shell `command`, and then the installed binary.
-    fn release(&self, sequence: u8, command: &str, fragment: &str, flags: &str) {
+    /// Writes a binary to `dist` on the hub, which runs the shell `command`, and then the installed binary.
+    fn download_binary(&self, command: &str) {
         let binary = format!(
             "lictor-{}-{}",
             env!("CARGO_PKG_VERSION"),
             real::releases::own_platform().replace('-', "-unknown-linux-musl-")
         );
+        self.hub.run_ok(&format!(r#"mkdir -p dist; printf '#!/bin/sh\n{command}\nexec lictor "$@"\n' >dist/{binary}"#));
+    }
+
+    /// Assigns a release whose binary runs the shell `command`, and then the installed binary.
+    fn release(&self, sequence: u8, command: &str, fragment: &str, flags: &str) {
+        self.download_binary(command);
         self.hub.run_ok(&format!(
-            r#"mkdir -p dist; printf '#!/bin/sh\n{command}\nexec lictor "$@"\n' >dist/{binary}; echo '{fragment}' >f.hcl
+            r#"echo '{fragment}' >f.hcl
             lictor release create -key=key -sequence={sequence} -binaries=dist -config=f.hcl fleet/r{sequence}
             echo 'assignment "agent" {{ release = "r{sequence}" }}' >fleet/agent.hcl
             lictor fleet apply {flags} fleet"#
