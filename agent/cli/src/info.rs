@@ -1,5 +1,6 @@
 //! `info`: prints the agent's statistics, in whichever sections the agent reports.
 
+use agent_compat::sort::CompactSort;
 use serde_json::Value;
 
 use super::client::Call;
@@ -26,7 +27,7 @@ fn info(run: &mut Invocation) -> Result<(), Failure> {
         return run.print_json(stats);
     }
     let mut families: Vec<_> = stats.iter().collect();
-    families.sort_by_key(|(name, _)| name.as_str());
+    families.compact_sort_by_key(|(name, _)| name.as_str());
     for (name, values) in families {
         run.print_line(&format!("{name}:"));
         let mut lines: Vec<String> = values

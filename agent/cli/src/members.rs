@@ -2,6 +2,7 @@
 
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
+use agent_compat::sort::CompactSort;
 use serde_json::Value;
 
 use super::client::Call;
@@ -48,7 +49,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         run.client()?.fetch_json(call).map_err(|error| Failure::new(format!("Error retrieving members: {error}")))?;
     let mut members: Vec<&Value> =
         json_array_items(&answer).iter().filter(|member| pattern.is_match(member_status_name(member))).collect();
-    members.sort_by_cached_key(|member| json_field_text(member, "Name"));
+    members.compact_sort_by_cached_key(|member| json_field_text(member, "Name"));
     let result = if members.is_empty() { Err(Failure { message: String::new(), code: 2 }) } else { Ok(()) };
     if run.wants_json()? {
         return run.print_json(&members).and(result);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_api::{Address, Config};
+use agent_compat::sort::CompactSort;
 use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::evaluate_for_this_host;
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
@@ -250,7 +251,7 @@ fn signals_to_handle(settings: &Settings) -> Vec<Signal> {
     let forwarded = FORWARDED_SIGNALS.into_iter().filter(|_| settings.exec.is_some());
     let configured = [settings.reload_signal, settings.kill_signal].into_iter().flatten();
     let mut signals: Vec<Signal> = HANDLED_SIGNALS.into_iter().chain(forwarded).chain(configured).collect();
-    signals.sort_by_key(|signal| signal.as_raw());
+    signals.compact_sort_by_key(|signal| signal.as_raw());
     signals.dedup();
     signals
 }

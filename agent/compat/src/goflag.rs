@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::go::{StrconvError, parse_bool, parse_int_literal, parse_uint_literal, quote};
+use crate::sort::CompactSort;
 
 /// Width of a help line without its indentation, in characters.
 const HELP_WIDTH: usize = 67;
@@ -303,7 +304,7 @@ pub fn usage_after_error(specs: &[FlagSpec]) -> String {
 
 fn sorted_by_name(specs: &[FlagSpec]) -> Vec<&FlagSpec> {
     let mut sorted: Vec<&FlagSpec> = specs.iter().collect();
-    sorted.sort_by_key(|spec| spec.name);
+    sorted.compact_sort_by_key(|spec| spec.name);
     sorted
 }
 

@@ -10,6 +10,7 @@
 //! | [`hcl`], [`goflag`] | HCL 1 and Go's flags; `hcl-rs` and `clap` reject syntax that Consul accepts |
 //! | [`fnv`] | The hash for values that must never change |
 //! | [`json`] | Typed decoding of user-written JSON, with errors that name the field |
+//! | [`sort`] | Stable sorts that keep the binary small |
 //! | [`spelling`] | Suggestions for mistyped settings, commands and flags |
 //! | [`text`] | The only decoder of user-written text (UTF-8 and UTF-16); KV values stay bytes |
 //! | [`time`] | The monotonic time type that state machines take as input |
@@ -21,6 +22,7 @@ pub mod go;
 pub mod goflag;
 pub mod hcl;
 pub mod json;
+pub mod sort;
 pub mod spelling;
 pub mod text;
 pub mod time;

@@ -4,6 +4,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use agent_compat::sort::CompactSort;
+
 /// An address of the local host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostAddress {
@@ -30,7 +32,7 @@ pub struct AdvertiseAddressChoice {
 #[must_use]
 pub fn choose_advertise_address(host: &[HostAddress], ipv4: bool) -> AdvertiseAddressChoice {
     let mut candidates: Vec<&HostAddress> = host.iter().filter(|found| found.address.is_ipv4() == ipv4).collect();
-    candidates.sort_by_key(|found| !found.default_route);
+    candidates.compact_sort_by_key(|found| !found.default_route);
     let first = |wanted: fn(IpAddr) -> bool, only_guests: bool| {
         let mut found = candidates.iter().filter(|found| found.only_guests == only_guests);
         found.find(|found| wanted(found.address)).map(|found| found.address)

@@ -1,6 +1,7 @@
 //! `/v1/notify`: the status of the notifiers, test messages, and the notifiers' metrics.
 
 use agent_cluster::notify::Notifiers;
+use agent_compat::sort::CompactSort;
 use agent_core::alert::queue::{OpenAlert, Queue};
 use agent_core::alert::status::TestMessageResult;
 use agent_core::plugin::notification::Notification;
@@ -32,7 +33,7 @@ async fn show_notifier_status(api: &ServerApi, request: &Request) -> Result<Resp
     let mut statuses = api.notifiers.statuses(&state);
     for status in &mut statuses {
         status.alerts = Queue::new(&state, &status.name).alerts().filter(may_read).collect();
-        status.alerts.sort_by_key(|alert| alert.started_at_ms);
+        status.alerts.compact_sort_by_key(|alert| alert.started_at_ms);
     }
     Ok(Response::json(request, api.limits.pretty, &statuses))
 }

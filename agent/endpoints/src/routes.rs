@@ -9,6 +9,7 @@ mod dispatch;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use agent_compat::sort::CompactSort;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::BoxFuture;
@@ -274,7 +275,7 @@ static TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
     let is_prefix = |pattern: &str| pattern.len() > 1 && pattern.ends_with('/');
     let (prefixes, exact): (Vec<_>, Vec<_>) = by_pattern.into_iter().partition(|(pattern, _)| is_prefix(pattern));
     let mut prefixes = prefixes;
-    prefixes.sort_by_key(|(pattern, _)| {
+    prefixes.compact_sort_by_key(|(pattern, _)| {
         (
             PREFIXES_MATCHED_FIRST.iter().position(|busy| busy == pattern).unwrap_or(PREFIXES_MATCHED_FIRST.len()),
             std::cmp::Reverse(pattern.len()),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
 use rand::{Rng, RngExt};
 
 use super::lamport::LamportTime;
@@ -143,7 +144,7 @@ impl Table {
     /// Returns all members, including the local one, sorted by name.
     pub(super) fn sorted(&self) -> Vec<&Entry> {
         let mut entries: Vec<&Entry> = self.iter().collect();
-        entries.sort_by(|a, b| a.profile.name.cmp(&b.profile.name));
+        entries.compact_sort_by(|a, b| a.profile.name.cmp(&b.profile.name));
         entries
     }
 

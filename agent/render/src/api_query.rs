@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use agent_compat::go::{self, escape_path};
+use agent_compat::sort::CompactSort;
 use serde_json::Value as Json;
 
 use super::data_formats::json::json_to_template_value;
@@ -241,7 +242,7 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
         Dependency::Nodes { near, .. } => {
             let mut nodes: Vec<Value> = items().iter().map(convert_node).collect();
             if near.is_empty() {
-                nodes.sort_by_cached_key(|node| (field_text(node, "Node"), field_text(node, "Address")));
+                nodes.compact_sort_by_cached_key(|node| (field_text(node, "Node"), field_text(node, "Address")));
             }
             Value::list(nodes)
         }
@@ -252,7 +253,7 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
                 .flatten()
                 .map(|(_, service)| convert_node_service(service))
                 .collect();
-            services.sort_by_cached_key(|service| (field_text(service, "Service"), field_text(service, "ID")));
+            services.compact_sort_by_cached_key(|service| (field_text(service, "Service"), field_text(service, "ID")));
             let node = if json["Node"].is_object() { convert_node(&json["Node"]) } else { Value::Nil };
             Value::record(&NODE_WITH_SERVICES_SHAPE, vec![node, Value::list(services)])
         }
@@ -263,7 +264,7 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
         }
         Dependency::Peerings => {
             let mut peerings: Vec<Value> = items().iter().map(convert_peering).collect();
-            peerings.sort_by_cached_key(|peering| field_text(peering, "Name"));
+            peerings.compact_sort_by_cached_key(|peering| field_text(peering, "Name"));
             Value::list(peerings)
         }
         Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(convert_ca_root)),
@@ -334,7 +335,7 @@ fn convert_instances(asked: &InstanceSelector, entries: &[Json]) -> Value {
         ));
     }
     if asked.near.is_empty() {
-        found.sort_by_cached_key(|instance| (field_text(instance, "Node"), field_text(instance, "ID")));
+        found.compact_sort_by_cached_key(|instance| (field_text(instance, "Node"), field_text(instance, "ID")));
     }
     Value::list(found)
 }

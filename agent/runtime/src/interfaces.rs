@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use agent_compat::cidr::Cidr;
+use agent_compat::sort::CompactSort;
 use agent_core::host_address::HostAddress;
 use if_addrs::IfAddr;
 
@@ -58,7 +59,7 @@ pub fn all() -> Vec<Interface> {
     let mut found = if_addrs::get_if_addrs().unwrap_or_default();
     // Sort to group the addresses by interface, because the C library lists the interfaces once for each address
     // family.
-    found.sort_by_key(|found| found.index);
+    found.compact_sort_by_key(|found| found.index);
     let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
     let default_route = default_route_interface(&routes);
     found.iter().map(|found| Interface::from_if_addrs(found, default_route)).collect()

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::{fmt, io};
 
+use agent_compat::sort::CompactSort;
 use agent_runtime::env::Env;
 use rustls::pki_types::ServerName;
 
@@ -59,7 +60,7 @@ impl HostPort {
         let name = self.host.to_str();
         let found = env.network.look_up(&name, self.port).await;
         let mut found = found.map_err(|cause| ResolveError::Lookup { name: name.to_string(), cause })?;
-        found.sort_by_cached_key(|_| env.random.u64());
+        found.compact_sort_by_cached_key(|_| env.random.u64());
         if found.is_empty() { Err(ResolveError::NoAddress { name: name.into_owned() }) } else { Ok(found) }
     }
 }

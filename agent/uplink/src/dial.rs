@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
 use agent_runtime::env::{QuicSocket, Stream};
 use agent_runtime::silence;
 use agent_tls::HostPort;
@@ -176,7 +177,7 @@ impl Dialer {
             is_rejected: false,
         };
         let mut order = [(Transport::Quic, "QUIC"), (Transport::Tcp, "TCP")];
-        order.sort_by_key(|(transport, _)| *transport != options.prefer);
+        order.compact_sort_by_key(|(transport, _)| *transport != options.prefer);
         for (transport, name) in order {
             let connecting = async {
                 match transport {

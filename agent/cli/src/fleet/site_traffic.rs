@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use agent_api::site::{SiteDetails, format_megabytes};
+use agent_compat::sort::CompactSort;
 
 use crate::client::Call;
 use crate::command::{Failure, Invocation};
@@ -13,7 +14,7 @@ pub(super) fn list_traffic(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let mut sites: Vec<SiteDetails> = request_json(run, "listing sites", Call::get("/v1/sites"))?;
     sites.retain(|site| site.device.is_some());
-    sites.sort_by_key(|site| Reverse(site.bytes_this_month));
+    sites.compact_sort_by_key(|site| Reverse(site.bytes_this_month));
     let header = ["Site", "Status", "Transport", "Keepalive", "This month"].map(String::from).to_vec();
     print_in_selected_format(run, &sites, |sites| {
         format_columns(&[header].into_iter().chain(sites.iter().map(traffic_table_row)).collect::<Vec<_>>())

@@ -9,6 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use agent_api::{RawResponse, Rejection};
 use agent_compat::go::{escape_path, parse_time};
+use agent_compat::sort::CompactSort;
 use agent_core::acl::record::{MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
 use agent_core::consul_snapshot::{ConsulState, MeshCa};
 use agent_core::migration::IMPORT_PARAMETER;
@@ -207,7 +208,7 @@ impl Writer<'_> {
         // Update existing records before creating new ones, because renaming a record frees its old name for a new
         // record.
         let mut records: Vec<&Value> = records.iter().collect();
-        records.sort_by_key(|record| !existing_ids.contains(&id(record)));
+        records.compact_sort_by_key(|record| !existing_ids.contains(&id(record)));
         for record in records {
             let target = existing_ids.get(&id(record)).or_else(|| others.get(&kind.unique_key(record)?));
             let local_id = self.import_record(kind, record.clone(), target)?;
@@ -317,7 +318,9 @@ impl Writer<'_> {
     fn import_config_entries(&mut self, entries: &[Value]) -> Result<(), String> {
         let kinds = ["proxy-defaults", "service-defaults", "service-resolver"];
         let mut pending: Vec<&Value> = entries.iter().collect();
-        pending.sort_by_cached_key(|entry| kinds.iter().position(|kind| entry["Kind"] == *kind).unwrap_or(kinds.len()));
+        pending.compact_sort_by_cached_key(|entry| {
+            kinds.iter().position(|kind| entry["Kind"] == *kind).unwrap_or(kinds.len())
+        });
         loop {
             let (attempted, reported) = (pending.len(), self.report.rejected.len());
             self.progress.start("Importing config entries", attempted as u64);

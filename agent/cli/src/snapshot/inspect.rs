@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use agent_api::snapshot::archive;
+use agent_compat::sort::CompactSort;
 use agent_core::state::inspect::{SnapshotRecord, for_each_record};
 use agent_http::message::json::encode;
 use serde_json::{Value, json};
@@ -30,7 +31,7 @@ impl RecordTotals {
 
     fn largest_first(&self) -> Vec<(&String, &(u64, u64))> {
         let mut rows: Vec<_> = self.0.iter().collect();
-        rows.sort_by_key(|(_, (_, sum))| std::cmp::Reverse(*sum));
+        rows.compact_sort_by_key(|(_, (_, sum))| std::cmp::Reverse(*sum));
         rows
     }
 

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
 use agent_core::backoff::Backoff;
 use agent_core::ca::invitation::Invitation;
 use agent_core::ca::node_keys::CertificateRejection;
@@ -218,7 +219,7 @@ async fn wait_for_live_servers(deps: &Deps, held: Option<&IssuedCertificate>) ->
         let ca_of = |name: &str| {
             known.members.iter().find(|member| *member.profile.name == *name)?.profile.tags.get(CA_GOSSIP_TAG)
         };
-        alive.sort_by_cached_key(|server| ca_of(&server.name).is_none_or(|ca| Some(ca) == own.as_deref()));
+        alive.compact_sort_by_cached_key(|server| ca_of(&server.name).is_none_or(|ca| Some(ca) == own.as_deref()));
         if !alive.is_empty() {
             return alive.into_iter().map(|server| server.address).collect();
         }

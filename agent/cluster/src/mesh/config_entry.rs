@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use agent_compat::go::format_time;
+use agent_compat::sort::CompactSort;
 use agent_core::level;
 use agent_core::mesh::{Entry, Kind, chain, check_entry, intention, report};
 use agent_core::state::Refusal;
@@ -108,7 +109,7 @@ pub async fn create_bootstrap_entries(server: Server<'_>, configured: &[Value]) 
     // Store the proxy and service defaults first, because they set the protocol that all other entries depend on. Store
     // resolvers before the routers and splitters that depend on them.
     let rank = |entry: &Entry| chain::CHAIN_ENTRY_KINDS.iter().position(|kind| *kind == entry.kind);
-    entries.sort_by_key(|entry| {
+    entries.compact_sort_by_key(|entry| {
         (
             entry.required_feature_level(),
             !matches!(entry.kind, Kind::ProxyDefaults | Kind::ServiceDefaults),

@@ -5,6 +5,7 @@ use std::future::{poll_fn, ready};
 use std::pin::pin;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
 use agent_core::wan::target::{NoRouteError, RemoteTarget};
 use agent_runtime::silence;
 use parking_lot::Mutex;
@@ -94,7 +95,7 @@ pub(super) fn paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(ServerName, Ser
         RemoteTarget::Peer(name) => links.peers.paths_to_peer(name),
     };
     let failed = links.request_failures.servers.lock();
-    paths.sort_by_key(|(server, _)| failed.get(server));
+    paths.compact_sort_by_key(|(server, _)| failed.get(server));
     paths
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::federation::DatacenterView;
+use agent_compat::sort::CompactSort;
 use agent_core::ca::invitation::Invitation;
 use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::state::State;
@@ -85,7 +86,7 @@ impl Wan {
         }
         let mut listed: Vec<_> =
             nearest.into_iter().filter(|(name, _)| self.pool_exclusion_reason(name).is_none()).collect();
-        listed.sort_by_key(|(_, rtt)| rtt.unwrap_or(Duration::MAX));
+        listed.compact_sort_by_key(|(_, rtt)| rtt.unwrap_or(Duration::MAX));
         listed
     }
 

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
 use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::state::tables::Index;
 use agent_core::wan::cache::DatacenterLinkKind;
@@ -191,7 +192,7 @@ impl Links {
             self.pool().members().filter(matches).map(|(server, _)| server.name.clone()).collect();
         let mut paths: Vec<_> =
             names.into_iter().filter_map(|name| self.best_path_to(&name).map(|path| (name, path))).collect();
-        paths.sort_by_key(|(_, path)| path.rtt_us);
+        paths.compact_sort_by_key(|(_, path)| path.rtt_us);
         paths
     }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
+use agent_compat::sort::CompactSort;
 use agent_core::backoff::Backoff;
 use agent_core::peering::{AdmissionError, DisconnectReason, PeerHandshake, PeerInfo, StoredPeering, Token};
 use agent_core::state::State;
@@ -162,7 +163,7 @@ impl Peers {
             )
         };
         let mut alive: Vec<_> = alive.collect();
-        alive.sort_by_cached_key(|open| open.uplink.rtt_us());
+        alive.compact_sort_by_cached_key(|open| open.uplink.rtt_us());
         alive.into_iter().map(path).collect()
     }
 

@@ -3,6 +3,8 @@
 //! A plus sign is literal in a path and means a space in a query. The escaping must match Go's, because clients compare
 //! escaped strings, and error messages contain them.
 
+use crate::sort::CompactSort;
+
 /// Escapes a path like Go's `URL.EscapedPath`. Slashes are not escaped.
 #[must_use]
 pub fn escape_path(path: &str) -> String {
@@ -21,7 +23,7 @@ pub fn unescape_path(path: &str) -> Option<String> {
 #[must_use]
 pub fn encode_query(parameters: &[(String, String)]) -> String {
     let mut sorted: Vec<&(String, String)> = parameters.iter().collect();
-    sorted.sort_by(|a, b| a.0.cmp(&b.0));
+    sorted.compact_sort_by(|a, b| a.0.cmp(&b.0));
     let mut text = String::new();
     for (name, value) in sorted {
         if !text.is_empty() {

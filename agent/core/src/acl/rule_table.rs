@@ -1,6 +1,7 @@
 //! Merged rules, sorted for lookup by exact name and longest prefix. Names are compared byte by byte;
 //! [`super::Permissions`] handles letter case.
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use super::rule_runs::{Entry, RulePool, RuleRuns};
@@ -30,7 +31,7 @@ impl RuleTable {
             table.push((kind, name.into_boxed_str(), grant));
         }
         for table in [&mut exact, &mut prefixes] {
-            table.sort_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1)));
+            table.compact_sort_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1)));
             table.dedup_by(|later, first| {
                 let is_repeat = (later.0, &later.1) == (first.0, &first.1);
                 if is_repeat {

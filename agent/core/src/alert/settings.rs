@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -243,7 +244,7 @@ impl SensitivePluginConfig {
         self.0.iter().for_each(|(key, value)| collect_secrets_from_json(key, value, &mut secrets));
         environment.iter().for_each(|(name, value)| collect_secrets(name, value, &mut secrets));
         // Replace the longest secrets first, because a secret may contain a shorter secret.
-        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+        secrets.compact_sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         let error = secrets.iter().fold(error.to_owned(), |error, secret| error.replace(secret, HIDDEN));
         let words: Vec<String> = error.split_whitespace().map(without_url_secrets).collect();
         super::truncate_with_marker(&words.join(" ").replace(char::is_control, " "), 1024)

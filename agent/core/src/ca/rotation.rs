@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use agent_compat::sort::CompactSort;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -122,7 +123,7 @@ impl State {
     /// [`Collection::Authority`].
     pub fn former_ca_records(&self) -> Vec<FormerCa> {
         let mut all: Vec<_> = former_ca_documents(self).map(|(_, record)| record.content.known).collect();
-        all.sort_by_key(|former| std::cmp::Reverse(former.replaced_ms));
+        all.compact_sort_by_key(|former| std::cmp::Reverse(former.replaced_ms));
         all
     }
 

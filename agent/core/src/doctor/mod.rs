@@ -13,6 +13,7 @@ mod server_loss;
 #[cfg(test)]
 mod tests;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 pub use facts::{
@@ -141,7 +142,7 @@ pub fn diagnose(facts: &Facts) -> Report {
     for (check, rule) in CHECKS {
         rule(facts, &mut Findings { check, report: &mut report });
     }
-    report.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+    report.problems.compact_sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     report
 }
 

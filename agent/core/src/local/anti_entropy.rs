@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use super::denials::AclFallbackWrite;
@@ -162,7 +163,7 @@ pub fn plan_sync_commands(
     for mut own in checks.into_values() {
         // Send a separate command for each token. A command has only one token, and if ACLs deny that token, the checks
         // that use other tokens must still be synced.
-        own.sort_by(|a, b| a.spec.token.cmp(&b.spec.token));
+        own.compact_sort_by(|a, b| a.spec.token.cmp(&b.spec.token));
         let by_token = own.chunk_by(|a, b| a.spec.token == b.spec.token);
         commands.extend(by_token.map(|checks| build_register_command(node, None, checks.to_vec())));
     }

@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
+
 use super::input::{Definitions, Refusal};
 use super::machine::LocalState;
 use super::view::DefinitionSource;
@@ -61,7 +63,7 @@ impl LocalState {
         gone.map(|(id, _)| id.clone()).collect::<Vec<_>>().iter().for_each(|id| self.remove_service(id));
         // The first check with an ID wins. Write access to one service must not suffice to displace a check of the
         // node, or one that is named after another service.
-        nested.sort_by_key(|spec| !has_default_id(spec));
+        nested.compact_sort_by_key(|spec| !has_default_id(spec));
         for mut spec in assigned.checks.iter().cloned().chain(nested) {
             if checks.contains(&spec.id) {
                 refused.push((spec.id.clone(), Refusal::DuplicateCheck));

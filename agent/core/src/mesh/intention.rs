@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_compat::go::error_list;
+use agent_compat::sort::CompactSort;
 use serde_json::{Value, json};
 
 use super::Kind;
@@ -192,7 +193,7 @@ impl Intention {
         for entry in documents.filter_map(|document| Entry::from_document(document)) {
             all.extend(Intention::intentions_in_entry(&entry));
         }
-        all.sort_by_cached_key(|one| {
+        all.compact_sort_by_cached_key(|one| {
             (std::cmp::Reverse(one.precedence()), one.source.clone(), one.destination.clone())
         });
         all
@@ -241,7 +242,7 @@ impl Intention {
             let ids = entry_names_for_destination(service).map(|name| Entry::id(kind, &name));
             ids.iter().filter_map(|id| state.document(Collection::ConfigEntry, id).value).collect()
         };
-        found.sort_by(|one, other| one.id.cmp(&other.id));
+        found.compact_sort_by(|one, other| one.id.cmp(&other.id));
         found.dedup_by(|one, other| one.id == other.id);
         found
     }
@@ -321,7 +322,7 @@ impl filter::Filterable for Intention {
 
 /// Sorts sources by name, with the wildcard last.
 fn sort_sources(mut sources: Vec<Value>) -> Vec<Value> {
-    sources.sort_by_cached_key(|source| {
+    sources.compact_sort_by_cached_key(|source| {
         (string_field_of(source, "Name") == SERVICE_WILDCARD, string_field_of(source, "Name").to_owned())
     });
     sources

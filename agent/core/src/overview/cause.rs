@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use agent_compat::sort::CompactSort;
 use serde::Serialize;
 
 use super::condition::HealthCondition;
@@ -79,7 +80,7 @@ pub(super) fn group_by_cause(troubles: &[FailingCheck<'_>]) -> Vec<HealthFailure
         groups.entry((service_id.is_empty(), same)).or_default().push(trouble);
     }
     let mut causes: Vec<HealthFailureCause> = groups.values().map(|group| summarize_failing_checks(group)).collect();
-    causes.sort_by(|one, other| {
+    causes.compact_sort_by(|one, other| {
         let reach = |cause: &HealthFailureCause| cause.node_count.max(cause.service_count);
         one.condition.cmp(&other.condition).then(reach(other).cmp(&reach(one)))
     });

@@ -1,5 +1,7 @@
 //! Builds health timelines from the histories of individual checks.
 
+use agent_compat::sort::CompactSort;
+
 use super::condition::{HealthCondition, HealthCounts};
 use crate::history::CheckHistory;
 use crate::state::tables::{Check, UnixMs};
@@ -29,7 +31,7 @@ pub(super) fn merge_timelines<T: PartialEq>(
     for (place, part) in parts.iter().enumerate() {
         steps.extend(part.iter().map(|(at, condition)| (*at, place, *condition)));
     }
-    steps.sort_by_key(|(at, ..)| *at);
+    steps.compact_sort_by_key(|(at, ..)| *at);
     let mut now = vec![HealthCondition::Unknown; parts.len()];
     let mut story: Timeline<T> = Vec::new();
     for at_once in steps.chunk_by(|(one, ..), (other, ..)| one == other) {

@@ -20,6 +20,7 @@
 use std::fmt;
 use std::ops::Range;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use super::signature::{self, PublicKey, Signature, SignatureError, SigningKey};
@@ -259,7 +260,7 @@ impl Manifest {
 
     fn best_variant(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<usize, VariantError> {
         let mut matching: Vec<_> = self.variants.iter().enumerate().filter(|(_, one)| one.runs_on(platform)).collect();
-        matching.sort_by_key(|(_, variant)| variant.target == PORTABLE_TARGET);
+        matching.compact_sort_by_key(|(_, variant)| variant.target == PORTABLE_TARGET);
         let mut error = VariantError::Missing;
         for (position, variant) in matching {
             match variant.verify(&self.component, trusted) {
@@ -313,7 +314,7 @@ impl Release {
             return;
         }
         let mut variants: Vec<_> = earlier.manifest.variants.into_iter().zip(earlier.code).collect();
-        variants.sort_by_key(|(variant, _)| std::cmp::Reverse(variant.engine));
+        variants.compact_sort_by_key(|(variant, _)| std::cmp::Reverse(variant.engine));
         for (variant, code) in variants {
             let engines = self.manifest.engines();
             let has_capacity = engines.len() < WASM_ENGINE_VERSIONS_MAX || engines.contains(&variant.engine);

@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 
 use agent_compat::go::unescape_path;
+use agent_compat::sort::CompactSort;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -155,7 +156,7 @@ impl Redactor {
                 self.replacements.push((Secret(form), shown.to_owned()));
             }
         }
-        self.replacements.sort_by_key(|(secret, _)| Reverse(secret.0.len()));
+        self.replacements.compact_sort_by_key(|(secret, _)| Reverse(secret.0.len()));
     }
 
     /// Adds a value that is known to be secret.

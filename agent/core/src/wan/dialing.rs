@@ -9,6 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
+
 use super::datacenter_of;
 use super::pool::DatacenterExclusionFn;
 use super::records::DatacenterRecord;
@@ -261,7 +263,8 @@ impl DialSchedule {
         is_excluded: DatacenterExclusionFn<'_>,
     ) -> Vec<DialTarget> {
         // Try failed targets last.
-        self.entries.sort_by_key(|entry| if let DialPhase::Waiting(until) = entry.phase { Some(until) } else { None });
+        self.entries
+            .compact_sort_by_key(|entry| if let DialPhase::Waiting(until) = entry.phase { Some(until) } else { None });
         let mut due = Vec::new();
         for entry in self.entries.iter_mut().filter(|entry| entry.phase != DialPhase::Dialing) {
             if entry.datacenter.as_deref().is_some_and(is_excluded) {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use crate::ca::enrollment::{DatacenterCa, delete_datacenter_ca_op, put_datacenter_ca_op};
@@ -70,7 +71,7 @@ impl DatacenterRecord {
         if !self.dialed.iter().any(|known| known == address) {
             self.dialed.insert(0, address.to_owned());
             // Evict DNS names last, because they outlive the servers.
-            self.dialed[1..].sort_by_key(|known| known.parse::<SocketAddr>().is_ok());
+            self.dialed[1..].compact_sort_by_key(|known| known.parse::<SocketAddr>().is_ok());
             self.dialed.truncate(ADDRESSES_MAX);
         }
     }

@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
+
 use super::pool::{Pool, Status};
 use super::{Server, datacenter_of};
 
@@ -89,7 +91,7 @@ impl DatacenterLinks {
         let (mut links, has_smaller_name): (Vec<Link>, _) =
             (local.iter().flat_map(links_of).collect(), *own < *datacenter);
         if !has_smaller_name {
-            links.sort_by(|one, other| one.1.cmp(&other.1));
+            links.compact_sort_by(|one, other| one.1.cmp(&other.1));
         }
         DatacenterLinks { me, local, remote, links, has_smaller_name }
     }

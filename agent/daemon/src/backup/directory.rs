@@ -13,6 +13,7 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
 use agent_api::snapshot::archive;
+use agent_compat::sort::CompactSort;
 use agent_core::state::tables::{Index, UnixMs};
 use agent_core::state::{State, snapshot};
 use agent_runtime::draft_file::{DraftFile, check_free_space};
@@ -155,7 +156,7 @@ impl Directory {
             Some(Backup { path, index: index.parse().ok()?, saved_ms, is_pending: false, is_inherited: true })
         };
         let mut backups: Vec<Backup> = self.files(".snap")?.into_iter().filter_map(parse).collect();
-        backups.sort_by_key(|backup| (backup.index, backup.saved_ms));
+        backups.compact_sort_by_key(|backup| (backup.index, backup.saved_ms));
         Ok(backups)
     }
 

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
 
+use agent_compat::sort::CompactSort;
 use agent_runtime::durable_file;
 
 const RESERVE_FILE: &str = "repair/reserve";
@@ -33,6 +34,6 @@ pub(super) fn release(data_dir: &Path) -> io::Result<()> {
         |name: &str| name.strip_prefix("damaged-").is_some_and(|id| u64::from_str_radix(id, 16).is_ok());
     let entries = fs::read_dir(data_dir)?.flatten();
     let mut earlier = Vec::from_iter(entries.filter(|entry| entry.file_name().to_str().is_some_and(is_from_repair)));
-    earlier.sort_by_key(|entry| entry.metadata().and_then(|found| found.modified()).ok());
+    earlier.compact_sort_by_key(|entry| entry.metadata().and_then(|found| found.modified()).ok());
     earlier.iter().rev().skip(EARLIER_REPAIRS_MAX).try_for_each(|entry| fs::remove_dir_all(entry.path()))
 }

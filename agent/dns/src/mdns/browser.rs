@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use agent_compat::sort::CompactSort;
 use agent_core::auto_join::MdnsQuery;
 use hickory_proto::op::{Header, Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -84,8 +85,9 @@ impl Browser {
         records.retain(|record| record.ttl > 0);
         // Process PTR records first, then SRV records, then addresses. The browser ignores records for unknown names.
         // It learns instance names from PTR records, and host names from SRV records.
-        records
-            .sort_by_key(|record| (record.record_type() != RecordType::PTR, record.record_type() != RecordType::SRV));
+        records.compact_sort_by_key(|record| {
+            (record.record_type() != RecordType::PTR, record.record_type() != RecordType::SRV)
+        });
         records.into_iter().for_each(|record| self.store(record));
     }
 

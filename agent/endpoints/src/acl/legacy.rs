@@ -1,6 +1,7 @@
 //! The legacy ACL endpoints that Consul 1.8 still serves. Legacy tokens embed their rules.
 
 use agent_cluster::acl::UnknownToken;
+use agent_compat::sort::CompactSort;
 use agent_core::acl::record::{MANAGEMENT_POLICY_ID, Record};
 use agent_core::acl::rules::{RuleSyntax, translate_legacy_rules as translated, validate};
 use agent_core::state::tables::Collection;
@@ -116,7 +117,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
         let is_legacy = |token: &Record| token.members.contains_key("Type") || is_management(token);
         let mut tokens = Vec::from_iter(Record::iter(state, Collection::AclToken).filter(is_legacy));
-        tokens.sort_by(|one, other| one.name.cmp(&other.name));
+        tokens.compact_sort_by(|one, other| one.name.cmp(&other.name));
         Some(tokens.iter().map(legacy_token_json).collect())
     })
     .await

@@ -1,6 +1,7 @@
 //! Fields that tokens and roles share: policy links, role links and identities.
 
 use agent_api::definition::Fields;
+use agent_compat::sort::CompactSort;
 use agent_core::acl::login::{is_valid_bind_name, templated_policy_link};
 use agent_core::acl::record::{Record, api_field_names};
 use agent_core::state::State;
@@ -51,7 +52,7 @@ pub(super) fn set_permission_fields(
     }
     let mut services =
         validate_and_deduplicate(list("ServiceIdentities")?, |one| holder.validate_service_identity(one))?;
-    services.sort_by(|one, other| {
+    services.compact_sort_by(|one, other| {
         string_field_or_empty(one, "ServiceName").cmp(string_field_or_empty(other, "ServiceName"))
     });
     record.set("ServiceIdentities", services.into());

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_compat::sort::CompactSort;
 use agent_core::level::{self, LEVEL_TAG, Level};
 use agent_core::plugin::report::{GossipMember, NodePluginState, PluginStatus, Report, Reports};
 use agent_gossip::{Member, Status};
@@ -48,7 +49,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let reports = api.plugin_reports.lock();
     let nodes = roster.members.iter().filter_map(to_gossip_member).filter(is_readable);
     let mut nodes: Vec<_> = nodes.map(|node| (reports.plugin_status(node, name, now_ms), node.name)).collect();
-    nodes.sort_by_key(|((state, _), name)| (*state, *name));
+    nodes.compact_sort_by_key(|((state, _), name)| (*state, *name));
     let mut counts = BTreeMap::new();
     nodes.iter().for_each(|((state, _), _)| *counts.entry(*state).or_default() += 1);
     nodes.retain(|((state, _), _)| *state != NodePluginState::NotReported);

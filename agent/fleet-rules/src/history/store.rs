@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use agent_compat::sort::CompactSort;
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::history::{Event, EventKind, EventSiteEntry};
 use agent_core::state::State;
@@ -231,7 +232,7 @@ pub struct Filter<'a> {
 /// The events that match `filter`, newest first.
 pub fn events<'a>(state: &'a State, filter: Filter<'a>) -> impl Iterator<Item = Event> + 'a {
     let mut documents: Vec<_> = SECTIONS.into_iter().flat_map(|section| section.documents(state)).collect();
-    documents.sort_by_key(|(sequence, _)| Reverse(*sequence));
+    documents.compact_sort_by_key(|(sequence, _)| Reverse(*sequence));
     documents.into_iter().filter_map(move |(_, document)| {
         let mut event = decode(document).filter(|event| filter.revision.is_none_or(|id| event.revision == Some(id)))?;
         event.sites.retain(|entry| filter.site.is_none_or(|site| entry.name == site));

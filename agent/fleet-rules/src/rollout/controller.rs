@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
 use agent_core::Instant;
 use agent_core::fleet::report::Report;
 use agent_core::fleet::rollout::{
@@ -342,7 +343,7 @@ impl StageProgress {
         let mut taken = self.filler.select_sites(inputs.now, &stage.scope, members, inputs.sites);
         // Sort by name. The controller looks up every member each time it runs, and these lookups are much faster in
         // name order.
-        taken.sort_by_key(|(name, _)| *name);
+        taken.compact_sort_by_key(|(name, _)| *name);
         if !taken.is_empty() {
             return Some(add_members(head, &taken, inputs.sites, batch_count));
         }

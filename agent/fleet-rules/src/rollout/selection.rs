@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use agent_compat::sort::CompactSort;
 use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::{Revision, RevisionComparison, RevisionId};
@@ -116,7 +117,7 @@ impl CandidateSites {
         let mut comparison = RevisionComparison::new(from, to);
         let affected = sites.iter().filter(|(name, site)| comparison.affects_site(name, &site.record.labels));
         let mut names: Vec<String> = affected.map(|(name, _)| name.clone()).collect();
-        names.sort_by_cached_key(|name| Digest::of(name.as_bytes()));
+        names.compact_sort_by_cached_key(|name| Digest::of(name.as_bytes()));
         CandidateSites {
             from: from.id,
             name_set: names.iter().cloned().collect(),
@@ -241,7 +242,7 @@ impl CandidateSites {
             })
             .filter_map(|(name, site)| Some((name, site.report.as_deref()?)))
             .collect();
-        available.sort_by_key(|(_, report)| {
+        available.compact_sort_by_key(|(_, report)| {
             (!self.runs_stable_revision(report), report.details.has_absent_nodes, report.failure_count() > 0)
         });
         let (places, exposed) = (self.wanted_member_count(scope, members), members.count_sites_running_revision());

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
 use agent_core::Instant;
 use agent_core::acl::{Access, Permissions, Resource};
 use agent_core::state::State;
@@ -187,7 +188,7 @@ impl ValueBacklog {
         let first = self.samplings.partition_point(|queued| queued.sequence <= self.sent_sequence);
         let mut unsent: Vec<QueuedSampling> = self.samplings.drain(first..).collect();
         let sequences: Vec<u64> = unsent.iter().map(|queued| queued.sequence).collect();
-        unsent.sort_by_key(|queued| self.time_of(queued));
+        unsent.compact_sort_by_key(|queued| self.time_of(queued));
         self.samplings
             .extend(unsent.into_iter().zip(sequences).map(|(queued, sequence)| QueuedSampling { sequence, ..queued }));
         let (batch, is_whole_backlog) = self.peek_batch(purpose, now);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_compat::sort::CompactSort;
 use agent_core::fleet::values::SAMPLING_INTERVAL_RANGE_SECONDS;
 use agent_core::state::tables::UnixMs;
 use serde::{Deserialize, Serialize};
@@ -235,7 +236,7 @@ impl RecentValues {
             let history = self.series.entry(series).or_default();
             history.current_until_ms = history.current_until_ms.max(added.current_until_ms);
             history.points.extend(added.points);
-            history.points.sort_by_key(|(time_ms, _)| *time_ms);
+            history.points.compact_sort_by_key(|(time_ms, _)| *time_ms);
             history.points.dedup_by_key(|(time_ms, _)| *time_ms);
         }
         Ok(())

@@ -9,6 +9,7 @@ use std::io;
 use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
+use agent_compat::sort::CompactSort;
 use agent_core::fleet::applied::confirmation::UplinkTestResult;
 use agent_core::fleet::wire::{SiteRequest, UPLINK_TEST_CLOSE_REASON};
 use agent_runtime::silence;
@@ -45,7 +46,7 @@ impl HubDialer {
         let dialer = dialer.with_round_trip(open.as_ref().map_or(Duration::ZERO, Uplink::rtt));
         let prefer = open.as_ref().map_or(Transport::Quic, Uplink::transport);
         let (mut addresses, current) = (self.hub_addresses(name, &hub), open.map(|open| open.address().to_string()));
-        addresses.sort_by_key(|address| Some(address) != current.as_ref());
+        addresses.compact_sort_by_key(|address| Some(address) != current.as_ref());
         for address in addresses {
             if self.test_connection_to_address(&dialer, name, &address, prefer).await.is_some() {
                 return true;

@@ -1,6 +1,7 @@
 //! The command table, and the lookup of a command line in it.
 
 use agent_cli::command::Command;
+use agent_compat::sort::CompactSort;
 
 use super::{agent, docs, fleet, import_consul, init, plugin, raft_recover, raft_verify, release, services};
 
@@ -26,7 +27,7 @@ fn unsorted_commands() -> impl Iterator<Item = &'static Command> {
 /// Every command, sorted by name.
 pub fn all() -> Vec<&'static Command> {
     let mut all: Vec<&Command> = unsorted_commands().collect();
-    all.sort_by_key(|command| command.name);
+    all.compact_sort_by_key(|command| command.name);
     all
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use agent_api::health::{CheckStatus, ServiceEntry};
 use agent_api::kv::KvEntry;
 use agent_api::{Client, Error, Request};
+use agent_compat::sort::CompactSort;
 use agent_wasm::catalog::{Catalog, CatalogFailure, CatalogFuture, Entry, Health, Instance, Node};
 use parking_lot::Mutex;
 
@@ -49,7 +50,7 @@ impl Catalog for HttpApiCatalog {
         Box::pin(async move {
             let request = self.client.health().service(service).tag(tag);
             let mut entries = read(if passing { request.passing() } else { request }, datacenter).await?;
-            entries.sort_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));
+            entries.compact_sort_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));
             Ok(entries.into_iter().map(to_plugin_instance).collect())
         })
     }
@@ -61,7 +62,7 @@ impl Catalog for HttpApiCatalog {
     fn nodes<'a>(&'a self, datacenter: &'a str) -> CatalogFuture<'a, Vec<Node>> {
         Box::pin(async move {
             let mut nodes = read(self.client.catalog().nodes(), datacenter).await?;
-            nodes.sort_by(|a, b| a.name.cmp(&b.name));
+            nodes.compact_sort_by(|a, b| a.name.cmp(&b.name));
             Ok(nodes.into_iter().map(to_plugin_node).collect())
         })
     }

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use agent_compat::go::{Notation, format_float, format_time, parse_int_literal, parse_uint_literal};
+use agent_compat::sort::CompactSort;
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
 use crate::language::{Key, Value, format_value};
@@ -43,7 +44,7 @@ fn sorted_entries(value: &Value) -> Option<Vec<(String, Value)>> {
                 Key::Text(text) => quoted_key(&text.chars()),
             };
             let mut entries: Vec<(&Key, &Value)> = map.entries.iter().collect();
-            entries.sort_by(|(one, _), (other, _)| match (one, other) {
+            entries.compact_sort_by(|(one, _), (other, _)| match (one, other) {
                 (Key::Text(one), Key::Text(other)) => natural_cmp(&one.chars(), &other.chars()),
                 (one, other) => one.cmp(other),
             });

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_compat::go::{self, clean_path, matches, parse_bool};
+use agent_compat::sort::CompactSort;
 
 use super::arguments::{Arguments, wrong_type};
 use super::sprig::convert::{path_base_name, path_directory};
@@ -131,7 +132,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("sortByLength", 1, |_, given| {
         let length = |item: &Value| if let Value::Text(text) = item { text.bytes().len() } else { 0 };
         let mut items = given.list(0)?.to_vec();
-        items.sort_by_key(length);
+        items.compact_sort_by_key(length);
         Ok(Value::list(items))
     }),
     function("sortKVByLength", 1, |_, given| {
@@ -139,7 +140,7 @@ pub const FUNCTIONS: &[Function] = &[
         if items.iter().any(|item| !is_record_of_type(item, &KV_PAIR_SHAPE)) {
             return Err(wrong_type("[]memkv.KVPair", given.value(0)));
         }
-        items.sort_by_cached_key(|item| field_text(item, "Key").len());
+        items.compact_sort_by_cached_key(|item| field_text(item, "Key").len());
         Ok(Value::list(items))
     }),
     function("split", 2, |_, given| {

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use agent_compat::sort::CompactSort;
 use agent_core::state::tables::UnixMs;
 use serde::{Serialize, Serializer};
 
@@ -118,7 +119,7 @@ fn aggregate_view((SeriesName { name, labels }, values): (SeriesName, Aggregate)
 
 /// Sorts series so that series with the same name are adjacent, as the Prometheus format requires.
 fn sort_series<T>(mut series: Vec<(SeriesName, T)>) -> Vec<(SeriesName, T)> {
-    series.sort_by(|(a, _), (b, _)| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
+    series.compact_sort_by(|(a, _), (b, _)| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
     series
 }
 

@@ -5,6 +5,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use agent_compat::sort::CompactSort;
 use parking_lot::{Mutex, MutexGuard};
 
 /// The number of shards per series. Threads share shards if there are more threads than shards.
@@ -158,7 +159,7 @@ impl Series {
                 recent.extend(&values.recent);
             }
         }
-        recent.sort_by(f32::total_cmp);
+        recent.compact_sort_by(f32::total_cmp);
         let quantile = |q: f64| match recent.len() {
             0 => f64::NAN,
             count => f64::from(recent[((count as f64 * q).ceil() as usize).clamp(1, count) - 1]),

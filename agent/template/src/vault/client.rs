@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use agent_api::{Call, Config, HttpTransport, RawResponse, Transport};
 use agent_compat::go::escape_path;
+use agent_compat::sort::CompactSort;
 use agent_core::secret::{Redactor, Secret};
 use agent_render::vault::{Operation, VaultQuery};
 use serde_json::{Value as Json, json};
@@ -61,7 +62,7 @@ impl VaultError {
     pub(super) fn mask_values<'a>(self, values: impl Iterator<Item = &'a String>) -> VaultError {
         let VaultError::Status(status, message) = self else { return self };
         let mut values: Vec<&String> = values.filter(|value| !value.is_empty()).collect();
-        values.sort_by_key(|value| std::cmp::Reverse(value.len()));
+        values.compact_sort_by_key(|value| std::cmp::Reverse(value.len()));
         let mut escaped = Redactor::default();
         values.iter().for_each(|value| escaped.add_secret(value));
         let message = escaped.apply(values.iter().fold(message, |message, value| message.replace(*value, "*")));

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
+
 use super::{AlertScan, INDIVIDUAL_ALERTS_MAX, NO_LONGER_MONITORED_REMARK, critical_check};
 use crate::fleet::report::SiteOverview;
 use crate::fleet::traffic::format_megabytes;
@@ -25,7 +27,7 @@ pub(super) fn observe_traffic(pass: &mut AlertScan<'_>, sites: &[SiteOverview], 
         let mut exceeding: Vec<(&str, u64)> = used.filter(|(_, bytes)| *bytes > budget).collect();
         // Only the first `INDIVIDUAL_ALERTS_MAX` sites get their own alert. Put the sites that already have one first,
         // so that a new site cannot displace them.
-        exceeding.sort_by_key(|(name, _)| !open.contains(name));
+        exceeding.compact_sort_by_key(|(name, _)| !open.contains(name));
         record_sites_over_budget(pass, &exceeding, &format_megabytes(budget));
     }
     for name in open {

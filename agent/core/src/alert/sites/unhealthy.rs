@@ -21,6 +21,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use agent_compat::sort::CompactSort;
+
 use super::causes::{self, grouping_key};
 use super::group_alerts::{SITES_LISTED_MAX, describe_sites, format_name_list};
 use super::{
@@ -184,7 +186,7 @@ impl UnhealthySites {
             pass.keys_of_open_alerts(GROUP_ALERT_KEY_PREFIX).filter_map(|key| Some(key.rsplit_once('/')?.0)).collect();
         let is_open = |cause: &Option<ProblemCause>| open.contains(group_alert_name(cause.as_ref()).as_str());
         let mut causes: Vec<_> = unreported.into_iter().collect();
-        causes.sort_by_cached_key(|(cause, failures)| Reverse((is_open(cause), failures.len())));
+        causes.compact_sort_by_cached_key(|(cause, failures)| Reverse((is_open(cause), failures.len())));
         let (mut individual, mut groups, mut scattered) = (Vec::new(), FailuresByCause::new(), Vec::new());
         for (cause, mut failures) in causes {
             // A former leader may have opened a group alert for this cause, and the new leader does not know which
@@ -239,7 +241,7 @@ impl UnhealthySites {
         //    delay.
         // 2. New failures.
         // 3. Failures that a group alert already covers.
-        failures.sort_by_cached_key(|it| (!self.pending.contains(&it.key), self.grouped.contains(&it.key)));
+        failures.compact_sort_by_cached_key(|it| (!self.pending.contains(&it.key), self.grouped.contains(&it.key)));
         self.pending.clear();
         let (mut allowances, mut remaining) = (self.allowances.clone(), Vec::new());
         let mut added: BTreeMap<&str, usize> = BTreeMap::new();

@@ -6,6 +6,8 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use agent_compat::sort::CompactSort;
+
 use super::group_alerts::{SITES_LISTED_MAX, describe_sites, format_name_list};
 use super::{AlertObservation, AlertScan, INDIVIDUAL_ALERTS_MAX, NO_LONGER_MONITORED_REMARK, critical_check};
 use crate::alert::tracker::AlertCondition;
@@ -116,7 +118,7 @@ impl WarningSource {
         let mut findings: Vec<_> =
             live.flat_map(|site| (self.find)(site).into_iter().map(|it| keyed(site.name.as_str(), it))).collect();
         // A new finding must not displace an open alert.
-        findings.sort_by_cached_key(|(key, ..)| !pass.queue.has_alert(key));
+        findings.compact_sort_by_cached_key(|(key, ..)| !pass.queue.has_alert(key));
         let (mut counts, mut total) = (BTreeMap::<&str, usize>::new(), 0);
         let mut groups = BTreeMap::<(&str, &str), BTreeSet<&str>>::new();
         for (key, site, finding) in &findings {

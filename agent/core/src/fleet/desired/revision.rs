@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use super::{Bundle, ExpandedItem, Item, ItemKind, Items, RevisionId};
@@ -141,7 +142,7 @@ impl RevisionHeader {
 impl Revision {
     /// A revision with these assignments, in order of precedence.
     pub fn new(id: RevisionId, mut assignments: Vec<Assignment>) -> Revision {
-        assignments.sort_by(|one, other| one.sort_key().cmp(&other.sort_key()));
+        assignments.compact_sort_by(|one, other| one.sort_key().cmp(&other.sort_key()));
         Revision { id, created_ms: 0, assignments }
     }
 

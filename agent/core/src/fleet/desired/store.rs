@@ -9,6 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use agent_compat::sort::CompactSort;
+
 use super::check::distinct_blobs;
 use super::limits::{DOCUMENT_OVERHEAD_BYTES, REVISION_BYTES_MAX, blob_storage_bytes};
 use super::{Revision, RevisionHeader, RevisionId};
@@ -172,7 +174,7 @@ impl GarbageCollection {
         let pinned = state.rollout_head().unwrap_or_default().pinned_revisions();
         let is_pinned = |id: RevisionId| id == sweep.newest || pinned.contains(&id);
         let mut headers: Vec<_> = state.revision_headers().into_iter().rev().enumerate().collect();
-        headers.sort_by_key(|(_, header)| !is_pinned(header.id));
+        headers.compact_sort_by_key(|(_, header)| !is_pinned(header.id));
         let (mut used, mut bytes, mut expired) = (BTreeSet::new(), 0, Vec::new());
         for (age, header) in headers {
             // Delete nothing if a manifest cannot be decoded, because a revision in a newer format may use any blob.

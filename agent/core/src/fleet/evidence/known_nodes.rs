@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use crate::fleet::Labels;
@@ -94,7 +95,7 @@ fn nodes_to_remember<'a>(
             departed.push((*folded, KnownNode { left_ms, ..node.clone() }));
         }
     }
-    departed.sort_by_key(|(_, node)| node.left_ms);
+    departed.compact_sort_by_key(|(_, node)| node.left_ms);
     nodes.extend(departed.into_iter().rev().take(DEPARTED_NODES_MAX));
     for (folded, node) in state.nodes.iter().filter(|(_, node)| is_agent(node)) {
         nodes.insert(folded.as_str(), KnownNode { name: node.name.clone(), meta: node.meta.clone(), left_ms: None });

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
+
 use super::{
     NodeState, NodeStatus, Problem, ProblemCause, ProblemKind, RejectedRevision, Report, ServiceHealth,
     SiteReportDetails,
@@ -204,7 +206,7 @@ impl HealthFindings {
 
 /// Orders the problems round-robin by cause, so that a cause with many problems does not hide the other causes.
 fn interleave_by_cause(mut problems: Vec<Problem>) -> Vec<Problem> {
-    problems.sort_by(|one, other| one.identity().cmp(&other.identity()));
+    problems.compact_sort_by(|one, other| one.identity().cmp(&other.identity()));
     let mut counts: BTreeMap<ProblemCause, usize> = BTreeMap::new();
     let rank = |problem: Problem| {
         let count = counts.entry(ProblemCause::of(&problem)).or_default();
@@ -212,7 +214,7 @@ fn interleave_by_cause(mut problems: Vec<Problem>) -> Vec<Problem> {
         (*count, problem)
     };
     let mut ranked: Vec<_> = problems.into_iter().map(rank).collect();
-    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.compact_sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, problem)| problem).collect()
 }
 
@@ -235,7 +237,7 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     let (problem_count, service_count) = (count(found.problems.len()), count(found.services.len()));
     let services = found.services.into_values().filter(|service| facts.hub_may_read(Resource::Service(&service.name)));
     let mut services: Vec<ServiceHealth> = services.collect();
-    services.sort_by_key(|service| (service.critical == 0, service.warning == 0));
+    services.compact_sort_by_key(|service| (service.critical == 0, service.warning == 0));
     let evidence = RevisionCoverage::from_state(state, facts.applied, facts.nodes);
     let is_visible = |node: &str| facts.hub_may_read(Resource::Node(node));
     let failed_nodes = count(found.problems.iter().filter(|problem| problem.kind == ProblemKind::Node).count());

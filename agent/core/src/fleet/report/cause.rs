@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use super::{Problem, ProblemKind, Report, SiteOverview};
@@ -181,6 +182,6 @@ pub fn group_by_cause<'a>(sites: impl IntoIterator<Item = &'a SiteOverview>) -> 
         }
     }
     let mut groups: Vec<_> = groups.into_values().collect();
-    groups.sort_by_key(|group| Reverse(group.sites.len()));
+    groups.compact_sort_by_key(|group| Reverse(group.sites.len()));
     groups
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -122,7 +123,7 @@ impl State {
             self.links_to_listed_services(&gateway)
         };
         links.iter_mut().for_each(|link| link.indexes = [entry.create_index, entry.modify_index]);
-        links.sort_by(|one, other| (&one.service, one.port).cmp(&(&other.service, other.port)));
+        links.compact_sort_by(|one, other| (&one.service, one.port).cmp(&(&other.service, other.port)));
         links.dedup();
         links
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use agent_compat::sort::CompactSort;
 use serde::Deserialize;
 
 use super::{HealthInstance, fold_name_case};
@@ -107,7 +108,7 @@ impl State {
         let found = names.iter().flat_map(|name| self.health_instances(name, &[]).value);
         let mut found: Vec<HealthInstance> =
             found.filter(|one| one.service.accepts_mesh_traffic_for(&service)).collect();
-        found.sort_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));
+        found.compact_sort_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));
         found
     }
 }

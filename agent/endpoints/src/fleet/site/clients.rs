@@ -4,6 +4,7 @@
 use agent_api::site::{SiteClientView, timestamp};
 use agent_cluster::ca::EnrollRequest;
 use agent_cluster::ca::site_client::{SiteAdmissionRequest, SiteAdmissionResponse};
+use agent_compat::sort::CompactSort;
 use agent_core::ca::node_keys::RequestCredential;
 use agent_core::fleet::clients::application::ApplicationOutcome;
 use agent_core::fleet::clients::registry::{self, ClientChangeError, ClientStatus, DeviceSelector, SiteClient};
@@ -74,7 +75,7 @@ fn client_change_to_api_error(error: ClientChangeError) -> ApiError {
 fn clients_response(api: &ServerApi, request: &Request) -> Response {
     let mut devices = api.store.read(|state| state.site_clients(request.path_after_route())).devices;
     devices.retain(|device| device.status != ClientStatus::Removed);
-    devices.sort_by(|a, b| a.node.cmp(&b.node));
+    devices.compact_sort_by(|a, b| a.node.cmp(&b.node));
     let view = |SiteClient { node, id, status, invitation, since_ms, .. }| SiteClientView {
         node,
         status: status.name().to_owned(),

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use agent_api::site::{CauseView, FleetSummary, FleetSummaryView, Labels, SiteStatus, timestamp};
+use agent_compat::sort::CompactSort;
 use agent_core::filter::{Filter, RecordKind};
 use agent_core::fleet::registry::SiteChangeError;
 use agent_core::fleet::report::{ProblemCause, SiteQuery, SitesWithSameCause, SitesWithSameLimits, group_by_cause};
@@ -157,7 +158,7 @@ pub(super) async fn list_site_limits(api: &ServerApi, request: &Request) -> Resu
 fn summarize(index: &SiteIndex, is_hub: bool) -> FleetSummaryView {
     let (counts, groups) = (index.counts(), group_by_cause(index.sites(SiteGroup::Troubled)));
     let mut versions: Vec<_> = counts.versions.iter().collect();
-    versions.sort_by_key(|(_, count)| Reverse(**count));
+    versions.compact_sort_by_key(|(_, count)| Reverse(**count));
     versions.truncate(LISTED_AGENT_VERSIONS_MAX);
     let mut view = FleetSummaryView::default();
     view.incomplete = counts.incomplete;

@@ -5,6 +5,7 @@
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::goflag::FlagSpec;
+use agent_compat::sort::CompactSort;
 use agent_core::digest::Digest;
 use agent_core::plugin::release::{Release, storage_name_for_releases};
 use agent_core::plugin::signature::SigningKey;
@@ -175,7 +176,7 @@ impl ReleasePublisher<'_> {
         releases: &PublishedPlugin,
     ) -> Result<(), String> {
         let mut versions: Vec<_> = plugin.versions.iter().filter(|version| version.digest != self.component).collect();
-        versions.sort_by_key(|version| Some(*version) != plugin.wanted.as_ref());
+        versions.compact_sort_by_key(|version| Some(*version) != plugin.wanted.as_ref());
         let retained = versions.iter().take(VERSIONS_MAX - 1).filter_map(|one| releases.find_release(&one.digest));
         let retained: Vec<_> = retained.collect();
         if releases.versions.iter().take(retained.len()).eq(retained.iter().copied()) {

@@ -1,5 +1,7 @@
 //! Sprig's random functions. Their results change at every render, so each render rewrites the template's output file.
 
+use agent_compat::sort::CompactSort;
+
 use super::super::{Function, function};
 use crate::language::Value;
 
@@ -13,7 +15,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("shuffle", 1, |scope, given| {
         let mut letters: Vec<char> = given.text(0)?.chars().collect();
-        letters.sort_by_cached_key(|_| scope.host.random());
+        letters.compact_sort_by_cached_key(|_| scope.host.random());
         Ok(Value::from(String::from_iter(letters)))
     }),
 ];

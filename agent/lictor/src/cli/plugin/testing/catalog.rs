@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_api::definition::Fields;
+use agent_compat::sort::CompactSort;
 use agent_wasm::catalog::{Catalog, CatalogFuture, Entry, Health, Instance, Node};
 use serde_json::Value;
 
@@ -21,7 +22,7 @@ impl MockCatalog {
     /// Reads the catalog from the fields of a `test` block.
     pub(super) fn parse(test: &Fields<'_>) -> ParseResult<MockCatalog> {
         let mut instances = parse_blocks(test, "instance", parse_instance)?;
-        instances.sort_by(|a, b| (&a.node.name, &a.id).cmp(&(&b.node.name, &b.id)));
+        instances.compact_sort_by(|a, b| (&a.node.name, &a.id).cmp(&(&b.node.name, &b.id)));
         Ok(MockCatalog { instances, keys: test.string_map("keys")? })
     }
 }
