@@ -2,10 +2,17 @@
 //!
 //! Without AES instructions, as on a Raspberry Pi 4, ChaCha20 is several times faster than AES-GCM.
 
+use agent_compat::sort::CompactSort;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{CipherSuite, ServerConfig};
 
 use crate::signature_length::KeyLoader;
+
+/// Returns ring's crypto provider.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but the alternative, aws-lc, is much larger")]
+pub fn ring_provider() -> CryptoProvider {
+    ring::default_provider()
+}
 
 /// Returns ring's crypto provider, with the fastest cipher suites first.
 pub(super) fn provider() -> CryptoProvider {
@@ -20,9 +27,9 @@ pub(super) fn apply_cipher_suite_preference(mut config: ServerConfig) -> ServerC
 }
 
 fn provider_for_cpu(has_aes_instructions: bool) -> CryptoProvider {
-    let mut provider = CryptoProvider { key_provider: &KeyLoader, ..ring::default_provider() };
+    let mut provider = CryptoProvider { key_provider: &KeyLoader, ..ring_provider() };
     if !has_aes_instructions {
-        provider.cipher_suites.sort_by_key(|suite| !is_chacha(suite.suite()));
+        provider.cipher_suites.compact_sort_by_key(|suite| !is_chacha(suite.suite()));
     }
     provider
 }

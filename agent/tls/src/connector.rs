@@ -7,7 +7,6 @@ use agent_core::health::spec::TlsOptions;
 use agent_runtime::env::Stream;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
-use rustls::crypto::ring;
 use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
@@ -116,7 +115,7 @@ impl TlsConnector {
     /// # Errors
     /// The client key is unusable or does not match the client certificate.
     pub async fn config(&self, options: &TlsOptions) -> Result<ClientConfig, ConfigError> {
-        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let algorithms = crate::ring_provider().signature_verification_algorithms;
         let builder = self.protocols.client_config_builder()?.dangerous();
         let builder = if options.skip_verify {
             builder.with_custom_certificate_verifier(Arc::new(AcceptAnyServerVerifier))

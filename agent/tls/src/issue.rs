@@ -15,7 +15,6 @@ use rcgen::{
 };
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{CertificateError, Error, RootCertStore};
@@ -226,7 +225,7 @@ impl SigningCa {
     ) -> Result<(), IssuanceError> {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone()).map_err(IssuanceError::InvalidCa)?;
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::ring_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_millis(validity.from_ms));
         for name in &names.dns_names {
@@ -270,7 +269,7 @@ fn base_certificate_params(common_name: &str, validity: Validity) -> Result<Cert
     let mut wanted = CertificateParams::default();
     // rcgen would derive the serial number from the key, which a renewal keeps. The first byte keeps it positive.
     let mut serial = [0x40; 20];
-    ring::default_provider().secure_random.fill(&mut serial[1..]).map_err(|_| IssuanceError::Signing)?;
+    crate::ring_provider().secure_random.fill(&mut serial[1..]).map_err(|_| IssuanceError::Signing)?;
     wanted.serial_number = Some(rcgen::SerialNumber::from_slice(&serial));
     wanted.distinguished_name = DistinguishedName::new();
     wanted.distinguished_name.push(DnType::CommonName, common_name);

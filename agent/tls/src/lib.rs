@@ -69,6 +69,7 @@ mod version1;
 pub use agents::{AgentTls, AgentTlsSettings, CaRolloutStatus, IssuedCertificate, PeerPolicy, RpcLimits, TlsChanges};
 pub use certificate::{CertificateExpiry, can_act_as_ca, is_self_issued, public_key_digest, validity_of};
 pub use certificate_defect::CertificateDefect;
+pub use ciphers::ring_provider;
 pub use config_error::{ConfigError, MissingSetting};
 pub use connector::{ConnectError, Session, TlsConnector, handshake};
 pub use explain::HandshakeError;

@@ -7,7 +7,7 @@ use agent_core::digest::Digest;
 use agent_core::health::spec::TlsOptions;
 use agent_runtime::env::{Clock, Stream};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, Error};
 
@@ -43,7 +43,7 @@ pub async fn connect_with_pinned_ca(
     server_name: &str,
     clock: Arc<dyn Clock>,
 ) -> Result<Box<dyn Stream>, PinnedCaError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crate::ring_provider());
     let verifier = Arc::new(PinnedCaVerifier {
         authority,
         algorithms: provider.signature_verification_algorithms,

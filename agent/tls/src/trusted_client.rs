@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -24,7 +24,7 @@ pub(super) struct TrustedClientVerifier {
 impl TrustedClientVerifier {
     /// Creates a verifier that fails the handshake of a client without a certificate.
     pub fn mandatory(roots: Arc<TrustedRoots>) -> TrustedClientVerifier {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::ring_provider());
         let algorithms = provider.signature_verification_algorithms;
         let paths = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.authorities().clone()), provider);
         TrustedClientVerifier { roots, paths: paths.build().ok(), is_mandatory: true, algorithms }

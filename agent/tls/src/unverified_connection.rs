@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use agent_core::health::spec::TlsOptions;
 use agent_runtime::env::Stream;
-use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, version};
 
@@ -20,7 +19,7 @@ use super::sites::AnyCertificateVerifier;
 pub async fn connect_unverified(
     stream: Box<dyn Stream>,
 ) -> Result<(Box<dyn Stream>, Vec<CertificateDer<'static>>), PinnedCaError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crate::ring_provider());
     let verifier = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&version::TLS13])?

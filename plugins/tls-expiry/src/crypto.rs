@@ -10,6 +10,7 @@ use rustls::crypto::{ActiveKeyExchange, CryptoProvider, SharedSecret, SupportedK
 use rustls::{Error, NamedGroup, PeerMisbehaved};
 
 /// Returns a provider that offers the key exchange groups from the fastest to the slowest.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, which reading a certificate does not need")]
 pub fn provider() -> CryptoProvider {
     let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, &P384Group];
     CryptoProvider { kx_groups, ..ring::default_provider() }

@@ -40,7 +40,7 @@ impl Pki {
     }
 
     fn tls_server_config(&self) -> ServerConfig {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(agent_tls::ring_provider());
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.file_path("authorities/ca.pem")).unwrap()).unwrap();
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build().unwrap();
@@ -153,7 +153,7 @@ fn a_command_accepts_a_self_signed_agent_certificate_as_the_ca_file() {
     let certificate = wanted.self_signed(&key).unwrap();
     let file = folder.path().join("agent.pem");
     fs::write(&file, certificate.pem()).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(agent_tls::ring_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

@@ -252,7 +252,7 @@ async fn serve_tls() -> (SocketAddr, TrustedRoots) {
     let mut roots = TrustedRoots::none();
     roots.add(cert.der()).unwrap();
     let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(signing_key.serialize_der()));
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(agent_tls::ring_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

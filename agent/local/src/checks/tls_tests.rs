@@ -141,7 +141,7 @@ impl ResolvesServerCert for FixedCertResolver {
 /// Starts a server that presents `certificate` and passes HTTPS, gRPC and HTTP/2 ping checks.
 async fn serve(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>) -> SocketAddr {
     let key = ring::sign::any_supported_type(&key).unwrap();
-    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(agent_tls::ring_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use agent_core::digest::Digest;
 use rustls::client::Resumption;
-use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, Error, ServerConfig};
@@ -219,7 +218,7 @@ impl CertificateSources {
         own: Option<&OwnCertificate>,
         roots: &Arc<TrustedRoots>,
     ) -> Result<Arc<ClientConfig>, Error> {
-        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let algorithms = crate::ring_provider().signature_verification_algorithms;
         let trusted =
             TrustedServerVerifier { roots: Arc::clone(roots), verifies_name: self.verifies_server_name(), algorithms };
         let builder = self

@@ -19,7 +19,6 @@ use agent_runtime::task::spawn_blocking;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -84,7 +83,7 @@ impl TlsError {
 /// # Errors
 /// rustls rejects the protocol versions.
 pub async fn default_config() -> Result<Arc<ClientConfig>, ConfigError> {
-    let system = SystemRoots::read(ring::default_provider().signature_verification_algorithms).await;
+    let system = SystemRoots::read(crate::ring_provider().signature_verification_algorithms).await;
     let verifier = Arc::new(PinningVerifier::new(Vec::new(), Some(system)));
     let builder = Protocols::default().client_config_builder()?.dangerous();
     let mut config = builder.with_custom_certificate_verifier(verifier).with_no_client_auth();
@@ -172,7 +171,7 @@ fn verifier_trusting(certificates: &[CertificateDer<'_>]) -> PinningVerifier {
         // is still pinned below.
         let _ = roots.add(authority);
     }
-    let algorithms = ring::default_provider().signature_verification_algorithms;
+    let algorithms = crate::ring_provider().signature_verification_algorithms;
     let issuers = TrustedServerVerifier { roots: Arc::new(roots), verifies_name: true, algorithms };
     PinningVerifier::new(
         certificates.iter().map(|certificate| Digest::of(certificate)).collect(),

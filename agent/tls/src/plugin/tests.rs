@@ -1,6 +1,7 @@
 //! Handshakes with a server in the same process.
 
 use rustls::ServerConfig;
+use rustls::crypto::ring;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

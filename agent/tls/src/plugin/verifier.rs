@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use agent_core::digest::Digest;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature_with_raw_key};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
@@ -25,7 +25,7 @@ pub(super) struct PinningVerifier {
 
 impl PinningVerifier {
     pub(super) fn new(pins: Vec<Digest>, issuers: Option<Arc<dyn ServerCertVerifier>>) -> PinningVerifier {
-        PinningVerifier { pins, issuers, algorithms: ring::default_provider().signature_verification_algorithms }
+        PinningVerifier { pins, issuers, algorithms: crate::ring_provider().signature_verification_algorithms }
     }
 }
 

@@ -62,7 +62,7 @@ impl Fixture {
     }
 
     pub fn with_settings(cache: Option<PathBuf>, memory_bytes_max: u64, roots: rustls::RootCertStore) -> Fixture {
-        let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let tls = rustls::ClientConfig::builder_with_provider(Arc::new(agent_tls::ring_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)

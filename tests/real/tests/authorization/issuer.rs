@@ -69,7 +69,10 @@ impl MockIdentityProvider {
     pub fn start(scheme: &'static str) -> MockIdentityProvider {
         let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
         let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
-        let config = ServerConfig::builder().with_no_client_auth();
+        let config = ServerConfig::builder_with_provider(agent_tls::ring_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("ring supports them")
+            .with_no_client_auth();
         let config =
             Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key.into()).expect("a key pair"));
         let exchanges = Arc::new(Mutex::new(MockServerState::default()));

@@ -174,7 +174,11 @@ fn a_jwt_is_verified_with_the_latest_keys_fetched_from_its_provider() {
 fn start_https_jwks_server(keys: &Value) -> (SocketAddr, String) {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
     let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
-    let config = ServerConfig::builder().with_no_client_auth().with_single_cert(vec![issued.cert.der().clone()], key);
+    let config = ServerConfig::builder_with_provider(agent_tls::ring_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports them")
+        .with_no_client_auth()
+        .with_single_cert(vec![issued.cert.der().clone()], key);
     let (config, keys) = (Arc::new(config.expect("the key belongs to the certificate")), keys.to_string());
     let address = real::servers::start_mock_server(move |stream| {
         let connection = ServerConnection::new(Arc::clone(&config)).expect("a valid configuration");

@@ -125,7 +125,10 @@ fn serve_proxied_vault_request(mut stream: TcpStream, config: &Arc<ServerConfig>
 fn the_vault_client_reads_its_address_and_proxy_and_ca_from_environment_variables() {
     let issued = rcgen::generate_simple_self_signed(["vault.invalid".to_owned()]).unwrap();
     let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
-    let config = ServerConfig::builder().with_no_client_auth();
+    let config = ServerConfig::builder_with_provider(agent_tls::ring_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports them")
+        .with_no_client_auth();
     let config = Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key.into()).unwrap());
     // Ignore I/O errors, because `lictor template` closes the connection if it rejects the certificate.
     let proxy = start_mock_server(move |stream| drop(serve_proxied_vault_request(stream, &config)));

@@ -78,10 +78,15 @@ fn start_mutual_tls_service([chain, key]: &[String; 2], client: &str) -> SocketA
     let certificate = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
     let mut roots = RootCertStore::empty();
     roots.add(certificate(client)).expect("a trust anchor");
-    let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).build().expect("a verifier");
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), agent_tls::ring_provider().into())
+        .build()
+        .expect("a verifier");
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
-    let config =
-        ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(vec![certificate(chain)], key);
+    let config = ServerConfig::builder_with_provider(agent_tls::ring_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports them")
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(vec![certificate(chain)], key);
     let config = Arc::new(config.expect("the key belongs to the certificate"));
     start_mock_server(move |stream| {
         let connection = ServerConnection::new(Arc::clone(&config)).expect("a valid configuration");
