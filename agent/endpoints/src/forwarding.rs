@@ -10,7 +10,7 @@ use std::time::Duration;
 use agent_api::Rejection;
 use agent_cluster::ServerError;
 use agent_cluster::acl::{TokenLookupOutcome, TokenPermissions, UnknownToken, is_delegated_token};
-use agent_cluster::client::{ForwardError, RetryPolicy, Servers};
+use agent_cluster::client::{ForwardError, RetryPolicy, SLOW_SERVER_TIME, Servers};
 use agent_cluster::rpc::forward::buffer_for_caching;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::TunnelTarget;
@@ -39,10 +39,6 @@ use super::read::{Consistency, ReadOptions};
 use super::routes::{named_peer, remote_datacenter};
 use super::{ClientApi, ServerApi, question_of};
 
-/// If a request for a key or session is silent this long, later requests prefer another server. Lock holders such as Patroni
-/// cancel their requests before any timeout of the agent, and would otherwise keep getting the same server.
-const SLOW_SERVER_TIME: Duration = Duration::from_secs(2);
-
 impl ClientApi {
     /// Forwards a request to a server.
     ///
@@ -66,10 +62,18 @@ impl ClientApi {
         let budget = &self.shedding.responses;
         let head =
             RequestHead::Http(HttpHead::of(request, &self.identity.node_name).with_flow_control(request, budget));
+        // If such a request is slow, later ones prefer another server. Lock holders such as Patroni cancel their
+        // requests before any timeout of the agent, and would otherwise keep getting the same server.
         let is_urgent = !is_remote
             && options.as_ref().is_none_or(|options| options.index == 0)
             && ["/v1/kv/", "/v1/session/"].iter().any(|prefix| request.path.starts_with(prefix));
-        let answered = servers.call_with_retries(retry_policy, |to| {
+        // Other reads stay spread over the servers, because their results can be large.
+        let needs_leader = match request.method {
+            Method::GET | Method::HEAD => is_urgent && !accepts_stale(options.as_ref()),
+            _ => !is_remote,
+        };
+        let leader = needs_leader.then(|| servers.shortcut_to_leader()).flatten();
+        let answered = servers.call_leader_first(leader, retry_policy, |to| {
             let (head, body) = (&head, request.body.clone());
             async move {
                 let mut call = std::pin::pin!(servers.pool.forward_http(to, head, body));

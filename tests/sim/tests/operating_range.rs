@@ -38,7 +38,8 @@ fn readers_beyond_the_memory_are_refused_and_the_others_complete() {
 
 #[test]
 fn requests_wait_only_for_the_round_trips_and_flushes_that_they_need() {
-    for has_slow_links in [true, false] {
-        sim::fleet::round_trips::run(has_slow_links).assert_passed();
+    use sim::fleet::round_trips::{Delay, run};
+    for delay in [Delay::Lan, Delay::Flush, Delay::Wan] {
+        run(delay).assert_passed();
     }
 }

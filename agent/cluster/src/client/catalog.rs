@@ -56,7 +56,9 @@ impl ClientAgentCatalog {
                 (build_request_head(servers.token_for_server(to, token), head.clone()), payload.clone());
             async move { servers.pool.call_unary(to, TrafficLane::Requests, &head, payload).await }
         };
-        servers.call_with_rate_limit(patience, send).await
+        servers.check_rpc_rate_limit()?;
+        let leader = matches!(head, CatalogRequestHead::Write).then(|| servers.shortcut_to_leader()).flatten();
+        servers.call_leader_first(leader, patience, send).await
     }
 }
 

@@ -13,6 +13,7 @@ mod cache;
 mod catalog;
 mod dns;
 mod event_counter;
+mod leader;
 mod migration;
 mod poll;
 #[cfg(test)]
@@ -47,6 +48,7 @@ use event_counter::EventCounter;
 pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, set_staleness_headers};
 pub use catalog::{ClientAgentCatalog, RemoteCatalog};
 pub use dns::DNS_CACHE_FALLBACK_DELAY;
+pub use leader::SLOW_SERVER_TIME;
 
 /// The backoff after all servers have failed. Its maximum is short, so that a recovered server is found even before
 /// gossip reports it.
@@ -177,19 +179,6 @@ impl Servers {
         self
     }
 
-    /// Checks `limits.rpc_rate`, and then sends the request with [`Servers::call_with_retries`].
-    async fn call_with_rate_limit<T, F>(
-        &self,
-        patience: RetryPolicy,
-        call: impl Fn(SocketAddr) -> F,
-    ) -> Result<T, ForwardError>
-    where
-        F: Future<Output = Result<T, CallError>>,
-    {
-        self.check_rpc_rate_limit()?;
-        self.call_with_retries(patience, call).await
-    }
-
     /// Counts a request against `limits.rpc_rate`.
     fn check_rpc_rate_limit(&self) -> Result<(), ForwardError> {
         let Some(rates) = self.rates.get() else { return Ok(()) };
@@ -260,11 +249,25 @@ impl Servers {
     where
         F: Future<Output = Result<T, CallError>>,
     {
+        self.call_leader_first(None, patience, call).await
+    }
+
+    /// Tries `leader` once, if there is one, and then continues as [`Servers::call_with_retries`]. A repeatable request
+    /// waits for a silent leader only for [`SLOW_SERVER_TIME`].
+    pub async fn call_leader_first<T, F>(
+        &self,
+        mut leader: Option<SocketAddr>,
+        patience: RetryPolicy,
+        call: impl Fn(SocketAddr) -> F,
+    ) -> Result<T, ForwardError>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
         self.metrics.increment(Counter::Rpc);
         let mut backoff = ALL_SERVERS_FAILED_BACKOFF;
         loop {
             let seen = self.happened.changed.get();
-            let failure = match self.try_each_server(patience, &call).await {
+            let failure = match self.try_each_server(leader.take(), patience, &call).await {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
@@ -281,9 +284,10 @@ impl Servers {
         }
     }
 
-    /// Runs `call` against the servers in turn, trying each at most once.
+    /// Runs `call` against the servers in turn, starting with `leader`.
     async fn try_each_server<T, F>(
         &self,
+        leader: Option<SocketAddr>,
         patience: RetryPolicy,
         call: impl Fn(SocketAddr) -> F,
     ) -> Result<T, ForwardError>
@@ -292,8 +296,10 @@ impl Servers {
     {
         let mut failure = ForwardError::NoServers;
         let order: Vec<SocketAddr> = self.server_list().addresses_by_preference().collect();
-        for address in order {
-            match self.call_server(address, patience.per_server_timeout, call(address)).await {
+        let shortcut = leader.map(|leader| (leader, patience.repeatable.then_some(SLOW_SERVER_TIME)));
+        let usual = order.into_iter().map(|address| (address, patience.per_server_timeout));
+        for (address, limit) in shortcut.into_iter().chain(usual) {
+            match self.call_server(address, limit, call(address)).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => {
                     tracing::debug!(server = %address, %error, "RPC failed to server");

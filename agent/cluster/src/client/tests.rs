@@ -163,3 +163,20 @@ async fn a_token_is_withheld_only_from_servers_without_acl_support() {
     let tokens = [1, 2, 3, 4].map(|place| servers.token_for_server(server_address(place), "secret"));
     assert_eq!(tokens, ["", "secret", "secret", "secret"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_repeatable_request_moves_on_from_a_silent_leader() {
+    for (repeatable, seconds) in [(true, 2), (false, 5)] {
+        let (servers, started) = (three_servers(), Instant::now());
+        let order: Vec<_> = servers.server_list().addresses_by_preference().collect();
+        let (usual, leader) = (order[0], order[2]);
+        let ask = async |to| {
+            tokio::time::sleep(Duration::from_secs(if to == leader { 5 } else { 0 })).await;
+            Ok(to)
+        };
+
+        let answered = servers.call_leader_first(Some(leader), retry_policy(repeatable), ask).await;
+
+        assert_eq!((answered, started.elapsed().as_secs()), (Ok(if repeatable { usual } else { leader }), seconds));
+    }
+}

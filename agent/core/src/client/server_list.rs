@@ -3,9 +3,14 @@
 //! Servers are discovered by gossip. Each client shuffles its server list independently, which spreads the load without
 //! coordination. An unresponsive server moves to the end of the list and stays there until the next rebalance. This
 //! module sends no requests; the `agent-cluster` crate does that.
+//!
+//! A request that needs the leader goes there first, which saves a round trip. The leader's address is only a hint,
+//! because any server passes such a request on.
 
 use std::net::SocketAddr;
 use std::time::Duration;
+
+use agent_compat::sort::CompactSort;
 
 use crate::Instant;
 use crate::leader::autopilot::CandidateServer;
@@ -17,6 +22,9 @@ use crate::split_mix::mix_bits;
 /// that is, return to servers that have recovered. Consul's rebalance interval is at least 2 minutes.
 pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(120);
 
+/// The minimum time between two lookups of the leader. Only a request that needs the leader causes one.
+const LEADER_LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
+
 /// An event that affects the server list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
@@ -24,6 +32,8 @@ pub enum Input {
     Servers(Vec<CandidateServer>),
     /// This server was unreachable or could not handle a request.
     Failed(SocketAddr),
+    /// A server has named this leader, or none.
+    Leader(Option<SocketAddr>),
     /// Time has passed.
     Tick,
 }
@@ -44,6 +54,8 @@ pub struct ServerList {
     /// The servers in the order in which they are tried.
     order: Vec<Entry>,
     rebalance_at: Option<Instant>,
+    leader: Option<SocketAddr>,
+    next_leader_lookup: Instant,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +85,7 @@ impl Entry {
 impl ServerList {
     /// Creates an empty list. `seed` makes its order differ from that of other clients.
     pub fn new(seed: u64) -> ServerList {
-        ServerList { seed, order: Vec::new(), rebalance_at: None }
+        ServerList { seed, order: Vec::new(), rebalance_at: None, leader: None, next_leader_lookup: Instant::START }
     }
 
     /// Handles one input.
@@ -82,6 +94,10 @@ impl ServerList {
             Input::Servers(candidates) => self.replace_servers(&candidates),
             Input::Failed(address) => {
                 self.mark_failed(now, address);
+                Vec::new()
+            }
+            Input::Leader(leader) => {
+                self.leader = leader;
                 Vec::new()
             }
             Input::Tick => {
@@ -103,6 +119,21 @@ impl ServerList {
     /// Returns the servers in the order to try them. Servers that gossip does not report as alive come last.
     pub fn addresses_by_preference(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.order.iter().map(|entry| entry.address)
+    }
+
+    /// Returns the leader, if it is in good standing and is not the first server anyway.
+    pub fn shortcut_to_leader(&self) -> Option<SocketAddr> {
+        let mut usable = self.order.iter().filter(|entry| entry.is_alive && entry.is_in_largest_cluster).skip(1);
+        usable.find(|entry| Some(entry.address) == self.leader && !entry.has_failed).map(|entry| entry.address)
+    }
+
+    /// Whether a request that needs the leader should cause a lookup now. If so, counts the lookup as started.
+    pub fn start_leader_lookup(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.next_leader_lookup && self.alive_count() > 1;
+        if is_due {
+            self.next_leader_lookup = now + LEADER_LOOKUP_INTERVAL;
+        }
+        is_due
     }
 
     /// Whether gossip reports this server as alive.
@@ -164,7 +195,7 @@ impl ServerList {
     }
 
     fn sort(&mut self) {
-        self.order.sort_by_key(Entry::rank);
+        self.order.compact_sort_by_key(Entry::rank);
     }
 }
 
@@ -231,6 +262,35 @@ mod tests {
         let at = list.deadline().expect("somebody failed").0;
         list.step(at, Input::Tick);
         assert_eq!((order(&list), list.deadline()), (before, None));
+    }
+
+    #[test]
+    fn the_leader_is_preferred_until_it_fails_or_is_replaced() {
+        let mut list = ServerList::new(1);
+        list.step(Instant::START, Input::Servers(three_servers()));
+        let before = order(&list);
+        let mut shortcut_after = |input| {
+            list.step(Instant::START, input);
+            list.shortcut_to_leader()
+        };
+
+        assert_eq!(shortcut_after(Input::Leader(Some(before[2]))), Some(before[2]));
+        assert_eq!(shortcut_after(Input::Failed(before[2])), None);
+        assert_eq!(shortcut_after(Input::Leader(Some(before[1]))), Some(before[1]));
+        assert_eq!(shortcut_after(Input::Leader(Some(before[0]))), None);
+        assert_eq!(shortcut_after(Input::Leader(Some(server_address(9)))), None);
+    }
+
+    #[test]
+    fn the_leader_is_looked_up_rarely_and_only_among_several_servers() {
+        let mut list = ServerList::new(1);
+        list.step(Instant::START, Input::Servers(three_servers()[..1].to_vec()));
+        assert!(!list.start_leader_lookup(Instant::START));
+
+        list.step(Instant::START, Input::Servers(three_servers()));
+        let lookups =
+            [0, 9, 10, 11].map(|seconds| list.start_leader_lookup(Instant::START + Duration::from_secs(seconds)));
+        assert_eq!(lookups, [true, false, true, false]);
     }
 
     #[test]
