@@ -64,6 +64,7 @@ mod reads;
 mod recheck;
 mod record;
 pub mod recover;
+mod replication;
 mod request_batcher;
 mod restore_thread;
 pub mod runtime;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::RaftTiming;
 use crate::patience::RoundTrip;
+use crate::replication::AwaitedCommit;
 
 /// Replication counts as failing after this many consecutive errors. One error may be a connection that was replaced.
 const FAILURES_THRESHOLD: u32 = 2;
@@ -21,6 +22,7 @@ pub(crate) struct Links {
     timing: RaftTiming,
     /// Whether this server sends nothing as the leader; see [`crate::election`].
     pub is_muted: AtomicBool,
+    pub awaited_commit: AwaitedCommit,
     state: Mutex<Measurements>,
 }
 
@@ -48,7 +50,12 @@ pub(crate) type FollowerInTerm = (u64, u64);
 
 impl Links {
     pub fn new(timing: RaftTiming) -> Links {
-        Links { timing, is_muted: AtomicBool::new(false), state: Mutex::default() }
+        Links {
+            timing,
+            is_muted: AtomicBool::new(false),
+            awaited_commit: AwaitedCommit::default(),
+            state: Mutex::default(),
+        }
     }
 
     /// The time to add to a timeout that was chosen for a fast network.

@@ -8,12 +8,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::Stream;
+use openraft::base::BoxStream;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
-use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
-};
+use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -22,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use crate::Server;
 use crate::disk::{BoxFuture, SnapshotData};
 use crate::links::Links;
+use crate::replication::{AppendOutcome, AppendRequest, send_requests};
 use crate::snapshot::{SnapshotStore, read_chunk};
 use crate::types::{ServerNode, Snapshot, TypeConfig, Vote};
 use crate::wire::{self, AppendResponse, Chunk, ChunkResponse, Envelope, Rpc, RpcRejection, VoteMessage};
@@ -152,7 +152,17 @@ impl Peer {
         }
     }
 
-    async fn send_entries(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<AppendResponse, TransportError> {
+    async fn append(&self, request: AppendRequest) -> AppendOutcome {
+        self.reject_if_muted()?;
+        let response = match request.entries.is_empty() {
+            true => self.send_heartbeat(&request).await?,
+            false => self.send_entries(&request).await?,
+        };
+        let invalid = || TransportError::Broken("the follower reported a conflict before the first entry".to_owned());
+        response.into_result(&request).ok_or_else(|| invalid().into())
+    }
+
+    async fn send_entries(&self, request: &AppendRequest) -> Result<AppendResponse, TransportError> {
         let body = wire::encode_with_envelope(self.envelope, request);
         let (to, bytes) = ((request.vote.leader_id.term, self.envelope.to), body.len() as u64);
         self.links.track_transfer(to, bytes, send_rpc(&*self.transport, &self.server, Rpc::Append, body)).await
@@ -160,10 +170,7 @@ impl Peer {
 
     /// Sends a heartbeat. It has a time limit, because the next one waits for it, and a follower of version 0.9 whose
     /// disk hangs may never respond.
-    async fn send_heartbeat(
-        &self,
-        request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendResponse, TransportError> {
+    async fn send_heartbeat(&self, request: &AppendRequest) -> Result<AppendResponse, TransportError> {
         let sent = Instant::now();
         let response = timeout(self.links.contact_timeout(), self.call(Rpc::Heartbeat, request)).await;
         let response = response.map_err(|_| TransportError::Broken("timed out".to_owned()))??;
@@ -205,16 +212,22 @@ impl Peer {
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = SnapshotData;
 
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
+    async fn append_entries(&mut self, request: AppendRequest, _: RPCOption) -> AppendOutcome {
+        self.append(request).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
         _: RPCOption,
-    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        self.reject_if_muted()?;
-        let response =
-            if rpc.entries.is_empty() { self.send_heartbeat(&rpc).await } else { self.send_entries(&rpc).await }?;
-        let invalid = || TransportError::Broken("the follower reported a conflict before the first entry".to_owned());
-        response.into_result(&rpc).ok_or_else(|| invalid().into())
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
+    {
+        let peer = &*self;
+        let responses: BoxStream<'s, _> =
+            Box::pin(send_requests(requests, &peer.links.awaited_commit, move |request| peer.append(request)));
+        Box::pin(std::future::ready(Ok(responses)))
     }
 
     async fn vote(

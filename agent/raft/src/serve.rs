@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::catch_up::is_probe_for_last_entry;
 use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
 use crate::disk::{BoxFuture, SnapshotData, SnapshotSpool};
+
 use crate::snapshot::{SNAPSHOT_ACTIVATION_RESERVE_BYTES, run_blocking};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
@@ -190,6 +191,7 @@ impl Inner {
                 let mode = if decode_message(body)? { ReadMode::Quorum } else { ReadMode::Lease };
                 match self.read_index(mode).await {
                     Ok(entry) => {
+                        self.links.awaited_commit.raise(entry.map_or(0, |entry| entry.index));
                         Ok(encode_response(&entry.map_or(ReadIndexResponse::NotLeader, ReadIndexResponse::Entry)))
                     }
                     Err(ReadError::Stopped(why)) => Err(RpcRejection::Stopped(why)),
