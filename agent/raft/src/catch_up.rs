@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::abstention::VotingRestrictions;
 use crate::consensus::{Inner, ReadMode};
 use crate::disk::{LogIntegrity, LogRecoveryState, Op, write_durably};
+use crate::runtime::spawn;
 use crate::types::{LogId, TypeConfig, Vote, cluster_id_of};
 use crate::wire::{Rpc, VoteMessage};
 
@@ -98,7 +99,7 @@ impl Inner {
         let inner = Arc::clone(self);
         // Store the index in a separate task, because the leader's request may time out before a slow disk finishes the
         // write.
-        let stored = tokio::spawn(async move {
+        let stored = spawn(async move {
             let require = |recovery_state: &mut LogRecoveryState| {
                 if recovery_state.required_index == 0 {
                     recovery_state.required_index = known.map_or(0, |id| id.index);

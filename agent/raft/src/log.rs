@@ -21,6 +21,7 @@ use crate::compaction::CompactionMeter;
 use crate::disk::{Disk, LogRecoveryState, Op, WriteCompletion, write_durably};
 use crate::patience::VoteWrites;
 use crate::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
+use crate::runtime::spawn;
 use crate::trace;
 use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
 
@@ -356,11 +357,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.log().committed = Some(committed);
         self.disk.submit(Op::Committed(encode_log_id(committed)), WriteCompletion::ignore_result()).await;
         if !std::mem::replace(&mut self.log().is_sync_scheduled, true) {
-            tokio::spawn(flush_commit_index_when_idle(
-                Arc::downgrade(&self.log),
-                Arc::downgrade(&self.disk),
-                Some(committed),
-            ));
+            spawn(flush_commit_index_when_idle(Arc::downgrade(&self.log), Arc::downgrade(&self.disk), Some(committed)));
         }
         Ok(())
     }

@@ -174,14 +174,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if std::mem::take(&mut self.has_shrunk) {
             self.snapshots.meter.record_data_deletion();
         }
-        let is_lone = answers.len() == 1;
         answers.into_iter().for_each(|(responder, answer)| responder.send(answer));
-        if is_lone {
-            // Only one request is waiting for its result. Yield, so that this thread can run that request's task right
-            // away. Without the yield, this thread would continue with Raft's work, and the response would be delayed
-            // until another worker thread woke up.
-            tokio::task::yield_now().await;
-        }
         Ok(())
     }
 

@@ -13,6 +13,7 @@ use openraft::{AsyncRuntime, OptionalSend};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use crate::disk::BoxFuture;
 use crate::watch::FifoWatchChannel;
 
 thread_local! {
@@ -41,6 +42,12 @@ pub(crate) fn random() -> u64 {
     SmallRng::seed_from_u64(next_seed()).next_u64()
 }
 
+/// Like [`tokio::spawn`], but boxes the future, so that Tokio's task code is compiled only once per output type.
+pub(crate) fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> tokio::task::JoinHandle<T> {
+    let work: BoxFuture<'static, T> = Box::pin(work);
+    tokio::spawn(work)
+}
+
 /// The Tokio runtime, with a seedable random generator and a FIFO watch channel.
 #[derive(Debug)]
 pub struct DeterministicRuntime(TokioRuntime);
@@ -63,7 +70,7 @@ impl AsyncRuntime for DeterministicRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::catch_up::is_probe_for_last_entry;
 use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
 use crate::disk::{BoxFuture, SnapshotData, SnapshotSpool};
-
+use crate::runtime::spawn;
 use crate::snapshot::{SNAPSHOT_ACTIVATION_RESERVE_BYTES, run_blocking};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
@@ -268,7 +268,7 @@ impl Inner {
         let raft = self.raft.clone();
         // Install the snapshot in a separate task, so that the installation cannot be canceled midway. The task also
         // catches the panic that an inconsistent snapshot causes in Raft.
-        let install = tokio::spawn(async move { raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await });
+        let install = spawn(async move { raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await });
         match install.await {
             Ok(Ok(response)) => Ok(ChunkResponse::Whole(response)),
             Ok(Err(fatal)) => Err(RpcRejection::Stopped(describe_fatal_error(&fatal))),
@@ -296,7 +296,7 @@ impl Inner {
         }
         let mut receiving = self.receiving.lock();
         if receiving.is_none() {
-            tokio::spawn(expire_partial_snapshot(Arc::downgrade(self)));
+            spawn(expire_partial_snapshot(Arc::downgrade(self)));
         }
         let resumed = receiving.take().filter(|known| {
             known.from == from && known.vote == vote && known.meta == meta && known.size_bytes == size_bytes

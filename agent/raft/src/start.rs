@@ -31,6 +31,7 @@ use crate::machine::StateMachine;
 use crate::members::{ChangeError, initialize};
 use crate::network::{Network, Transport};
 use crate::proposals::ProposalTracker;
+use crate::runtime::spawn;
 use crate::snapshot::{SNAPSHOT_WRITE_RETRY_DELAY, SnapshotStore};
 use crate::types::{Membership, TypeConfig, is_sole_voter, raft_id};
 
@@ -242,13 +243,13 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         resigned: AtomicBool::new(false),
         shut_down: AtomicBool::new(false),
     });
-    tokio::spawn(crate::catch_up::run(Arc::downgrade(&inner)));
-    tokio::spawn(record_leader_contact_on_role_change(Arc::downgrade(&inner), inner.raft.server_metrics()));
-    tokio::spawn(run_background_tasks(Arc::downgrade(&inner), inner.raft.server_metrics(), meter, watchdog));
-    tokio::spawn(crate::election::run(Arc::downgrade(&inner)));
-    tokio::spawn(crate::term::run(Arc::downgrade(&inner)));
+    spawn(crate::catch_up::run(Arc::downgrade(&inner)));
+    spawn(record_leader_contact_on_role_change(Arc::downgrade(&inner), inner.raft.server_metrics()));
+    spawn(run_background_tasks(Arc::downgrade(&inner), inner.raft.server_metrics(), meter, watchdog));
+    spawn(crate::election::run(Arc::downgrade(&inner)));
+    spawn(crate::term::run(Arc::downgrade(&inner)));
     if is_waiting_to_lead {
-        tokio::spawn(elect_self_after_disk_recovers(Arc::clone(&inner)));
+        spawn(elect_self_after_disk_recovers(Arc::clone(&inner)));
     }
     Ok(Consensus { inner })
 }
@@ -504,7 +505,7 @@ fn finish_pending_joint_configuration(
             && metrics.membership_config.membership().get_joint_config().len() > 1
     };
     if is_due && inner.changing.try_lock().is_ok() {
-        tokio::spawn(async move {
+        spawn(async move {
             let _one_at_a_time = inner.changing.lock().await;
             // If this fails, the next leader completes the change.
             inner.finish_joint_configuration().await.ok();
