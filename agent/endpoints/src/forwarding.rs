@@ -72,7 +72,7 @@ impl ClientApi {
             Method::GET | Method::HEAD => is_urgent && !accepts_stale(options.as_ref()),
             _ => !is_remote,
         };
-        let leader = needs_leader.then(|| servers.shortcut_to_leader()).flatten();
+        let leader = needs_leader.then(|| servers.shortcut_to_leader(retry_policy)).flatten();
         let answered = servers.call_leader_first(leader, retry_policy, |to| {
             let (head, body) = (&head, request.body.clone());
             async move {

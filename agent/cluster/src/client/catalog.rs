@@ -57,7 +57,7 @@ impl ClientAgentCatalog {
             async move { servers.pool.call_unary(to, TrafficLane::Requests, &head, payload).await }
         };
         servers.check_rpc_rate_limit()?;
-        let leader = matches!(head, CatalogRequestHead::Write).then(|| servers.shortcut_to_leader()).flatten();
+        let leader = matches!(head, CatalogRequestHead::Write).then(|| servers.shortcut_to_leader(patience)).flatten();
         servers.call_leader_first(leader, patience, send).await
     }
 }

@@ -300,7 +300,12 @@ impl Servers {
         let usual = order.into_iter().map(|address| (address, patience.per_server_timeout));
         for (address, limit) in shortcut.into_iter().chain(usual) {
             match self.call_server(address, limit, call(address)).await {
-                Ok(answer) => return Ok(answer),
+                Ok(answer) => {
+                    if leader == Some(address) {
+                        self.update_server_list(Input::Responded(address));
+                    }
+                    return Ok(answer);
+                }
                 Err(error) => {
                     tracing::debug!(server = %address, %error, "RPC failed to server");
                     self.mark_failed(address);

@@ -22,8 +22,21 @@ use crate::split_mix::mix_bits;
 /// that is, return to servers that have recovered. Consul's rebalance interval is at least 2 minutes.
 pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(120);
 
-/// The minimum time between two lookups of the leader. Only a request that needs the leader causes one.
+/// The usual time between two lookups of the leader. Only a request that needs the leader causes one.
 const LEADER_LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A request that cannot be repeated goes straight to the leader only this soon after a response of the leader. Later,
+/// a follower knows better whether the leader is alive, and holds the request during an election.
+const LEADER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// Where a request that needs the leader goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaderRoute {
+    /// The server to try before the usual order.
+    pub shortcut: Option<SocketAddr>,
+    /// Whether to look the leader up for later requests.
+    pub needs_lookup: bool,
+}
 
 /// An event that affects the server list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,8 +45,10 @@ pub enum Input {
     Servers(Vec<CandidateServer>),
     /// This server was unreachable or could not handle a request.
     Failed(SocketAddr),
-    /// A server has named this leader, or none.
+    /// A lookup has ended: this server has just named itself as the leader, or none has.
     Leader(Option<SocketAddr>),
+    /// This server has served a request that needs a leader.
+    Responded(SocketAddr),
     /// Time has passed.
     Tick,
 }
@@ -54,8 +69,9 @@ pub struct ServerList {
     /// The servers in the order in which they are tried.
     order: Vec<Entry>,
     rebalance_at: Option<Instant>,
-    leader: Option<SocketAddr>,
-    next_leader_lookup: Instant,
+    /// The leader, and the time of its last response.
+    leader: Option<(SocketAddr, Instant)>,
+    looked_up_at: Option<Instant>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,7 +101,7 @@ impl Entry {
 impl ServerList {
     /// Creates an empty list. `seed` makes its order differ from that of other clients.
     pub fn new(seed: u64) -> ServerList {
-        ServerList { seed, order: Vec::new(), rebalance_at: None, leader: None, next_leader_lookup: Instant::START }
+        ServerList { seed, order: Vec::new(), rebalance_at: None, leader: None, looked_up_at: None }
     }
 
     /// Handles one input.
@@ -97,7 +113,11 @@ impl ServerList {
                 Vec::new()
             }
             Input::Leader(leader) => {
-                self.leader = leader;
+                self.leader = leader.map(|leader| (leader, now));
+                Vec::new()
+            }
+            Input::Responded(address) => {
+                self.leader = self.leader.map(|(leader, heard)| (leader, if leader == address { now } else { heard }));
                 Vec::new()
             }
             Input::Tick => {
@@ -122,18 +142,23 @@ impl ServerList {
     }
 
     /// Returns the leader, if it is in good standing and is not the first server anyway.
-    pub fn shortcut_to_leader(&self) -> Option<SocketAddr> {
+    pub fn preferred_leader(&self) -> Option<SocketAddr> {
+        let (leader, _) = self.leader?;
         let mut usable = self.order.iter().filter(|entry| entry.is_alive && entry.is_in_largest_cluster).skip(1);
-        usable.find(|entry| Some(entry.address) == self.leader && !entry.has_failed).map(|entry| entry.address)
+        usable.any(|entry| entry.address == leader && !entry.has_failed).then_some(leader)
     }
 
-    /// Whether a request that needs the leader should cause a lookup now. If so, counts the lookup as started.
-    pub fn start_leader_lookup(&mut self, now: Instant) -> bool {
-        let is_due = now >= self.next_leader_lookup && self.alive_count() > 1;
-        if is_due {
-            self.next_leader_lookup = now + LEADER_LOOKUP_INTERVAL;
+    /// Routes a request that needs the leader. If the result asks for a lookup, that lookup counts as started.
+    pub fn route_to_leader(&mut self, now: Instant, is_repeatable: bool) -> LeaderRoute {
+        let is_too_old = !is_repeatable
+            && self.leader.is_some_and(|(_, heard)| now.saturating_since(heard) > LEADER_CONTACT_AGE_MAX);
+        let leader = self.preferred_leader();
+        let interval = if is_too_old && leader.is_some() { LEADER_CONTACT_AGE_MAX } else { LEADER_LOOKUP_INTERVAL };
+        let needs_lookup = self.alive_count() > 1 && self.looked_up_at.is_none_or(|at| now >= at + interval);
+        if needs_lookup {
+            self.looked_up_at = Some(now);
         }
-        is_due
+        LeaderRoute { shortcut: leader.filter(|_| !is_too_old), needs_lookup }
     }
 
     /// Whether gossip reports this server as alive.
@@ -182,6 +207,7 @@ impl ServerList {
     }
 
     fn mark_failed(&mut self, now: Instant, address: SocketAddr) {
+        self.leader.take_if(|(leader, _)| *leader == address);
         if let Some(entry) = self.order.iter_mut().find(|entry| entry.address == address) {
             entry.has_failed = true;
             self.rebalance_at.get_or_insert(now + REBALANCE_INTERVAL);
@@ -264,33 +290,55 @@ mod tests {
         assert_eq!((order(&list), list.deadline()), (before, None));
     }
 
-    #[test]
-    fn the_leader_is_preferred_until_it_fails_or_is_replaced() {
-        let mut list = ServerList::new(1);
-        list.step(Instant::START, Input::Servers(three_servers()));
-        let before = order(&list);
-        let mut shortcut_after = |input| {
-            list.step(Instant::START, input);
-            list.shortcut_to_leader()
-        };
+    fn at(ms: u64) -> Instant {
+        Instant::START + Duration::from_millis(ms)
+    }
 
-        assert_eq!(shortcut_after(Input::Leader(Some(before[2]))), Some(before[2]));
-        assert_eq!(shortcut_after(Input::Failed(before[2])), None);
-        assert_eq!(shortcut_after(Input::Leader(Some(before[1]))), Some(before[1]));
-        assert_eq!(shortcut_after(Input::Leader(Some(before[0]))), None);
-        assert_eq!(shortcut_after(Input::Leader(Some(server_address(9)))), None);
+    /// Returns a list whose last server is the leader, and its order.
+    fn list_with_leader() -> (ServerList, Vec<SocketAddr>) {
+        let mut list = ServerList::new(1);
+        list.step(at(0), Input::Servers(three_servers()));
+        let servers = order(&list);
+        assert_eq!(list.route_to_leader(at(0), false), LeaderRoute { shortcut: None, needs_lookup: true });
+        list.step(at(0), Input::Leader(Some(servers[2])));
+        (list, servers)
     }
 
     #[test]
-    fn the_leader_is_looked_up_rarely_and_only_among_several_servers() {
-        let mut list = ServerList::new(1);
-        list.step(Instant::START, Input::Servers(three_servers()[..1].to_vec()));
-        assert!(!list.start_leader_lookup(Instant::START));
+    fn the_leader_is_preferred_until_it_fails_or_is_replaced() {
+        let (mut list, servers) = list_with_leader();
+        let mut shortcut_after = |ms, input| {
+            list.step(at(ms), input);
+            list.route_to_leader(at(ms), true).shortcut
+        };
 
-        list.step(Instant::START, Input::Servers(three_servers()));
-        let lookups =
-            [0, 9, 10, 11].map(|seconds| list.start_leader_lookup(Instant::START + Duration::from_secs(seconds)));
-        assert_eq!(lookups, [true, false, true, false]);
+        assert_eq!(shortcut_after(0, Input::Tick), Some(servers[2]));
+        assert_eq!(shortcut_after(0, Input::Failed(servers[2])), None);
+        assert_eq!(shortcut_after(120_000, Input::Tick), None, "a failed leader needs a new lookup");
+        assert_eq!(shortcut_after(120_000, Input::Leader(Some(servers[1]))), Some(servers[1]));
+        assert_eq!(shortcut_after(120_000, Input::Leader(Some(servers[0]))), None);
+        assert_eq!(shortcut_after(120_000, Input::Leader(Some(server_address(9)))), None);
+    }
+
+    #[test]
+    fn a_write_goes_to_the_leader_only_if_that_has_just_responded() {
+        let (mut list, servers) = list_with_leader();
+        let (direct, indirect) = (Some(servers[2]), None);
+
+        assert_eq!(list.route_to_leader(at(900), false), LeaderRoute { shortcut: direct, needs_lookup: false });
+        assert_eq!(list.route_to_leader(at(1_100), true), LeaderRoute { shortcut: direct, needs_lookup: false });
+        assert_eq!(list.route_to_leader(at(1_100), false), LeaderRoute { shortcut: indirect, needs_lookup: true });
+        list.step(at(1_200), Input::Responded(servers[0]));
+        assert_eq!(list.route_to_leader(at(1_200), false), LeaderRoute { shortcut: indirect, needs_lookup: false });
+        list.step(at(11_000), Input::Responded(servers[2]));
+        assert_eq!(list.route_to_leader(at(11_100), false), LeaderRoute { shortcut: direct, needs_lookup: true });
+    }
+
+    #[test]
+    fn a_single_server_needs_no_lookup() {
+        let mut list = ServerList::new(1);
+        list.step(at(0), Input::Servers(three_servers()[..1].to_vec()));
+        assert!(!list.route_to_leader(at(0), false).needs_lookup);
     }
 
     #[test]

@@ -115,7 +115,7 @@ impl Fleet {
     }
 
     /// A request that needs a quorum's confirmation also waits for a heartbeat that happens to be in flight, and a
-    /// client agent's first request does not know the leader yet.
+    /// client agent's first write may go through a follower.
     fn fastest_ms(&mut self, (agent, leader): (Node, Node), request: &str, body: &str) -> Result<u64, String> {
         let mut times = [0; 3];
         for time in &mut times {
