@@ -183,6 +183,13 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
             "Run `lictor doctor` at each offline site. Remove a retired site with `lictor site remove`.",
         );
     }
+    if let Some(rejected) = &federation.rejected_revision {
+        findings.add(
+            Warning,
+            format!("This site has rejected revision {} from its hub: {}", rejected.revision, rejected.error),
+            "Correct the revision and run `lictor fleet apply` at the hub, or allow it in this site's `fleet` block.",
+        );
+    }
     if federation.is_delivery_on_hold {
         findings.add(
             Warning,

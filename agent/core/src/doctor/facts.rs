@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::alert::status::NotifierStatus;
+use crate::fleet::report::RejectedRevision;
 use crate::shortage::ResourceShortage;
 use crate::state::tables::UnixMs;
 
@@ -172,6 +173,8 @@ pub struct FederationFacts {
     pub replication: Vec<ComponentFailure>,
     /// Whether this datacenter is a site of some hub.
     pub is_site: bool,
+    /// The hub's revision that this site has rejected. Only the site's leader knows it.
+    pub rejected_revision: Option<RejectedRevision>,
     /// This hub's sites that are not connected.
     pub offline_sites: Vec<String>,
     /// The number of devices that wait for approval at this hub.

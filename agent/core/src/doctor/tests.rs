@@ -264,3 +264,12 @@ fn the_cause_of_stuck_replication_is_reported_even_if_the_server_does_not_respon
     });
     assert!(format!("{report:?}").contains("timed out. The leader reports: replication is stuck."));
 }
+
+#[test]
+fn a_rejected_revision_is_reported_with_its_reason() {
+    let rejected = crate::fleet::report::RejectedRevision { revision: 7, error: "no grant".to_owned() };
+    let report = expect_problems(&[("wan", Warning)], |facts| {
+        facts.federation.as_mut().unwrap().rejected_revision = Some(rejected);
+    });
+    assert!(format!("{report:?}").contains("rejected revision 7 from its hub: no grant"));
+}

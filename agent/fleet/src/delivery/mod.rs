@@ -149,7 +149,7 @@ impl BundleReceiver {
     }
 
     /// The rejection to report. It is not final while this server installs the rejected revision's releases.
-    pub(crate) fn final_rejection(&self, state: &State) -> Option<RejectedRevision> {
+    pub fn final_rejection(&self, state: &State) -> Option<RejectedRevision> {
         let rejected = self.rejected.borrow().clone()?;
         let due = state.upcoming_releases().and_then(|upcoming| upcoming.due);
         due.is_none_or(|(revision, _)| *self.settled_releases.lock() == Some(revision)).then_some(rejected)

@@ -156,6 +156,8 @@ fn a_site_rejects_a_whole_revision_that_exceeds_its_limits() {
     lab.apply(&hub, &assignment_with_currency_key("EUR"));
     let rejected = wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"]["Revision"] == 1);
     assert!(rejected["Report"]["Rejected"]["Error"].to_string().contains("fleet.commands"), "{rejected}");
+    let diagnosis = get_json(&site, "/v1/agent/doctor").to_string();
+    assert!(diagnosis.contains("rejected revision 1") && diagnosis.contains("fleet.commands"), "{diagnosis}");
     assert_eq!(
         (read_key(&site, "config/currency", ""), get_json(&site, "/v1/agent/services")),
         (String::new(), json!({}))

@@ -121,6 +121,7 @@ fn federation_facts(api: &Api, hub_addresses: Option<HubAddresses>) -> Federatio
         hub_addresses,
         replication: replication.chain(diverging).collect(),
         is_site: !server.fleet.hubs().is_empty(),
+        rejected_revision: server.fleet.receiver.final_rejection(&server.store.snapshot()).filter(|_| is_leader),
         offline_sites: server
             .fleet
             .registry
