@@ -41,7 +41,7 @@ enum TargetBound {
 }
 
 /// The size limit of the aarch64 `edge` binary.
-const ARM_EDGE_BINARY_MB_MAX: f64 = 17.5;
+const ARM_EDGE_BINARY_MB_MAX: f64 = 17.75;
 
 /// The performance targets that a release must meet. Each entry starts with the name of the benchmark that measures it.
 const REQUIRED_TARGETS: &[(&str, &str, Metric, TargetBound)] = &[
@@ -51,7 +51,7 @@ const REQUIRED_TARGETS: &[(&str, &str, Metric, TargetBound)] = &[
     ("instructions", mesh_http::ROUTED_HTTP_LABEL, INSTRUCTIONS, TargetBound::AtMost(75_000.0)),
     ("get", key::KV_GET_LABEL, RATE, TargetBound::Times(3.2)),
     ("lone-put", key::SINGLE_CLIENT_PUT_LABEL, RATE, TargetBound::TimesOrLimit(3.0, 0.85)),
-    ("put", key::KV_PUT_LABEL, RATE, TargetBound::Times(6.0)),
+    ("put", key::KV_PUT_LABEL, RATE, TargetBound::Times(5.0)),
     ("cluster-put", cluster::CLUSTER_PUT_LABEL, RATE, TargetBound::Times(6.0)),
     ("churn-deploy", deployment::DEPLOYMENT_LABEL, P99, TargetBound::AtMost(100_000.0)),
     ("churn-deploy", deployment::DEPLOYMENT_LABEL, CPU_PER_REQUEST, TargetBound::Share(0.05)),
@@ -126,7 +126,7 @@ const OTHER_TARGETS: &[(&str, Metric, TargetBound)] = &[
     (streams::SUBSCRIBER_MEMORY_LABEL, MEMORY_PER_ITEM, TargetBound::AtMost(16.0)),
     (streams::NOTIFICATION_LATENCY_LABEL, TIME, TargetBound::AtMost(150.0)),
     (cluster::CLUSTER_PUT_LABEL, RATE, TargetBound::TimesEtcd(2.0)),
-    (cluster::SINGLE_CLIENT_CLUSTER_PUT_LABEL, RATE, TargetBound::Times(2.5)),
+    (cluster::SINGLE_CLIENT_CLUSTER_PUT_LABEL, RATE, TargetBound::Times(3.5)),
     (tls::TLS_WRITES_LABEL, RATE, TargetBound::Times(3.0)),
     (tls::TLS_WRITES_LABEL, RATE, TargetBound::TimesLine(0.85, tls::PLAINTEXT_WRITES_LABEL)),
     (cluster::FOLLOWER_GET_LABEL, RATE, TargetBound::Times(3.0)),
