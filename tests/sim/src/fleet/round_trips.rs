@@ -119,7 +119,7 @@ impl Fleet {
     fn fastest_ms(&mut self, (agent, leader): (Node, Node), request: &str, body: &str) -> Result<u64, String> {
         let mut times = [0; 3];
         for time in &mut times {
-            self.run_for(Duration::from_millis(330))?;
+            self.run_for(Duration::from_millis(130))?;
             let start_us = self.ground.clock.elapsed_us();
             let tag = format!("at-{start_us}");
             self.request(agent, ROOT_TOKEN, request, body.replace('@', &tag))?;
