@@ -19,6 +19,9 @@ const DELAY_MS: u64 = 200;
 
 const LINK: LinkConditions = LinkConditions { round_trip_ms: DELAY_MS, kbit_per_second: 100_000, lost: 0 };
 
+/// The pause before each attempt. The short ones make a series of writes, and the others shift it against heartbeats.
+const PAUSES_MS: [u64; 6] = [130, 130, 130, 330, 530, 730];
+
 /// Client agents prefer different servers, so several make sure that one prefers a follower.
 const CLIENT_AGENTS: u8 = 3;
 
@@ -117,9 +120,9 @@ impl Fleet {
     /// A request that needs a quorum's confirmation also waits for a heartbeat that happens to be in flight, and a
     /// client agent's first write may go through a follower.
     fn fastest_ms(&mut self, (agent, leader): (Node, Node), request: &str, body: &str) -> Result<u64, String> {
-        let mut times = [0; 3];
-        for time in &mut times {
-            self.run_for(Duration::from_millis(130))?;
+        let mut times = [0; PAUSES_MS.len()];
+        for (time, pause_ms) in times.iter_mut().zip(PAUSES_MS) {
+            self.run_for(Duration::from_millis(pause_ms))?;
             let start_us = self.ground.clock.elapsed_us();
             let tag = format!("at-{start_us}");
             self.request(agent, ROOT_TOKEN, request, body.replace('@', &tag))?;
