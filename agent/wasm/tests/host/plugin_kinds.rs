@@ -1,5 +1,5 @@
 //! Tests notifiers, discoverers, components that implement several plugin kinds at once, and components built for
-//! lictor 0.6 and 0.7.
+//! earlier versions of lictor.
 
 use crate::fixture::{Fixture, assert_report_contains, network_grants};
 use agent_core::plugin::notification::Notification;
@@ -52,12 +52,21 @@ async fn a_plugin_built_for_version_0_6_runs_unchanged() {
 
 #[tokio::test]
 async fn a_plugin_built_for_version_0_7_runs_unchanged() {
+    run_devices_plugin(include_bytes!("../../../../tests/cases/data/devices-0.7.wasm")).await;
+}
+
+/// An `edge` binary cannot compile its plugins again, so an update of wasmtime must keep the layout of their code.
+#[tokio::test]
+async fn a_plugin_precompiled_by_version_0_9_runs_unchanged() {
+    run_devices_plugin(include_bytes!("../../../../tests/cases/data/devices-0.9.cwasm")).await;
+}
+
+async fn run_devices_plugin(file: &[u8]) {
     let device = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = device.local_addr().unwrap().to_string();
     tokio::spawn(async move { device.send_to(b"here", device.recv_from(&mut [0; 100]).await.unwrap().1).await });
     let fixture = Fixture::new();
-    let component = include_bytes!("../../../../tests/cases/data/devices-0.7.wasm").to_vec();
-    let plugin = fixture.host.load(component).await.unwrap();
+    let plugin = fixture.host.load_trusted_file(file.to_vec()).await.unwrap();
     let (grants, limits) = (network_grants(&[&address]), Limits::default());
 
     let config = serde_json::json!({"use": "udp", "with": address}).to_string();
