@@ -114,6 +114,9 @@ fn request_limits_apply_to_direct_and_forwarded_requests() {
                 "{mode}"
             );
         }
+        // With this tag, client agents leave the leader its own budget.
+        let own = expect_json_body(&send(&server, "", "GET", "/v1/agent/self", NO_BODY));
+        assert_eq!(own["Member"]["Tags"]["request_limits"], "1");
         let metrics = send(&server, "", "GET", "/v1/agent/metrics?format=prometheus", NO_BODY).text();
         assert!(
             metrics.lines().any(|line| line.starts_with("consul_rpc_rate_limit_exceeded") && !line.ends_with(" 0"))

@@ -35,7 +35,7 @@ fn server_address(place: u8) -> SocketAddr {
 fn server_candidate(place: u8, presence: GossipPresence) -> CandidateServer {
     let server =
         GossipServer { id: format!("id-{place}"), name: format!("s{place}"), address: server_address(place), presence };
-    CandidateServer { server, expect: 3, bootstrap: false, cluster: Some(7), level: 1 }
+    CandidateServer { server, expect: 3, bootstrap: false, cluster: Some(7), level: 1, may_limit_requests: false }
 }
 
 fn three_servers() -> Arc<Servers> {

@@ -12,6 +12,7 @@ use agent_core::level::{self, LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
 use agent_gossip::{Member, Status};
 
 use crate::gossip::Roster;
+use crate::gossip::settings::REQUEST_LIMITS_TAG;
 
 /// The value of a server's `role` tag.
 const SERVER_ROLE: &str = "consul";
@@ -51,6 +52,7 @@ pub fn servers_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<Candidate
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let candidate = |member: &Member| {
         let tag = |name| member.profile.tags.get(name);
+        let level = level_from_tag(member, LEVEL_TAG);
         Some(CandidateServer {
             server: GossipServer {
                 id: member.profile.id.to_string(),
@@ -61,7 +63,9 @@ pub fn servers_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<Candidate
             expect: tag("expect").and_then(|text| text.parse().ok()).unwrap_or(0),
             bootstrap: tag("bootstrap") == Some("1"),
             cluster: tag(CLUSTER_TAG).and_then(|text| u128::from_str_radix(text, 16).ok()),
-            level: level_from_tag(member, LEVEL_TAG),
+            level,
+            // The tag is as new as this level.
+            may_limit_requests: tag(REQUEST_LIMITS_TAG).is_some() || level < level::LARGE_PLUGINS_LEVEL,
         })
     };
     let all: Vec<CandidateServer> = of_ours.filter_map(candidate).collect();
@@ -134,6 +138,7 @@ mod tests {
     use agent_gossip::{MemberProfile, NodeId, Status, Tags};
 
     use super::*;
+    use crate::gossip::MemberIdentity;
 
     fn test_member(name: &str, tags: &[(&str, &str)], status: Status) -> Member {
         let tags: BTreeMap<_, _> = tags.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
@@ -145,6 +150,20 @@ mod tests {
             revision: 1,
         };
         Member { profile: Arc::new(profile), status, incarnation: 1 }
+    }
+
+    #[test]
+    fn only_a_server_that_could_announce_request_limits_is_known_to_have_none() {
+        let may_limit = |has_request_limits, level| {
+            let (datacenter, server_port) = ("dc1".to_owned(), Some(8300));
+            let identity = MemberIdentity { datacenter, server_port, has_request_limits, level, ..Default::default() };
+            let tags = identity.tags();
+            let tags: Vec<_> = tags.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+            let roster = Roster { members: vec![test_member("s", &tags, Status::Alive)], ..Roster::default() };
+            servers_in_datacenter(&roster, "dc1")[0].may_limit_requests
+        };
+
+        assert_eq!([may_limit(false, 11), may_limit(true, 11), may_limit(false, 10)], [false, true, true]);
     }
 
     #[test]

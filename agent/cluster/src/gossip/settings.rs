@@ -64,7 +64,12 @@ pub struct MemberIdentity {
     pub is_unregistered: bool,
     /// How long a client agent may be failed before it counts as having left.
     pub reconnect_timeout: Option<Duration>,
+    /// Whether this server has `limits.request_limits`. Client agents then do not prefer it as the leader.
+    pub has_request_limits: bool,
 }
+
+/// The tag of a server with `limits.request_limits`.
+pub(super) const REQUEST_LIMITS_TAG: &str = "request_limits";
 
 impl MemberIdentity {
     /// The member's tags, as Consul's agents set them, with the protocol versions that Consul's clients expect.
@@ -101,6 +106,9 @@ impl MemberIdentity {
         }
         if let Some(timeout) = self.reconnect_timeout {
             set("rc_tm", format!("{}ms", timeout.as_millis()));
+        }
+        if self.has_request_limits {
+            set(REQUEST_LIMITS_TAG, "1".to_owned());
         }
         if self.is_unregistered {
             set("unregistered", "1".to_owned());

@@ -40,6 +40,13 @@ pub struct RateLimits {
     pub rpc_burst: f64,
 }
 
+impl RateLimits {
+    /// Whether `limits.request_limits` limits any kind of request.
+    pub fn has_request_limits(&self) -> bool {
+        self.mode != RateLimitMode::Disabled && (self.read_rate.is_some() || self.write_rate.is_some())
+    }
+}
+
 /// The rate limit that a request counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RateLimitKind {

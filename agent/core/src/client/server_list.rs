@@ -5,7 +5,8 @@
 //! module sends no requests; the `agent-cluster` crate does that.
 //!
 //! A request that needs the leader goes there first, which saves a round trip. The leader's address is only a hint,
-//! because any server passes such a request on.
+//! because any server passes such a request on. A leader with request limits is not preferred: each server has its own
+//! budget, and the clients would use up the leader's alone.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -85,6 +86,7 @@ struct Entry {
     has_failed: bool,
     /// The highest feature level that the server supports.
     level: Level,
+    may_limit_requests: bool,
     /// The server's sort key in this client's order.
     place: u64,
 }
@@ -93,7 +95,7 @@ impl Entry {
     /// The sort key. Alive servers come first. Ties go to servers that have the most common cluster ID, and then to
     /// servers that have not failed.
     fn rank(&self) -> (bool, bool, bool, u64, SocketAddr) {
-        let Entry { address, is_alive, is_in_largest_cluster, has_failed, level: _, place } = self;
+        let Entry { address, is_alive, is_in_largest_cluster, has_failed, place, .. } = self;
         (!is_alive, !is_in_largest_cluster, *has_failed, *place, *address)
     }
 }
@@ -145,7 +147,7 @@ impl ServerList {
     pub fn preferred_leader(&self) -> Option<SocketAddr> {
         let (leader, _) = self.leader?;
         let mut usable = self.order.iter().filter(|entry| entry.is_alive && entry.is_in_largest_cluster).skip(1);
-        usable.any(|entry| entry.address == leader && !entry.has_failed).then_some(leader)
+        usable.any(|entry| entry.address == leader && !entry.has_failed && !entry.may_limit_requests).then_some(leader)
     }
 
     /// Routes a request that needs the leader. If the result asks for a lookup, that lookup counts as started.
@@ -189,6 +191,7 @@ impl ServerList {
                     is_in_largest_cluster: candidate.cluster.is_some() && candidate.cluster == cluster,
                     has_failed: old.iter().any(|entry| entry.address == address && entry.has_failed),
                     level: candidate.level,
+                    may_limit_requests: candidate.may_limit_requests,
                     place: rendezvous_hash(self.seed, &candidate.server.id),
                 }
             })
@@ -250,7 +253,7 @@ mod tests {
     fn server_candidate(place: u8, presence: GossipPresence, cluster: Option<u128>) -> CandidateServer {
         let (id, name) = (format!("id-{place}"), format!("s{place}"));
         let server = GossipServer { id, name, address: server_address(place), presence };
-        CandidateServer { server, expect: 3, bootstrap: false, cluster, level: 1 }
+        CandidateServer { server, expect: 3, bootstrap: false, cluster, level: 1, may_limit_requests: false }
     }
 
     fn three_servers() -> Vec<CandidateServer> {
@@ -318,6 +321,15 @@ mod tests {
         assert_eq!(shortcut_after(120_000, Input::Leader(Some(servers[1]))), Some(servers[1]));
         assert_eq!(shortcut_after(120_000, Input::Leader(Some(servers[0]))), None);
         assert_eq!(shortcut_after(120_000, Input::Leader(Some(server_address(9)))), None);
+    }
+
+    #[test]
+    fn a_leader_with_request_limits_is_not_preferred() {
+        let (mut list, _) = list_with_leader();
+        let limited = three_servers().into_iter().map(|server| CandidateServer { may_limit_requests: true, ..server });
+        list.step(at(0), Input::Servers(limited.collect()));
+
+        assert_eq!(list.route_to_leader(at(0), true).shortcut, None);
     }
 
     #[test]

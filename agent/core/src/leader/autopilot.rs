@@ -341,6 +341,8 @@ pub struct CandidateServer {
     pub cluster: Option<u128>,
     /// The server's feature level, which determines the commands that it supports.
     pub level: Level,
+    /// Whether the server has `limits.request_limits`, or is too old to say so.
+    pub may_limit_requests: bool,
 }
 
 impl CandidateServer {

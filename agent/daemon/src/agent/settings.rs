@@ -262,6 +262,7 @@ fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdent
         retires: Vec::new(),
         is_unregistered: false,
         reconnect_timeout: None,
+        has_request_limits: false,
         unusual_ports: Default::default(),
     }
 }
@@ -307,6 +308,7 @@ fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolS
         identity: gossip::MemberIdentity {
             unusual_ports: non_default_agent_ports(super::fleet::agent_ports(config)),
             reconnect_timeout: config.gossip.advertised_reconnect_timeout.filter(|_| !identity.server),
+            has_request_limits: identity.server && config.rates.has_request_limits(),
             ..member_identity(identity, config.server.bootstrap_expect)
         },
         bind: SocketAddr::new(gossip.bind.unwrap_or(config.network.bind), port),

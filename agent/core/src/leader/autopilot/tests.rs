@@ -242,6 +242,7 @@ fn candidate(number: u8, expect: usize) -> CandidateServer {
         bootstrap: false,
         cluster: None,
         level: 1,
+        may_limit_requests: false,
     }
 }
 
