@@ -43,3 +43,11 @@ fn requests_wait_only_for_the_round_trips_and_flushes_that_they_need() {
         run(delay).assert_passed();
     }
 }
+
+#[test]
+fn client_agents_stop_preferring_a_leader_that_is_cut_off() {
+    use sim::fleet::silent_leader::{CutFrom, run};
+    for cut_from in [CutFrom::Servers, CutFrom::ClientAgents, CutFrom::Everyone] {
+        Seeds { ci: 1, all: 10 }.assert_all_pass(|seed| run(seed, cut_from));
+    }
+}

@@ -18,6 +18,7 @@ pub mod reports;
 pub mod rollout;
 pub mod round_trips;
 mod setup;
+pub mod silent_leader;
 pub mod slow_mesh;
 pub mod slow_uplink;
 pub mod stranding;

@@ -66,14 +66,10 @@ pub fn run(delay: Delay) -> Report {
         let session = fleet.send_management_request("PUT session/create", r#"{"TTL": "1h"}"#)?.json();
         let mut agents = fleet.hub_servers();
         let servers = agents.len();
-        for number in 0..CLIENT_AGENTS {
-            agents.push(fleet.add_client_agent_to_hub(10 + number)?);
-        }
+        agents.extend(fleet.add_client_agents_to_hub(CLIENT_AGENTS)?);
         fleet.slow_down(delay, &agents, servers);
         fleet.run_for(Duration::from_secs(30))?;
-        agents[..servers].sort_by_key(|node| {
-            fleet.host(*node).life.as_ref()?.inspect_consensus(|raft| raft.leader_term().is_none())
-        });
+        agents[..servers].copy_from_slice(&fleet.hub_servers_from_leader());
         let requests = match delay {
             Delay::Lan => LOCAL_REQUESTS.map(|(request, body, round_trips, _)| (request, body, round_trips)).to_vec(),
             Delay::Flush => LOCAL_REQUESTS.map(|(request, body, _, flushes)| (request, body, [flushes; 3])).to_vec(),
@@ -95,6 +91,18 @@ pub fn run(delay: Delay) -> Report {
 }
 
 impl Fleet {
+    /// Returns the hub's servers, with the leader first.
+    pub(super) fn hub_servers_from_leader(&mut self) -> Vec<Node> {
+        let mut servers = self.hub_servers();
+        servers
+            .sort_by_key(|node| self.host(*node).life.as_ref()?.inspect_consensus(|raft| raft.leader_term().is_none()));
+        servers
+    }
+
+    pub(super) fn add_client_agents_to_hub(&mut self, count: u8) -> Result<Vec<Node>, String> {
+        (0..count).map(|number| self.add_client_agent_to_hub(10 + number)).collect()
+    }
+
     fn add_client_agent_to_hub(&mut self, number: u8) -> Result<Node, String> {
         let invitation = self.send_management_request("PUT operator/invitation", "{}")?.json()["Invitation"].take();
         let node = Node::Hub { subnet: 0, number };
