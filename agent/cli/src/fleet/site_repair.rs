@@ -94,9 +94,10 @@ fn describe(site: &str, view: &SiteRepairView) -> String {
     let mut lines = vec![match (view.has_leader, view.causes.is_empty()) {
         (true, true) => format!("Site {site} has a leader, and no server reports that it is broken."),
         (true, false) => format!("Site {site} has a leader."),
-        (false, true) => {
-            format!("No server of site {site} is connected. If one has lost its key, see `lictor site rejected`.")
-        }
+        (false, true) => format!(
+            "No server of site {site} is connected. If the site has only just failed, try again in a minute. \
+             If a server has lost its key, see `lictor site rejected`."
+        ),
         (false, false) => format!("Site {site} has no leader that responds."),
     }];
     for (node, cause) in &view.causes {
