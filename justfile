@@ -408,11 +408,10 @@ bench-range *OPTIONS:
     tests/bench/operating_range.py "${LICTOR:-$(cross/binary "$(uname -m)" full)}" \
         "${CONSUL:-$(tests/real/get-consul)}" "$@"
 
-# Manage a site while 200 stalled or slow visitors fill its uplink of 1 Mbit/s. Needs root; not in CI.
+# Manage a site while 200 stalled or slow visitors fill its 1 Mbit/s uplink. LICTOR=path skips the build. Needs root.
 [group("benchmarks")]
 slow-visitors *OPTIONS:
-    cargo build --workspace --bin lictor --quiet
-    tests/bench/visitors.py "${CARGO_TARGET_DIR:-target}/debug/lictor" {{OPTIONS}}
+    tests/bench/visitors.py "${LICTOR:-$(cross/binary "$(uname -m)" full)}" {{OPTIONS}}
 
 # Measure how long the web UI's pages take to open at a hub with SITES simulated sites, e.g. 5000,20000.
 [group("benchmarks")]
