@@ -31,6 +31,8 @@ pub fn measure_deployment(options: &Options, kind: SystemKind) -> io::Result<Vec
     let has_all_voters = |body: &[u8]| String::from_utf8_lossy(body).matches(r#""Voter":true"#).count() == SERVERS;
     let client = &mut cluster.clients[0];
     client.wait_for_response(&format!("/v1/operator/raft/configuration?token={management_token}"), has_all_voters)?;
+    // Consul's servers start in legacy ACL mode, and refuse policies until they have left it.
+    client.wait_for_response(&format!("/v1/acl/policies?token={management_token}"), |_| true)?;
     for (path, body) in [
         ("acl/policy", r#"{"Name": "bench", "Rules": "key_prefix \"bench/\" { policy = \"write\" }"}"#.to_owned()),
         ("acl/token", format!(r#"{{"SecretID": "{APPLICATION_TOKEN}", "Policies": [{{"Name": "bench"}}]}}"#)),
