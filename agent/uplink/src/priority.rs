@@ -42,8 +42,7 @@ const LARGE_WINDOW_TUNNELS_MAX: u32 = 64;
 /// How many recently started requests or responses (transfers) get a higher priority. This is a little more than the
 /// six connections that a browser opens.
 ///
-/// There are two groups of this size: one for transfers that are sending their first bytes (`TransferPhase::Start`),
-/// and one for medium-sized transfers (`TransferPhase::Medium`).
+/// There is a group of this size for each `TransferPhase` except `Bulk`.
 const PRIORITIZED_TRANSFERS_MAX: usize = 8;
 
 /// The order in which streams are sent. The values are QUIC stream priorities, and the default priority is zero.
@@ -60,11 +59,15 @@ enum Priority {
     /// All other tunnels that are sending the first bytes of a request or response ([`TransferPhase::Start`]). A tunnel
     /// drops from `LongMessageOrNewestStart` to this priority when newer ones take its place.
     Start = -2,
+    /// The newest small tunnel transfers; see [`TransferPhase::Small`].
+    NewestSmall = -3,
     /// The newest medium-sized tunnel transfers; see [`TransferPhase::Medium`].
-    NewestMedium = -3,
+    NewestMedium = -4,
+    /// All other small transfers. They stay ahead of the downloads that begin just after them.
+    Small = -5,
     /// The lowest priority. It is for tunnels with a long download or upload, and for medium-sized transfers that no
     /// longer qualify for `NewestMedium`.
-    Bulk = -4,
+    Bulk = -6,
 }
 
 /// Returns the size of a connection's send and receive windows, which grow with the number of tunnels.
@@ -97,6 +100,7 @@ pub(crate) struct TunnelTracker {
     /// `None` until the windows are first raised.
     peaks: Mutex<Option<StreamPeaks>>,
     starts: PrioritizedTransfers,
+    small: PrioritizedTransfers,
     pages: PrioritizedTransfers,
 }
 
@@ -108,6 +112,7 @@ impl TunnelTracker {
             downloads: AtomicU32::new(0),
             peaks: Mutex::new(None),
             starts: PrioritizedTransfers::new(Priority::LongMessageOrNewestStart, Priority::Start),
+            small: PrioritizedTransfers::new(Priority::NewestSmall, Priority::Small),
             pages: PrioritizedTransfers::new(Priority::NewestMedium, Priority::Bulk),
         }
     }
@@ -323,6 +328,7 @@ impl PrioritizedStream {
         if self.phase.replace(phase) != Some(phase) {
             match phase {
                 TransferPhase::Start => tunnels.starts.add_transfer(&self.sender),
+                TransferPhase::Small => tunnels.small.add_transfer(&self.sender),
                 TransferPhase::Medium => tunnels.pages.add_transfer(&self.sender),
                 TransferPhase::Bulk => self.sender.lock().set_priority(Priority::Bulk),
             }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
-use agent_runtime::env::Env;
+use agent_runtime::env::{Env, Stream};
 use agent_tls::WanTls;
 use agent_tls::test_files::Files;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
@@ -165,27 +165,33 @@ async fn either_side_can_send_more_data_than_the_flow_control_window() {
 }
 
 /// Opens a tunnel, and puts `bytes` into its send buffer.
-async fn send_on_new_tunnel(uplink: &Uplink, bytes: usize) -> Box<dyn agent_runtime::env::Stream> {
+async fn send_on_new_tunnel(uplink: &Uplink, bytes: usize) -> Box<dyn Stream> {
     let (mut stream, class) = uplink.open_stream_with_class().await.unwrap();
     class.mark_as_tunnel();
     stream.write_all(&vec![0; bytes]).await.unwrap();
     stream
 }
 
-/// Queues data on 1,000 tunnels, and then 100 KB on one more stream. Returns the percentage of the tunnels' data that
-/// has arrived by the time the hub has read those 100 KB.
-async fn percent_of_backlog_received(transport: Transport, bytes_each: usize, is_tunnel: bool) -> u64 {
-    const TUNNELS: usize = 1_000;
-    let ((site, hub), mut streams, mut newest_data) = (connected_pair(transport).await, Vec::new(), vec![0; 100_000]);
-    hub.set_stream_limit(2 * TUNNELS as u32);
-    // This test needs a large receive window at the hub. Each open tunnel enlarges that window, so the hub opens 64
+/// Returns a site, a hub that accepts a backlog on `tunnels` of the site's tunnels, and streams that must stay open.
+async fn pair_for_backlog(transport: Transport, tunnels: usize) -> (Uplink, Uplink, Vec<Box<dyn Stream>>) {
+    let ((site, hub), mut streams) = (connected_pair(transport).await, Vec::new());
+    hub.set_stream_limit(2 * tunnels as u32);
+    // A backlog needs a large receive window at the hub. Each open tunnel enlarges that window, so the hub opens 64
     // empty tunnels. The site must raise its stream limit to accept them. The round trip afterward ensures that the
     // site has learned the hub's new limits.
-    site.set_stream_limit(2 * TUNNELS as u32);
+    site.set_stream_limit(2 * tunnels as u32);
     for _ in 0..64 {
         streams.push(send_on_new_tunnel(&hub, 0).await);
     }
     echo(&site, &hub, 1).await;
+    (site, hub, streams)
+}
+
+/// Queues data on 1,000 tunnels, and then 100 KB on one more stream. Returns the percentage of the tunnels' data that
+/// has arrived by the time the hub has read those 100 KB.
+async fn percent_of_backlog_received(transport: Transport, bytes_each: usize, is_tunnel: bool) -> u64 {
+    const TUNNELS: usize = 1_000;
+    let ((site, hub, mut streams), mut newest_data) = (pair_for_backlog(transport, TUNNELS).await, vec![0; 100_000]);
     for _ in 0..TUNNELS {
         streams.push(send_on_new_tunnel(&site, bytes_each).await);
     }
@@ -203,6 +209,25 @@ async fn a_new_100_kb_transfer_overtakes_earlier_downloads() {
     for transport in TRANSPORTS {
         let percent = percent_of_backlog_received(transport, 20_000, true).await;
         assert!(percent < 50, "{percent}");
+    }
+}
+
+#[tokio::test]
+async fn a_small_page_stays_ahead_of_the_downloads_that_begin_just_after_it() {
+    const DOWNLOADS: usize = 500;
+    for transport in TRANSPORTS {
+        let ((site, hub, mut streams), mut page) = (pair_for_backlog(transport, DOWNLOADS).await, vec![0; 20_000]);
+        // Without yielding, so that nothing is sent before all data is queued.
+        tokio::task::unconstrained(async {
+            streams.push(send_on_new_tunnel(&site, page.len()).await);
+            for _ in 0..DOWNLOADS {
+                streams.push(send_on_new_tunnel(&site, TUNNEL_WINDOW_MIN as usize).await);
+            }
+        })
+        .await;
+        hub.accept_stream().await.unwrap().read_exact(&mut page).await.unwrap();
+        let received_each = hub.traffic_counters().bytes_received as usize / DOWNLOADS;
+        assert!(received_each < page.len() / 2, "{received_each}");
     }
 }
 

@@ -8,9 +8,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::TUNNEL_WINDOW_MIN;
+
 const SHORT_MESSAGE_BYTES_MAX: usize = 64 << 10;
 const START_PHASE_BYTES_MAX: usize = 8 << 10;
 const MEDIUM_PHASE_BYTES_MAX: usize = 256 << 10;
+
+/// An idle tunnel has credit for at least this much, so a download leaves the phase without waiting for its reader.
+const SMALL_PHASE_BYTES_MAX: usize = TUNNEL_WINDOW_MIN as usize / 4 * 3;
 
 const TRANSFER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -27,7 +32,9 @@ const CREDIT_MESSAGE_BYTES_MAX: usize = 16;
 pub(crate) enum TransferPhase {
     /// The first bytes of a transfer, which suffice for a TLS handshake and a small request or response.
     Start,
-    /// The transfer has passed `START_PHASE_BYTES_MAX`, but is still no larger than a web page.
+    /// The transfer has passed `START_PHASE_BYTES_MAX`, but has not used up its credit. It is probably complete.
+    Small,
+    /// The transfer has passed `SMALL_PHASE_BYTES_MAX`, but is still no larger than a web page.
     Medium,
     /// A long download or upload.
     Bulk,
@@ -76,7 +83,8 @@ impl TransferTracker {
     pub fn phase(&self) -> TransferPhase {
         match self.sent_bytes {
             ..START_PHASE_BYTES_MAX => TransferPhase::Start,
-            START_PHASE_BYTES_MAX..MEDIUM_PHASE_BYTES_MAX => TransferPhase::Medium,
+            START_PHASE_BYTES_MAX..SMALL_PHASE_BYTES_MAX => TransferPhase::Small,
+            SMALL_PHASE_BYTES_MAX..MEDIUM_PHASE_BYTES_MAX => TransferPhase::Medium,
             _ => TransferPhase::Bulk,
         }
     }
