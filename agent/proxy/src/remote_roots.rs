@@ -1,7 +1,7 @@
 //! Fetches and caches the CA roots of other datacenters and peers.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_api::Error;
@@ -9,6 +9,7 @@ use agent_core::eviction::insert_bounded;
 use agent_core::mesh::authority::SpiffeId;
 use agent_tls::mesh::MeshRoots;
 use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::ProxySource;
@@ -28,25 +29,48 @@ pub(crate) struct RemoteMeshRoots {
     fetched: Instant,
 }
 
-/// A cache of the CA roots of remote meshes, by trust domain and datacenter.
+/// A trust domain and a datacenter.
+type MeshKey = (String, String);
+type RootsResult = Result<Arc<RemoteMeshRoots>, String>;
+
+/// A cache of the CA roots of remote meshes.
 pub(crate) struct RemoteRootsCache {
     source: Arc<dyn ProxySource>,
-    cache: Mutex<BTreeMap<(String, String), Arc<RemoteMeshRoots>>>,
+    cache: Mutex<BTreeMap<MeshKey, Arc<RemoteMeshRoots>>>,
+    /// The fetches that connections are waiting for. They are not in `cache`, because any caller can start one, and
+    /// must not evict roots by doing so.
+    fetches: Mutex<BTreeMap<MeshKey, Weak<OnceCell<RootsResult>>>>,
 }
 
 impl RemoteRootsCache {
     pub fn new(source: Arc<dyn ProxySource>) -> RemoteRootsCache {
-        RemoteRootsCache { source, cache: Mutex::default() }
+        RemoteRootsCache { source, cache: Mutex::default(), fetches: Mutex::default() }
     }
 
     /// Returns the mesh that an unverified SPIFFE ID refers to. If the mesh's roots cannot be fetched, falls back to
     /// the cached roots, unless the mesh's datacenter has been removed.
-    pub async fn roots_for_spiffe_id(&self, claimed: &SpiffeId) -> Result<Arc<RemoteMeshRoots>, String> {
+    pub async fn roots_for_spiffe_id(&self, claimed: &SpiffeId) -> RootsResult {
         let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
         let cached = self.cache.lock().get(&key).cloned();
         if let Some(mesh) = cached.as_ref().filter(|mesh| mesh.fetched.elapsed() < ROOTS_TTL) {
             return Ok(Arc::clone(mesh));
         }
+        self.join_fetch(&key).get_or_init(|| self.refresh(claimed, key, cached)).await.clone()
+    }
+
+    /// Returns the cell through which concurrent connections share one request across the WAN.
+    fn join_fetch(&self, key: &MeshKey) -> Arc<OnceCell<RootsResult>> {
+        let mut fetches = self.fetches.lock();
+        if let Some(running) = fetches.get(key).and_then(Weak::upgrade).filter(|fetch| !fetch.initialized()) {
+            return running;
+        }
+        fetches.retain(|_, fetch| fetch.strong_count() > 0);
+        let fetch = Arc::default();
+        fetches.insert(key.clone(), Arc::downgrade(&fetch));
+        fetch
+    }
+
+    async fn refresh(&self, claimed: &SpiffeId, key: MeshKey, cached: Option<Arc<RemoteMeshRoots>>) -> RootsResult {
         let mesh = match self.fetch(claimed).await {
             Ok(mesh) => Arc::new(mesh),
             Err(error) => {

@@ -8,6 +8,7 @@ use agent_core::mesh::access::ConnectionAccess;
 use agent_core::mesh::authority::SpiffeId;
 use agent_runtime::env::{BoxFuture, Env, SystemClock};
 use agent_tls::issue::{self, CertificateNames, Validity};
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
@@ -18,6 +19,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::identity::ProxyIdentity;
 use crate::inbound::authorizer::{Authorizer, VerifiedMeshClient};
+use crate::remote_roots::RemoteRootsCache;
 
 const AUTHORIZE_PATH: &str = "/v1/agent/connect/authorize";
 const INTENTIONS_PATH: &str = "/v1/connect/intentions/match";
@@ -27,13 +29,17 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// A scripted agent with one response for each path. A blocking query waits until the response's index differs from the
 /// index in the query.
 #[derive(Clone, Default)]
-struct ScriptedAgent(watch::Sender<BTreeMap<String, RawResponse>>);
+struct ScriptedAgent {
+    responses: watch::Sender<BTreeMap<String, RawResponse>>,
+    requested_paths: Arc<Mutex<Vec<String>>>,
+}
 
 impl Transport for ScriptedAgent {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
         Box::pin(async move {
             let is_new = |raw: &RawResponse| !call.query.contains(&("index".to_owned(), raw.index().to_string()));
-            let mut rx = self.0.subscribe();
+            self.requested_paths.lock().push(call.path.clone());
+            let mut rx = self.responses.subscribe();
             let responses = rx.wait_for(|responses| responses.get(&call.path).is_some_and(is_new)).await.unwrap();
             Ok(responses[&call.path].clone())
         })
@@ -45,7 +51,7 @@ impl ScriptedAgent {
     async fn set_response_and_wait(&self, path: &str, status: u16, index: u64, body: Value) {
         let mut raw = RawResponse { status, body: body.to_string().into(), ..RawResponse::default() };
         raw.headers.insert("x-consul-index", index.into());
-        self.0.send_modify(|responses| drop(responses.insert(path.to_owned(), raw)));
+        self.responses.send_modify(|responses| drop(responses.insert(path.to_owned(), raw)));
         tokio::time::sleep(MINUTE).await;
     }
 
@@ -154,5 +160,26 @@ async fn a_removed_ca_root_is_no_longer_trusted_after_a_leaf_certificate_renewal
             identity.current_tls_config().await.unwrap().verify_chain_and_get_names(&old_chain, &SystemClock).is_ok(),
             is_trusted
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_connections_share_one_request_for_remote_ca_roots() {
+    const ROOTS_PATH: &str = "/v1/connect/ca/roots";
+    let validity = Validity { from_ms: 0, until_ms: Env::real().clock.wall_ms() + 86_400_000 };
+    let root = issue::mesh::create_mesh_root("remote", "a.consul", 1, None, validity).unwrap();
+    let agent = ScriptedAgent::default();
+    let cache = Arc::new(RemoteRootsCache::new(agent.source()));
+    agent.set_response_and_wait("/v1/internal/connect/peer", 404, 0, Value::Null).await;
+    for (round, (status, has_roots)) in [(500, false), (200, true), (500, true)].into_iter().enumerate() {
+        agent.responses.send_modify(|responses| drop(responses.remove(ROOTS_PATH)));
+        let mut connections = JoinSet::new();
+        for cache in std::iter::repeat_n(Arc::clone(&cache), 20) {
+            connections.spawn(async move { cache.roots_for_spiffe_id(&service_spiffe_id("web")).await.is_ok() });
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        agent.set_response_and_wait(ROOTS_PATH, status, 1, json!({"Roots": [{"RootCert": root.certificate}]})).await;
+        assert_eq!(connections.join_all().await, [has_roots; 20]);
+        assert_eq!(agent.requested_paths.lock().iter().filter(|path| *path == ROOTS_PATH).count(), round + 1);
     }
 }
