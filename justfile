@@ -194,7 +194,7 @@ ui *FLOWS: plugins build
 # Run the simulator with every seed. Required before a release.
 [group("simulations with more seeds")]
 sim-all:
-    SIM_SEEDS=all cargo test --workspace --test simulations
+    SIM_SEEDS=all cargo test --workspace --test simulations --config tests/sim/optimized.toml
 
 # Run the Raft cluster simulations twice: with and without openraft's assertions.
 [group("simulations with more seeds")]
