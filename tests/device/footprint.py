@@ -56,16 +56,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("release", type=Path)
     parser.add_argument("pages", choices=["4k", "16k"])
-    parser.add_argument("--disk", type=int, default=64, metavar="MIB", help="the size of the data disk")
+    parser.add_argument("--disk", type=int, metavar="MIB", help="the size of the data disk: 96, or 64 with --patch")
     parser.add_argument("--patch", action="store_true", help="updates with a tiny delta and unchanged plugins")
     parser.add_argument("--timeout", type=int, default=60, metavar="SECONDS", help="the timeout of each trial")
     options = parser.parse_args()
+    disk_mib = options.disk or (64 if options.patch else 96)
 
     fleet = FleetDirectory(Path.cwd(), {"first": "first", "second": "second"})
     digests = create_releases(fleet, options.release, options.patch)
     site = Site()
     site.config |= {"fleet": {"release_keys": [fleet.public_key]}, "plugin": dict.fromkeys(PLUGINS, BUNDLED)}
-    device = Appliance(site, options.release, digests, options.pages, 1, options.disk, (SELECTION,))
+    device = Appliance(site, options.release, digests, options.pages, 1, disk_mib, (SELECTION,))
     assert device.boot() == "old"
     # The appliance has deleted the link that enables lictor-init.
     installed = int(device.machine.shell("cd /; du -cb $(busybox grep -v wants usr/lib/lictor/files)").split()[-2])
