@@ -39,6 +39,11 @@ fn three_servers_survive_disk_outages() {
 }
 
 #[test]
+fn a_server_with_a_faulty_disk_repeats_a_read_after_the_leader_fails() {
+    Seeds { ci: 3, all: 50 }.assert_all_pass(outages::run_leader_loss);
+}
+
+#[test]
 fn the_same_seed_gives_the_same_trace() {
     Seeds { ci: 2, all: 4 }.assert_repeatable(|seed| simulate_datacenter(seed, InjectedBugs::default()));
 }

@@ -167,14 +167,24 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
 ///
 /// `failed` is set if a local read was tried first and returned an error. For example, the disk can fail during a
 /// blocking query. If the request cannot be forwarded, that error is returned.
+///
+/// A read starts over when the leader changes, because the former leader may never respond.
 async fn forward_while_disk_unwritable(
     api: &ServerApi,
     request: &mut Request,
     route: &Route,
     handler: ServerHandler,
-    failed: Option<Result<Response, ApiError>>,
+    mut failed: Option<Result<Response, ApiError>>,
 ) -> Result<Response, ApiError> {
-    match api.forward_to_leader_if_disk_faulty(request).await.or(failed) {
+    let forwarded = loop {
+        let leadership = api.consensus.leadership();
+        tokio::select! {
+            biased;
+            forwarded = api.forward_to_leader_if_disk_faulty(request) => break forwarded,
+            _ = api.consensus.wait_for_leadership_change(&leadership), if request.method == Method::GET => failed = None,
+        }
+    };
+    match forwarded.or(failed) {
         Some(answered) => answered,
         None => dispatch_server_route(api, request, route, handler).await,
     }

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use tokio::sync::oneshot;
+
 use super::clients::{REQUEST_TIMEOUT, request_with_timeout};
 use super::{Plan, World};
 use crate::disk::Outage;
@@ -31,7 +33,53 @@ pub fn run(seed: u64, servers: usize) -> Report {
     world.report()
 }
 
+/// Cuts the leader's power while it holds a blocking query that a follower with a read-only disk has forwarded. The
+/// query must succeed once that disk has recovered and the remaining servers have elected a leader.
+pub fn run_leader_loss(seed: u64) -> Report {
+    agent_raft::runtime::set_random_seed(seed);
+    let plan = Plan { servers: 3, clients: 0, freezes_clocks: false, loses_one: false, ..Plan::from_seed(seed) };
+    let mut world = World::new(seed, plan);
+    world.may_exit = false;
+    if world.form_cluster() {
+        let verdict = world.lose_leader_during_forwarded_read();
+        world.scene.record_violation(verdict.map_err(|what| format!("outage: {what}")));
+    }
+    world.report()
+}
+
 impl World {
+    fn lose_leader_during_forwarded_read(&mut self) -> Result<(), &'static str> {
+        let leader = (0..3).find(|place| self.scene.considers_itself_leader(*place)).ok_or("there is no leader")?;
+        let follower = (leader + 1) % 3;
+        self.hosts[follower].disks.set_outage(Some(Outage::ReadOnly));
+        let (mut writer, mut reader) = (self.scene.client("writer", leader), self.scene.client("reader", follower));
+        self.people
+            .spawn(async move { request_with_timeout(&mut writer, "PUT", "/v1/kv/k", "1", REQUEST_TIMEOUT).await });
+        let forwards = |world: &World| {
+            let consensus = world.hosts[follower].life.as_ref().and_then(|life| life.consensus());
+            consensus.is_some_and(|consensus| consensus.leader_if_local_disk_is_faulty().is_some())
+        };
+        if !self.run_until(REQUEST_TIMEOUT, |world| forwards(world)) {
+            return Err("the follower does not notice its disk");
+        }
+
+        let store = self.hosts[leader].life.as_ref().and_then(|life| life.store()).ok_or("the leader is down")?;
+        let path = format!("/v1/kv/k?index={}&wait=3s", store.snapshot().index);
+        let (sender, mut status) = oneshot::channel();
+        let read = self.people.spawn(async move {
+            let answer = reader.request("GET", &path, "").await;
+            let _ = sender.send(answer.is_ok_and(|answer| answer.status == 200));
+        });
+        if self.run_until(Duration::from_secs(1), |_| read.is_finished()) {
+            return Err("the query does not block");
+        }
+        self.crash(leader, true);
+        self.hosts[follower].disks.set_outage(None);
+        self.run_until(WRITE_RESUME_TIMEOUT, |_| read.is_finished());
+        read.abort();
+        if status.try_recv() == Ok(true) { Ok(()) } else { Err("a read fails with the former leader") }
+    }
+
     fn inject_next_outage(&mut self) {
         let pause = Duration::from_millis(self.random.below(1_500));
         self.run_for(pause);
