@@ -39,6 +39,11 @@ fn three_servers_survive_disk_outages() {
 }
 
 #[test]
+fn a_server_with_a_full_disk_answers_a_stale_read_that_a_restarted_leader_cannot() {
+    outages::run(166, 3).assert_passed();
+}
+
+#[test]
 fn a_server_with_a_faulty_disk_repeats_a_read_after_the_leader_fails() {
     Seeds { ci: 3, all: 50 }.assert_all_pass(outages::run_leader_loss);
 }

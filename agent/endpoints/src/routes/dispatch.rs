@@ -143,8 +143,8 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
         }
         (Handler::Server(handler), Api::Server(server)) => {
             let answered = match server.consensus.leader_if_local_disk_is_faulty() {
-                Some(_) => None,
-                None => Some(dispatch_server_route(server, request, route, handler).await),
+                Some(_) if !is_answerable_without_leader(server, request) => None,
+                _ => Some(dispatch_server_route(server, request, route, handler).await),
             };
             let answered = match answered {
                 Some(Ok(response)) => Ok(response),
@@ -161,6 +161,12 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
             postprocess_response(api, request, answered).await
         }
     }
+}
+
+/// Whether the request is a `stale` read, and this server has everything that the leader is known to have committed.
+/// A leader that has restarted and lacks a quorum could not answer such a read.
+fn is_answerable_without_leader(api: &ServerApi, request: &Request) -> bool {
+    request.method == Method::GET && request.has_parameter("stale") && api.store.is_ready_for_stale_reads()
 }
 
 /// Forwards a request to the leader while this server cannot write to its disk.
