@@ -144,16 +144,24 @@ fn termination_signals_are_forwarded_and_the_lock_is_released() {
     //
     // `lictor lock` sends each signal to both the shell and `sleep`. The first `trap` makes `sleep` ignore the signals,
     // so that `sleep` does not race with the shell to exit.
+    //
+    // SIGTERM follows SIGINT at once, and a shell that gets both can skip a trap. So the script traps only the signals
+    // in its arguments, and each case delivers one of them.
     const SCRIPT: &str = r#"trap '' INT TERM
         sleep 1000 >/dev/null 2>&1 &
-        trap 'echo interrupted' INT
-        trap 'echo terminated; kill -KILL $!; exit 3' TERM
+        for signal; do trap "echo $signal; kill -KILL $!; exit 3" $signal; done
         echo ready
         while :; do wait $!; done"#;
     let agent = start_agent();
-    for (signal, heard) in [(Signal::INT, "interrupted\nterminated\n"), (Signal::TERM, "terminated\n")] {
+    let cases: [(Signal, &[&str], &str); 3] = [
+        (Signal::INT, &["INT"], "INT\n"),
+        (Signal::INT, &["TERM"], "TERM\n"),
+        (Signal::TERM, &["INT", "TERM"], "TERM\n"),
+    ];
+    for (signal, trapped, heard) in cases {
         let mut command =
-            lock_command(agent.address, &["-shell=false", "-child-exit-code", "jobs", "/bin/sh", "-c", SCRIPT]);
+            lock_command(agent.address, &["-shell=false", "-child-exit-code", "jobs", "/bin/sh", "-c", SCRIPT, "sh"]);
+        command.args(trapped);
         let holder = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut holder = holder.expect("the binary can be started");
         let output = holder.stdout.as_mut().expect("it is piped");
