@@ -7,13 +7,14 @@ use agent_http::message::{ApiError, Request, Response, path};
 use agent_raft::Consensus;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
+use tokio::time::Instant;
 
 use super::{
     AnyAgentHandler, BLOCKED_REQUEST_METRIC_INDEX, Endpoint, Handler, NOT_FOUND_METRIC_INDEX, REDIRECT_METRIC_INDEX,
     Route, RoutePermission, ServerHandler, ServingLocation, TABLE, UI_METRIC_INDEX, find_endpoint,
 };
 use crate::migration;
-use crate::read::{ReadOptions, check_namespace};
+use crate::read::{ReadOptions, check_namespace, shorten_wait};
 use crate::subscription::{self, ForwardTarget};
 use crate::token_resolution::{self, resolve_token_for_local_request, resolve_token_on_server};
 use crate::{AgentApi, Api, ServerApi, acl, snapshot, ui, wan_addresses};
@@ -142,6 +143,7 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
             }
         }
         (Handler::Server(handler), Api::Server(server)) => {
+            let started = Instant::now();
             let answered = match server.consensus.leader_if_local_disk_is_faulty() {
                 Some(_) if !is_answerable_without_leader(server, request) => None,
                 _ => Some(dispatch_server_route(server, request, route, handler).await),
@@ -149,7 +151,12 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
             let answered = match answered {
                 Some(Ok(response)) => Ok(response),
                 Some(Err(error)) if request.method != Method::GET => Err(error),
-                failed => Box::pin(forward_while_disk_unwritable(server, request, route, handler, failed)).await,
+                failed => {
+                    if failed.is_some() && server.consensus.leader_if_local_disk_is_faulty().is_some() {
+                        shorten_wait(api, request, started.elapsed());
+                    }
+                    Box::pin(forward_while_disk_unwritable(server, request, route, handler, failed)).await
+                }
             };
             postprocess_response(api, request, answered).await
         }
@@ -183,12 +190,13 @@ async fn forward_while_disk_unwritable(
     mut failed: Option<Result<Response, ApiError>>,
 ) -> Result<Response, ApiError> {
     let forwarded = loop {
-        let leadership = api.consensus.leadership();
+        let (leadership, started) = (api.consensus.leadership(), Instant::now());
         tokio::select! {
             biased;
             forwarded = api.forward_to_leader_if_disk_faulty(request) => break forwarded,
             _ = api.consensus.wait_for_leadership_change(&leadership), if request.method == Method::GET => failed = None,
         }
+        shorten_wait(api, request, started.elapsed());
     };
     match forwarded.or(failed) {
         Some(answered) => answered,

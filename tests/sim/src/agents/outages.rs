@@ -16,6 +16,10 @@ use crate::world::Report;
 /// The maximum time until writes work again after the last outage has ended.
 const WRITE_RESUME_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The wait time of the forwarded blocking query. It is longer than [`WRITE_RESUME_TIMEOUT`], so that a query that waits
+/// again from the start is late.
+const QUERY_WAIT: Duration = Duration::from_secs(20);
+
 /// Runs the simulation for `seed`, in a cluster of `servers` servers.
 pub fn run(seed: u64, servers: usize) -> Report {
     agent_raft::runtime::set_random_seed(seed);
@@ -34,7 +38,8 @@ pub fn run(seed: u64, servers: usize) -> Report {
 }
 
 /// Cuts the leader's power while it holds a blocking query that a follower with a read-only disk has forwarded. The
-/// query must succeed once that disk has recovered and the remaining servers have elected a leader.
+/// query must succeed once that disk has recovered and the remaining servers have elected a leader, and must not start
+/// its wait time again.
 pub fn run_leader_loss(seed: u64) -> Report {
     agent_raft::runtime::set_random_seed(seed);
     let plan = Plan { servers: 3, clients: 0, freezes_clocks: false, loses_one: false, ..Plan::from_seed(seed) };
@@ -64,20 +69,20 @@ impl World {
         }
 
         let store = self.hosts[leader].life.as_ref().and_then(|life| life.store()).ok_or("the leader is down")?;
-        let path = format!("/v1/kv/k?index={}&wait=3s", store.snapshot().index);
+        let path = format!("/v1/kv/k?index={}&wait={}s", store.snapshot().index, QUERY_WAIT.as_secs());
         let (sender, mut status) = oneshot::channel();
         let read = self.people.spawn(async move {
             let answer = reader.request("GET", &path, "").await;
             let _ = sender.send(answer.is_ok_and(|answer| answer.status == 200));
         });
-        if self.run_until(Duration::from_secs(1), |_| read.is_finished()) {
+        if self.run_until(QUERY_WAIT - Duration::from_secs(2), |_| read.is_finished()) {
             return Err("the query does not block");
         }
         self.crash(leader, true);
         self.hosts[follower].disks.set_outage(None);
         self.run_until(WRITE_RESUME_TIMEOUT, |_| read.is_finished());
         read.abort();
-        if status.try_recv() == Ok(true) { Ok(()) } else { Err("a read fails with the former leader") }
+        if status.try_recv() == Ok(true) { Ok(()) } else { Err("a read fails or is late after the leader's loss") }
     }
 
     fn inject_next_outage(&mut self) {
