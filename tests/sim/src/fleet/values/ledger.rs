@@ -37,6 +37,12 @@ const START_MS: u64 = 45_000;
 /// How long the site has no quorum.
 const QUORUM_LOSS_S: u64 = 120;
 
+/// How long the site has no power.
+const POWER_CUT_S: u64 = 30;
+
+/// A gap starts when the next value is due, which can be a whole interval after the power cut.
+const POWER_CUT_GAP_S_MIN: u64 = POWER_CUT_S - SHORT_INTERVAL_S as u64;
+
 /// A power cut loses the values since the last save.
 const UNSAVED_VALUES_MAX: u64 = 2;
 
@@ -250,7 +256,7 @@ impl Story<'_> {
                 }
             }
             Episode::SitePowerCut => {
-                self.cut_power_for(&self.fleet.nodes(|node| matches!(node.site(), None | Some(1))), 30)?
+                self.cut_power_for(&self.fleet.nodes(|node| matches!(node.site(), None | Some(1))), POWER_CUT_S)?
             }
             Episode::PausedLeader => {
                 let leader = self.fleet.nodes(|node| node.site() == Some(0) && self.is_leader(*node))[0];
@@ -282,7 +288,9 @@ impl Story<'_> {
                 |field: &str| after[field].as_u64().unwrap_or(0).saturating_sub(before[field].as_u64().unwrap_or(0));
             let lost: u64 = nodes.iter().map(|node| count_lost(&taken, *node, &arrived[&node.name()])).sum();
             let is_right = match (episode, site) {
-                (Episode::SitePowerCut, 1) => lost <= UNSAVED_VALUES_MAX && after["GapSeconds"].as_u64() >= Some(30),
+                (Episode::SitePowerCut, 1) => {
+                    lost <= UNSAVED_VALUES_MAX && after["GapSeconds"].as_u64() >= Some(POWER_CUT_GAP_S_MIN)
+                }
                 // Two followers have lost their power.
                 (Episode::LostQuorum | Episode::LostLeadership, 0) => lost <= 2 * UNSAVED_VALUES_MAX,
                 // The paused node counts the intervals that it has skipped.
