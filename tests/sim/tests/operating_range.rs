@@ -50,4 +50,6 @@ fn client_agents_stop_preferring_a_leader_that_is_cut_off() {
     for cut_from in [CutFrom::Servers, CutFrom::ClientAgents, CutFrom::Everyone] {
         Seeds { ci: 1, all: 10 }.assert_all_pass(|seed| run(seed, cut_from));
     }
+    // With this seed, the leader is also the first choice of two client agents, so they try to return to it.
+    run(5, CutFrom::Servers).assert_passed();
 }

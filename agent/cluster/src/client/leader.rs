@@ -1,4 +1,5 @@
-//! Finds the leader, for the requests that any other server would have to pass on to it.
+//! Finds the leader, for the requests that any other server would have to pass on to it. Also finds out whether a
+//! failed server has a leader again.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,6 +24,19 @@ impl Servers {
             spawn(Arc::clone(self).look_up_leader());
         }
         route.shortcut
+    }
+
+    /// Probes the failed servers in the background, and returns to each one that has a leader.
+    pub(super) fn rebalance(self: &Arc<Self>) {
+        let failed = self.server_list().rebalance(self.env.now());
+        for address in failed {
+            let servers = Arc::clone(self);
+            spawn(async move {
+                if servers.leader_known_to(address).await.is_some() {
+                    servers.update_server_list(Input::Recovered(address));
+                }
+            });
+        }
     }
 
     /// Accepts a leader only once it has named itself. So it is reachable, and the connection to it is open.

@@ -401,7 +401,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
                 Event::Pool => break,
                 Event::Failed => {}
                 Event::Forgotten => drop(spawn(announce_to_servers(pool.clone(), datacenter.clone()))),
-                Event::Due => servers.update_server_list(Input::Tick),
+                Event::Due => servers.rebalance(),
             }
         }
     }

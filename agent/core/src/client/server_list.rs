@@ -1,8 +1,8 @@
 //! The order in which a client agent tries the servers.
 //!
 //! Servers are discovered by gossip. Each client shuffles its server list independently, which spreads the load without
-//! coordination. An unresponsive server moves to the end of the list and stays there until the next rebalance. This
-//! module sends no requests; the `agent-cluster` crate does that.
+//! coordination. An unresponsive server moves to the end of the list and stays there until it passes the probe of a
+//! rebalance. This module sends no requests; the `agent-cluster` crate does that.
 //!
 //! A request that needs the leader goes there first, which saves a round trip. The leader's address is only a hint,
 //! because any server passes such a request on. A leader with request limits is not preferred: each server has its own
@@ -50,8 +50,8 @@ pub enum Input {
     Leader(Option<SocketAddr>),
     /// This server has served a request that needs a leader.
     Responded(SocketAddr),
-    /// Time has passed.
-    Tick,
+    /// This server has passed a probe.
+    Recovered(SocketAddr),
 }
 
 /// An action for the driver to perform.
@@ -122,18 +122,26 @@ impl ServerList {
                 self.leader = self.leader.map(|(leader, heard)| (leader, if leader == address { now } else { heard }));
                 Vec::new()
             }
-            Input::Tick => {
-                if self.rebalance_at.is_some_and(|at| at <= now) {
-                    self.rebalance_at = None;
-                    self.order.iter_mut().for_each(|entry| entry.has_failed = false);
-                    self.sort();
-                }
+            Input::Recovered(address) => {
+                self.clear_failures(|entry| entry.address == address);
                 Vec::new()
             }
         }
     }
 
-    /// Returns the time of the next step and the reason for it.
+    /// Returns the failed servers to probe, if a rebalance is due. The probe asks a server whether it has a leader,
+    /// because one that is cut off from the other servers, or from this agent, is still alive in gossip.
+    pub fn rebalance(&mut self, now: Instant) -> Vec<SocketAddr> {
+        if self.rebalance_at.is_none_or(|at| now < at) {
+            return Vec::new();
+        }
+        self.rebalance_at = Some(now + REBALANCE_INTERVAL);
+        // These servers come last anyway.
+        self.clear_failures(|entry| !entry.is_alive);
+        self.order.iter().filter(|entry| entry.has_failed).map(|entry| entry.address).collect()
+    }
+
+    /// Returns the time of the next rebalance and the reason for it.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         self.rebalance_at.map(|at| (at, "waiting to retry the servers that failed"))
     }
@@ -223,6 +231,12 @@ impl ServerList {
         self.sort();
     }
 
+    fn clear_failures(&mut self, is_cleared: impl Fn(&Entry) -> bool) {
+        self.order.iter_mut().filter(|entry| is_cleared(entry)).for_each(|entry| entry.has_failed = false);
+        self.rebalance_at = self.rebalance_at.filter(|_| self.order.iter().any(|entry| entry.has_failed));
+        self.sort();
+    }
+
     fn sort(&mut self) {
         self.order.compact_sort_by_key(Entry::rank);
     }
@@ -277,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_server_is_tried_last_until_the_next_rebalance() {
+    fn a_failed_server_is_tried_last_until_it_passes_a_probe() {
         let mut list = ServerList::new(1);
         list.step(Instant::START, Input::Servers(three_servers()));
         let before = order(&list);
@@ -288,9 +302,26 @@ mod tests {
         list.step(Instant::START, Input::Servers(three_servers()));
         assert_eq!(order(&list), [before[1], before[2], before[0]]);
 
-        let at = list.deadline().expect("somebody failed").0;
-        list.step(at, Input::Tick);
+        assert_eq!(list.rebalance(at(119_000)), []);
+        for ms in [120_000, 240_000] {
+            assert_eq!(list.deadline().expect("somebody failed").0, at(ms));
+            assert_eq!(list.rebalance(at(ms)), [before[0]]);
+            assert_eq!(order(&list), [before[1], before[2], before[0]]);
+        }
+        list.step(at(241_000), Input::Recovered(before[0]));
         assert_eq!((order(&list), list.deadline()), (before, None));
+    }
+
+    #[test]
+    fn a_server_that_gossip_reports_as_failed_is_not_probed() {
+        let mut list = ServerList::new(1);
+        let mut servers = three_servers();
+        servers[0].server.presence = GossipPresence::Failed;
+        list.step(at(0), Input::Servers(servers));
+        list.step(at(0), Input::Failed(server_address(1)));
+
+        assert_eq!(list.rebalance(at(120_000)), []);
+        assert_eq!(list.deadline(), None);
     }
 
     fn at(ms: u64) -> Instant {
@@ -315,9 +346,9 @@ mod tests {
             list.route_to_leader(at(ms), true).shortcut
         };
 
-        assert_eq!(shortcut_after(0, Input::Tick), Some(servers[2]));
+        assert_eq!(shortcut_after(0, Input::Responded(servers[2])), Some(servers[2]));
         assert_eq!(shortcut_after(0, Input::Failed(servers[2])), None);
-        assert_eq!(shortcut_after(120_000, Input::Tick), None, "a failed leader needs a new lookup");
+        assert_eq!(shortcut_after(120_000, Input::Recovered(servers[2])), None, "a failed leader needs a new lookup");
         assert_eq!(shortcut_after(120_000, Input::Leader(Some(servers[1]))), Some(servers[1]));
         assert_eq!(shortcut_after(120_000, Input::Leader(Some(servers[0]))), None);
         assert_eq!(shortcut_after(120_000, Input::Leader(Some(server_address(9)))), None);
