@@ -118,6 +118,11 @@ impl Activity {
         .await
     }
 
+    /// Whether the work's last progress is no older than its [`ordinary_pause`].
+    pub fn is_recent(&self) -> bool {
+        self.0.lock().is_some_and(|silent_from| Instant::now() < silent_from)
+    }
+
     /// Runs `waiting`, and repeats the stored report for the timeouts around it.
     pub async fn relay<T>(&self, waiting: impl Future<Output = T>) -> T {
         let mut waiting = pin!(waiting);

@@ -124,6 +124,19 @@ pub fn run_renewals_beside_bulk_data(seed: u64) -> Report {
     })
 }
 
+/// Delays each new connection of a client agent as much as two lost packets do on the worst uplink. The first renewal
+/// needs a new connection, and must succeed. Call outside a runtime.
+pub fn run_late_connections(seed: u64) -> Report {
+    let good = LinkConditions { round_trip_ms: 20, kbit_per_second: 10_000, lost: 0 };
+    World::simulate(seed, Plan { between_servers: good, uplink: good, flush_ms: 1, has_memory_limit: false }, |world| {
+        world.run_for(Duration::from_secs(30))?;
+        let session = world.call(SERVERS[0], "PUT session/create", r#"{"NodeChecks": []}"#)?.json();
+        let late = LinkConditions { round_trip_ms: 5_000, ..good };
+        world.ground.net.set_link(&[CLIENT.ip()], &SERVERS.map(Node::ip), late);
+        world.call(CLIENT, &format!("PUT session/renew/{}", session["ID"].as_str().unwrap_or_default()), "").map(drop)
+    })
+}
+
 /// Sends more large reads over a slow uplink than the agents have memory for. A slow link must not count as a stalled
 /// reader, and an outage must release the memory of its responses. Call outside a runtime.
 pub fn run_readers_beyond_the_memory(seed: u64) -> Report {

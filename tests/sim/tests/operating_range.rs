@@ -2,7 +2,7 @@
 
 use sim::agents::slow_links::LinkConditions;
 use sim::operating_range::{
-    Plan, run, run_beyond_the_range, run_leadership_changes, run_readers_beyond_the_memory,
+    Plan, run, run_beyond_the_range, run_late_connections, run_leadership_changes, run_readers_beyond_the_memory,
     run_renewals_beside_bulk_data,
 };
 use sim::seeds::Seeds;
@@ -10,6 +10,11 @@ use sim::seeds::Seeds;
 #[test]
 fn everything_completes_within_the_range() {
     Seeds { ci: 4, all: 100 }.assert_all_pass(|seed| run(seed, Plan::from_seed(seed)));
+}
+
+#[test]
+fn a_client_agent_uses_a_connection_that_opens_while_it_tries_other_servers() {
+    Seeds { ci: 3, all: 10 }.assert_all_pass(run_late_connections);
 }
 
 #[test]

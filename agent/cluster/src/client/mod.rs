@@ -297,7 +297,9 @@ impl Servers {
         let mut failure = ForwardError::NoServers;
         let order: Vec<SocketAddr> = self.server_list().addresses_by_preference().collect();
         let shortcut = leader.map(|leader| (leader, patience.repeatable.then_some(SLOW_SERVER_TIME)));
-        let usual = order.into_iter().map(|address| (address, patience.per_server_timeout));
+        // On a slow and lossy link, one server may accept its connection while the others are tried.
+        let late = std::iter::once_with(|| order.iter().find(|address| self.pool.has_recent_handshake(**address)));
+        let usual = order.iter().chain(late.flatten()).map(|address| (*address, patience.per_server_timeout));
         for (address, limit) in shortcut.into_iter().chain(usual) {
             match self.call_server(address, limit, call(address)).await {
                 Ok(answer) => {

@@ -257,6 +257,11 @@ impl Pool {
         &self.identity.tls
     }
 
+    /// Whether a peer has recently responded to a connection attempt, even one whose callers have stopped waiting.
+    pub fn has_recent_handshake(&self, peer: SocketAddr) -> bool {
+        self.peers.lock().get(&peer).is_some_and(|peer| peer.lines.iter().any(|line| line.activity.is_recent()))
+    }
+
     /// Drops the connections to a peer that has left or whose address was reassigned.
     pub fn remove_peer(&self, peer: SocketAddr) {
         let forgotten = self.peers.lock().remove(&peer);
