@@ -27,6 +27,8 @@ fn client_dns_follows_changes_in_a_distant_datacenter() {
 #[test]
 fn a_short_outage_opens_no_connection_and_fails_no_read() {
     Seeds { ci: 1, all: 20 }.assert_all_pass(slow_wan::run_short_outages);
+    // With this seed, some reads lose five paths in a row.
+    slow_wan::run_short_outages(5).assert_passed();
 }
 
 #[test]

@@ -16,7 +16,13 @@ use super::serving::NO_ONWARD_CONNECTION;
 use crate::client::ForwardError;
 use crate::rpc::CallError;
 
-const ATTEMPTS_MAX: usize = 5;
+/// The number of servers that one request tries.
+const TRIED_SERVERS_MAX: usize = 5;
+
+/// The number of attempts of one request, including those that fail because of their path. At the start of an outage,
+/// every direct and relayed path fails in turn, and the request must still be there when one recovers.
+const ATTEMPTS_MAX: usize = 20;
+
 const REMEMBERED_SERVERS_MAX: usize = 1_024;
 
 /// How long a failover query tries a datacenter last after all its servers have failed.
@@ -180,6 +186,9 @@ impl Attempts<'_> {
             let delay = if is_reset { ROUTE_UPDATE_DELAY } else { Duration::ZERO };
             if !self.wait_until(Some(Instant::now() + delay), || !self.links.is_intact(&path)).await {
                 tried.push(server);
+            }
+            if tried.len() == TRIED_SERVERS_MAX {
+                break;
             }
         }
         result
