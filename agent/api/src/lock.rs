@@ -6,12 +6,13 @@
 //!
 //! A session can end at any time, for example because gossip reports its node as failed. What keeps a successor away is
 //! the lock delay, which starts no earlier than the last successful renewal. A holder therefore gives up when its
-//! renewals have failed for most of that delay.
+//! renewals have failed for most of that delay. A contender whose requests are slow asks for a longer delay.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use agent_runtime::silence::ordinary_pause;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -31,25 +32,29 @@ const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(15);
 /// The retry delay when a lock is free but cannot be acquired, for example during a lock delay.
 const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The session's TTL: the time from its last renewal until it expires.
-const SESSION_TTL: Duration = Duration::from_secs(15);
-
 /// How often the session is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The timeout of one renewal. It lets a client agent try a second server, and leaves time for another attempt.
-const RENEW_TIMEOUT: Duration = Duration::from_secs(8);
+/// The part of the hold time that is left for another attempt after a renewal has timed out. The rest lets a client
+/// agent try a second server.
+const RENEW_RESERVE: Duration = Duration::from_secs(6);
 
 const RENEW_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// How long the lock counts as held after a successful renewal was sent. It outlasts an election.
 const HOLD_TIME: Duration = Duration::from_secs(14);
 
+/// If writes take this long, retransmissions or an election can outlast `HOLD_TIME`.
+const SLOW_WRITE_TIME: Duration = Duration::from_secs(1);
+
+/// The hold time at the longest lock delay that servers apply, which is a minute.
+const HOLD_TIME_MAX: Duration = Duration::from_secs(54);
+
 /// The time that a holder has to stop its work after that.
 const STOP_TIME: Duration = Duration::from_secs(5);
 
-/// The session's lock delay. The extra second allows for clocks that run at different rates.
-const LOCK_DELAY: Duration = Duration::from_secs(HOLD_TIME.as_secs() + STOP_TIME.as_secs() + 1);
+/// Extends the session's TTL and lock delay, to allow for clocks that run at different rates.
+const CLOCK_MARGIN: Duration = Duration::from_secs(1);
 
 /// Why a lock operation failed. Messages match those of Consul's Go client.
 #[derive(Debug, thiserror::Error)]
@@ -113,6 +118,8 @@ pub struct Lock {
     prefix: String,
     limit: usize,
     session: String,
+    /// How long the lock counts as held after a successful renewal was sent.
+    hold_time: Duration,
     /// When the request that created the session was sent.
     opened: Instant,
     /// When the last successful renewal was sent, in milliseconds after `opened`.
@@ -121,28 +128,50 @@ pub struct Lock {
 }
 
 impl Lock {
-    fn new(client: Client, prefix: &str, limit: usize, session: String, opened: Instant) -> Lock {
-        let prefix = prefix.trim_end_matches('/').to_owned();
-        Lock { client, prefix, limit, session, opened, renewed_ms: AtomicU64::new(0), is_held: AtomicBool::new(false) }
-    }
-
     /// Creates a session called `name` for a lock, or for a semaphore if `limit` is above 1.
     ///
     /// # Errors
     /// Returns [`LockError::Session`] if the session cannot be created.
     pub async fn open(client: &Client, prefix: &str, limit: usize, name: &str) -> Result<Lock, LockError> {
+        let mut lock = Lock::without_session(client.clone(), prefix, limit);
+        lock.create_session(name).await?;
+        let first_write = lock.opened.elapsed();
+        if first_write >= SLOW_WRITE_TIME {
+            // A session's times cannot change, so replace it. That also shows whether only one write was slow.
+            let started = Instant::now();
+            lock.client.sessions().destroy(&lock.session).await.map_err(LockError::Session)?;
+            lock.hold_time = hold_time_for(first_write.min(started.elapsed()));
+            lock.create_session(name).await?;
+        }
+        Ok(lock)
+    }
+
+    fn without_session(client: Client, prefix: &str, limit: usize) -> Lock {
+        Lock {
+            client,
+            prefix: prefix.trim_end_matches('/').to_owned(),
+            limit,
+            session: String::new(),
+            hold_time: HOLD_TIME,
+            opened: Instant::now(),
+            renewed_ms: AtomicU64::new(0),
+            is_held: AtomicBool::new(false),
+        }
+    }
+
+    async fn create_session(&mut self, name: &str) -> Result<(), LockError> {
         // Each contender for a semaphore creates its own key, which must be deleted when the session ends.
-        let behavior = if limit > 1 { Behavior::Delete } else { Behavior::Release };
+        let behavior = if self.limit > 1 { Behavior::Delete } else { Behavior::Release };
         let session = NewSession {
             name: name.to_owned(),
-            ttl: Some(SESSION_TTL),
-            lock_delay: Some(LOCK_DELAY),
+            ttl: Some(self.hold_time + CLOCK_MARGIN),
+            lock_delay: Some(self.hold_time + STOP_TIME + CLOCK_MARGIN),
             behavior,
             ..NewSession::default()
         };
-        let opened = Instant::now();
-        let session = client.sessions().create(&session).await.map_err(LockError::Session)?;
-        Ok(Lock::new(client.clone(), prefix, limit, session, opened))
+        self.opened = Instant::now();
+        self.session = self.client.sessions().create(&session).await.map_err(LockError::Session)?;
+        Ok(())
     }
 
     /// The key that records the holders.
@@ -151,7 +180,8 @@ impl Lock {
     }
 
     /// Renews the session for as long as the future is polled. Returns when the servers report that the session has
-    /// ended, or when the lock is held and no renewal has succeeded for 14 seconds.
+    /// ended, or when the lock is held and no renewal has succeeded for 14 seconds. That time is up to 54 seconds if
+    /// writes were slow when the session was created.
     pub async fn keep_alive(&self) {
         let renewals = async {
             loop {
@@ -170,7 +200,7 @@ impl Lock {
 
     /// How long the protected work may still run after the lock is lost: 5 seconds, or less if this process was paused.
     pub fn time_to_stop(&self) -> Duration {
-        (HOLD_TIME + STOP_TIME).saturating_sub(self.renewed_at().elapsed()).min(STOP_TIME)
+        (self.hold_time + STOP_TIME).saturating_sub(self.renewed_at().elapsed()).min(STOP_TIME)
     }
 
     fn renewed_at(&self) -> Instant {
@@ -181,7 +211,7 @@ impl Lock {
     async fn renew(&self) -> bool {
         loop {
             let sent_ms = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
-            match timeout(RENEW_TIMEOUT, self.client.sessions().renew(&self.session)).await {
+            match timeout(self.hold_time - RENEW_RESERVE, self.client.sessions().renew(&self.session)).await {
                 Ok(Ok(Some(_))) => {
                     self.renewed_ms.fetch_max(sent_ms, Ordering::AcqRel);
                     return true;
@@ -194,7 +224,7 @@ impl Lock {
 
     async fn wait_until_hold_time_ends(&self) {
         loop {
-            match (self.is_held.load(Ordering::Acquire), HOLD_TIME.saturating_sub(self.renewed_at().elapsed())) {
+            match (self.is_held.load(Ordering::Acquire), self.hold_time.saturating_sub(self.renewed_at().elapsed())) {
                 (true, Duration::ZERO) => return,
                 (true, left) => sleep(left).await,
                 (false, _) => sleep(RENEW_INTERVAL).await,
@@ -204,7 +234,7 @@ impl Lock {
 
     /// Starts holding the lock. The reply that granted it may be old, so this needs a recent renewal.
     async fn start_holding(&self) -> Result<(), LockError> {
-        while self.renewed_at().elapsed() > RENEW_TIMEOUT {
+        while self.renewed_at().elapsed() > self.hold_time - RENEW_RESERVE {
             if !self.renew().await {
                 return Err(Error::Transport("the lock's session expired or was destroyed".to_owned()).into());
             }
@@ -244,7 +274,7 @@ impl Lock {
     }
 
     /// Returns when the lock is lost. Tolerates `retries` consecutive failed queries, one second apart.
-    /// Also returns when no renewal has succeeded for 14 seconds, whatever `retries` is.
+    /// Also returns when renewals have failed for as long as [`Lock::keep_alive`] allows, whatever `retries` is.
     pub async fn lost(&self, retries: u32) {
         tokio::select! {
             biased;
@@ -416,6 +446,11 @@ impl Lock {
     }
 }
 
+fn hold_time_for(write_time: Duration) -> Duration {
+    let slack = if write_time >= SLOW_WRITE_TIME { ordinary_pause(write_time) } else { Duration::ZERO };
+    Duration::from_secs((HOLD_TIME + slack).min(HOLD_TIME_MAX).as_secs())
+}
+
 fn is_outage(error: &Error) -> bool {
     matches!(error, Error::Connect(_) | Error::Transport(_) | Error::Status { status: 429 | 500.., .. })
 }
@@ -431,6 +466,8 @@ mod tests {
     use super::*;
     use crate::{Call, RawResponse, Transport};
 
+    const LOCK_DELAY: Duration = Duration::from_secs(20);
+
     struct OfflineTransport;
 
     impl Transport for OfflineTransport {
@@ -440,7 +477,7 @@ mod tests {
     }
 
     fn lock_with_unreachable_agent(limit: usize) -> Lock {
-        Lock::new(Client::new(OfflineTransport), "jobs", limit, "ours".to_owned(), Instant::now())
+        Lock { session: "ours".to_owned(), ..Lock::without_session(Client::new(OfflineTransport), "jobs", limit) }
     }
 
     fn kv_entry_with_flags(key: &str, flags: u64) -> KvEntry {
@@ -464,6 +501,12 @@ mod tests {
             assert_eq!(found.map_err(|error| error.to_string()), expected, "limit {limit}, flags {flags:#x}");
         }
         assert_eq!(lock_with_unreachable_agent(1).find_lock_entry(&[]).unwrap(), None);
+    }
+
+    #[test]
+    fn the_hold_time_grows_with_slow_writes_as_far_as_a_lock_delay_can_cover_it() {
+        let seconds = [999, 1_000, 2_100, 60_000].map(|ms| hold_time_for(Duration::from_millis(ms)).as_secs());
+        assert_eq!(seconds, [14, 30, 47, 54]);
     }
 
     #[test]
