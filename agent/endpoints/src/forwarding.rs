@@ -60,8 +60,7 @@ impl ClientApi {
         let is_remote = remote_datacenter(self, request).is_some();
         let retry_policy = retry_policy_for_request(servers, request, options.as_ref(), question.as_deref(), is_remote);
         let budget = &self.shedding.responses;
-        let head =
-            RequestHead::Http(HttpHead::of(request, &self.identity.node_name).with_flow_control(request, budget));
+        let started = Instant::now();
         // If such a request is slow, later ones prefer another server. Lock holders such as Patroni cancel their
         // requests before any timeout of the agent, and would otherwise keep getting the same server.
         let is_urgent = !is_remote
@@ -74,9 +73,13 @@ impl ClientApi {
         };
         let leader = needs_leader.then(|| servers.shortcut_to_leader(retry_policy)).flatten();
         let answered = servers.call_leader_first(leader, retry_policy, |to| {
-            let (head, body) = (&head, request.body.clone());
+            let mut head = HttpHead::of(request, &self.identity.node_name).with_flow_control(request, budget);
+            if let Some(wait) = request.remaining_wait(started.elapsed()) {
+                head = head.with_wait(wait);
+            }
+            let (head, body) = (RequestHead::Http(head), request.body.clone());
             async move {
-                let mut call = std::pin::pin!(servers.pool.forward_http(to, head, body));
+                let mut call = std::pin::pin!(servers.pool.forward_http(to, &head, body));
                 let response = match timeout(if is_urgent { SLOW_SERVER_TIME } else { Duration::MAX }, &mut call).await
                 {
                     Ok(response) => response?,

@@ -124,36 +124,24 @@ pub(crate) fn check_namespace(request: &Request) -> Result<(), ApiError> {
 /// # Errors
 /// 400 for a bad `index` or `wait`.
 pub fn parse_wait(api: &AgentApi, request: &Request) -> Result<(Index, Duration), ApiError> {
-    let wait_ms = parse_wait_ms(api, request)?;
+    let limits = &api.limits;
+    let asked_ns = match request.parameter("wait").unwrap_or_default() {
+        "" => 0,
+        text => duration::parse(text).map_err(|_| ApiError::bad_request("Invalid wait time"))?,
+    };
     let index = match request.parameter("index").unwrap_or_default() {
         "" => 0,
         text => parse_uint(text).map_err(|_| ApiError::bad_request("Invalid index"))?,
+    };
+    let wait_ms = match u64::try_from(asked_ns) {
+        Ok(0) | Err(_) => limits.wait_default_ms,
+        // Round up, because zero would select the default.
+        Ok(ns) => ns.div_ceil(1_000_000).min(limits.wait_max_ms),
     };
     // Jitter keeps clients that started together from all returning together. As in Consul, the jitter is at most 1/16
     // of the wait time.
     let jitter_ms = if index > 0 { api.env.random.u64() % (wait_ms / 16 + 1) } else { 0 };
     Ok((index, Duration::from_millis(wait_ms + jitter_ms)))
-}
-
-fn parse_wait_ms(api: &AgentApi, request: &Request) -> Result<u64, ApiError> {
-    let asked_ns = match request.parameter("wait").unwrap_or_default() {
-        "" => 0,
-        text => duration::parse(text).map_err(|_| ApiError::bad_request("Invalid wait time"))?,
-    };
-    Ok(match u64::try_from(asked_ns) {
-        Ok(0) | Err(_) => api.limits.wait_default_ms,
-        // Round up, because zero would select the default.
-        Ok(ns) => ns.div_ceil(1_000_000).min(api.limits.wait_max_ms),
-    })
-}
-
-/// Subtracts `spent` from the wait time of a blocking query that starts over, so that it ends before its client gives up.
-pub(crate) fn shorten_wait(api: &AgentApi, request: &mut Request, spent: Duration) {
-    if request.has_parameter("index")
-        && let Ok(wait_ms) = parse_wait_ms(api, request)
-    {
-        request.override_wait(Duration::from_millis(wait_ms).saturating_sub(spent));
-    }
 }
 
 /// The result of a read, with the metadata for its response headers.

@@ -3,11 +3,12 @@
 //! Requests are sent whole, and responses are streamed back as they arrive.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use agent_compat::go::escape_path;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::request::Delivery;
+use agent_http::message::request::{Delivery, format_wait};
 use agent_http::message::response::{Chunks, Content, names};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::telemetry::RequestId;
@@ -59,6 +60,11 @@ impl<'a> HttpHead<'a> {
             Some(id) => HttpHead { uri: format!("{}#{id}", self.uri).into(), ..self },
             None => self,
         }
+    }
+
+    /// Sets the wait time of a blocking query. Of several `wait` parameters, the first applies.
+    pub fn with_wait(self, wait: Duration) -> Self {
+        HttpHead { uri: self.uri.replacen('?', &format!("?wait={}&", format_wait(wait)), 1).into(), ..self }
     }
 
     /// Allows any response body to be streamed, and asks for that if it has more than `bytes`.

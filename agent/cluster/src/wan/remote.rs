@@ -20,7 +20,7 @@ use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Wan;
 use super::attempts::{Attempts, RouteWait, no_route_error};
@@ -164,7 +164,12 @@ impl Wan {
         if self.is_local_token(head.token) {
             head = without_token(head, request);
         }
-        let ask = |path: ServerPath| send_http_via_path(path, &head, &request.body, limit.is_some());
+        let (head, started) = (&head, Instant::now());
+        let ask = |path: ServerPath| async move {
+            let shortened =
+                request.remaining_wait(started.elapsed()).map(|wait| Box::new(head.clone().with_wait(wait)));
+            send_http_via_path(path, shortened.as_deref().unwrap_or(head), &request.body, limit.is_some()).await
+        };
         let is_charged = reads && request.delivery != Delivery::InProcess;
         let budget = if is_charged { links.deps.serve.response_budget() } else { ResponseBudget::default() };
         Attempts { links: &links, to, reads, limit, route_wait }

@@ -7,14 +7,14 @@ use agent_http::message::{ApiError, Request, Response, path};
 use agent_raft::Consensus;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{
     AnyAgentHandler, BLOCKED_REQUEST_METRIC_INDEX, Endpoint, Handler, NOT_FOUND_METRIC_INDEX, REDIRECT_METRIC_INDEX,
     Route, RoutePermission, ServerHandler, ServingLocation, TABLE, UI_METRIC_INDEX, find_endpoint,
 };
 use crate::migration;
-use crate::read::{ReadOptions, check_namespace, shorten_wait};
+use crate::read::{ReadOptions, check_namespace};
 use crate::subscription::{self, ForwardTarget};
 use crate::token_resolution::{self, resolve_token_for_local_request, resolve_token_on_server};
 use crate::{AgentApi, Api, ServerApi, acl, snapshot, ui, wan_addresses};
@@ -153,7 +153,7 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
                 Some(Err(error)) if request.method != Method::GET => Err(error),
                 failed => {
                     if failed.is_some() && server.consensus.leader_if_local_disk_is_faulty().is_some() {
-                        shorten_wait(api, request, started.elapsed());
+                        shorten_wait(request, started);
                     }
                     Box::pin(forward_while_disk_unwritable(server, request, route, handler, failed)).await
                 }
@@ -189,18 +189,33 @@ async fn forward_while_disk_unwritable(
     handler: ServerHandler,
     mut failed: Option<Result<Response, ApiError>>,
 ) -> Result<Response, ApiError> {
+    let is_read = request.method == Method::GET;
     let forwarded = loop {
         let (leadership, started) = (api.consensus.leadership(), Instant::now());
+        let attempt = async {
+            let forwarded = api.forward_to_leader_if_disk_faulty(request).await;
+            if is_read && matches!(forwarded, Some(Err(_))) {
+                // The leader is unreachable, so an election may follow.
+                sleep(api.consensus.hold_time()).await;
+            }
+            forwarded
+        };
         tokio::select! {
             biased;
-            forwarded = api.forward_to_leader_if_disk_faulty(request) => break forwarded,
-            _ = api.consensus.wait_for_leadership_change(&leadership), if request.method == Method::GET => failed = None,
+            forwarded = attempt => break forwarded,
+            _ = api.consensus.wait_for_leadership_change(&leadership), if is_read => failed = None,
         }
-        shorten_wait(api, request, started.elapsed());
+        shorten_wait(request, started);
     };
     match forwarded.or(failed) {
         Some(answered) => answered,
         None => dispatch_server_route(api, request, route, handler).await,
+    }
+}
+
+fn shorten_wait(request: &mut Request, started: Instant) {
+    if let Some(wait) = request.remaining_wait(started.elapsed()) {
+        request.override_wait(wait);
     }
 }
 

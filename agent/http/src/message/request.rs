@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_compat::go;
+use agent_compat::{duration, go};
 use agent_core::acl::ResolvedToken;
 use agent_core::subscription::cache_control::CacheControl;
 use bytes::Bytes;
@@ -30,6 +30,15 @@ pub enum Delivery {
     Whole,
     /// A client or another agent gets the body, which may be streamed.
     Streamed,
+}
+
+/// A blocking query that starts over this soon keeps its whole wait time.
+const NEGLIGIBLE_WAIT: Duration = Duration::from_millis(100);
+
+/// Formats the `wait` parameter of a blocking query.
+pub fn format_wait(wait: Duration) -> String {
+    // Zero would select the default.
+    format!("{}ms", wait.as_millis() + 1)
 }
 
 /// A request as handlers see it.
@@ -129,10 +138,19 @@ impl Request {
 
     /// Sets the wait time of a blocking query. Of several `wait` parameters, the first applies.
     pub fn override_wait(&mut self, wait: Duration) {
-        // Zero would select the default.
-        let wait = format!("{}ms", wait.as_millis() + 1);
+        let wait = format_wait(wait);
         self.raw_query = Some(format!("wait={wait}&{}", self.raw_query.as_deref().unwrap_or_default()));
         self.query.insert(0, ("wait".to_owned(), wait));
+    }
+
+    /// What is left of the `wait` of a blocking query that starts over after `spent`. Its client gives up soon after that
+    /// time. Returns `None` if the request needs no change.
+    pub fn remaining_wait(&self, spent: Duration) -> Option<Duration> {
+        if spent < NEGLIGIBLE_WAIT || !self.has_parameter("index") {
+            return None;
+        }
+        let wait_ms = duration::parse_ms(self.parameter("wait")?).ok().filter(|ms| *ms > 0)?;
+        Some(Duration::from_millis(wait_ms).saturating_sub(spent))
     }
 
     /// Whether metrics are wanted in the Prometheus text format. `?format` overrides the `Accept` header.
