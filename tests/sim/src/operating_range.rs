@@ -7,18 +7,20 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use agent_api::{Client, Lock};
 use agent_raft::Consensus;
 use agent_runtime::env::Random;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
 
 use crate::agents::hosts::SharedEnvironment;
 use crate::agents::slow_links::LinkConditions;
 use crate::client::Response;
 use crate::disk::FlushLatency;
 use crate::environment::SimRandom;
-use crate::federation::api::{Api, ROOT_TOKEN};
+use crate::federation::api::{AgentTransport, Api, ROOT_TOKEN};
 use crate::federation::driver::{self, STEP_MS, SimulationDriver};
 use crate::federation::host::{Host, HostId};
 use crate::world::Report;
@@ -30,6 +32,8 @@ const SHORT: Duration = Duration::from_secs(180);
 const LONG: Duration = Duration::from_secs(1_200);
 
 const LARGEST_VALUE_BYTES: usize = 512 << 10;
+
+const GOOD_LINK: LinkConditions = LinkConditions { round_trip_ms: 20, kbit_per_second: 10_000, lost: 0 };
 
 const SERVERS: [Node; 3] = [Node(0), Node(1), Node(2)];
 const CLIENT: Node = Node(3);
@@ -48,6 +52,8 @@ pub struct Plan {
 }
 
 impl Plan {
+    const GOOD: Plan = Plan { between_servers: GOOD_LINK, uplink: GOOD_LINK, flush_ms: 1, has_memory_limit: false };
+
     /// All limits of the operating range at once.
     pub const WORST: Plan = Plan {
         between_servers: LinkConditions::WORST_BETWEEN_SERVERS,
@@ -127,14 +133,73 @@ pub fn run_renewals_beside_bulk_data(seed: u64) -> Report {
 /// Delays each new connection of a client agent as much as two lost packets do on the worst uplink. The first renewal
 /// needs a new connection, and must succeed. Call outside a runtime.
 pub fn run_late_connections(seed: u64) -> Report {
-    let good = LinkConditions { round_trip_ms: 20, kbit_per_second: 10_000, lost: 0 };
-    World::simulate(seed, Plan { between_servers: good, uplink: good, flush_ms: 1, has_memory_limit: false }, |world| {
+    World::simulate(seed, Plan::GOOD, |world| {
         world.run_for(Duration::from_secs(30))?;
         let session = world.call(SERVERS[0], "PUT session/create", r#"{"NodeChecks": []}"#)?.json();
-        let late = LinkConditions { round_trip_ms: 5_000, ..good };
+        let late = LinkConditions { round_trip_ms: 5_000, ..GOOD_LINK };
         world.ground.net.set_link(&[CLIENT.ip()], &SERVERS.map(Node::ip), late);
         world.call(CLIENT, &format!("PUT session/renew/{}", session["ID"].as_str().unwrap_or_default()), "").map(drop)
     })
+}
+
+/// Cuts each server's power in the middle of a client agent's blocking query. A query that moves to another server must
+/// not start its wait time again. Call outside a runtime.
+pub fn run_interrupted_blocking_queries(seed: u64) -> Report {
+    World::simulate(seed, Plan::GOOD, |world| {
+        let wait = Duration::from_secs(96);
+        world.write(CLIENT, "quiet", 1)?;
+        let index = world.call(CLIENT, "GET kv/quiet", "")?.index.unwrap_or_default();
+        for server in 0..SERVERS.len() {
+            let api = Api::new(&world.ground).with_timeout(wait + wait / 8);
+            let query = format!("GET kv/quiet?index={index}&wait={}s", wait.as_secs());
+            let reader = world.users.spawn(async move { api.send_ok(CLIENT, &query, "").await });
+            world.run_for(wait / 2)?;
+            world.hosts[server].cut_power(&world.ground);
+            world.complete(async { reader.await.expect("users do not panic") })?;
+            world.hosts[server].boot(&world.ground);
+        }
+        Ok(())
+    })
+}
+
+/// Holds a lock as `lictor lock` does, behind the worst uplink. When that uplink fails, the holder must stop before a
+/// rival gets the lock. Call outside a runtime.
+pub fn run_lock_holder(seed: u64) -> Report {
+    World::simulate(seed, Plan::WORST, |world| {
+        world.run_for(Duration::from_secs(30))?;
+        let lock = world.open_lock(CLIENT)?;
+        let lock = world.complete(acquire(lock))?;
+        let holder: JoinHandle<()> = world.users.spawn(async move {
+            tokio::select! {
+                biased;
+                () = lock.keep_alive() => {}
+                () = lock.lost(15) => {}
+            }
+            tokio::time::sleep(lock.time_to_stop()).await;
+        });
+        world.run_for(SHORT)?;
+        if holder.is_finished() {
+            return Err("lock: the holder has given up without a fault".to_owned());
+        }
+
+        let rival = world.open_lock(SERVERS[0])?;
+        let all = [0, 1, 2, 3].map(|number| Node(number).ip());
+        world.ground.net.set_partitions(&all, |from, to| (from == CLIENT.ip()) != (to == CLIENT.ip()));
+        let rival = world.users.spawn(acquire(rival));
+        world.run_until("succession", SHORT, |_| rival.is_finished())?;
+        let has_stopped = holder.is_finished();
+        world.complete(async { rival.await.expect("users do not panic") })?;
+        if has_stopped { Ok(()) } else { Err("lock: there are two holders".to_owned()) }
+    })
+}
+
+async fn acquire(lock: Lock) -> Result<Lock, String> {
+    tokio::select! {
+        biased;
+        acquired = lock.acquire() => acquired.map_err(|error| format!("lock: {error}"))?,
+        () = lock.keep_alive() => return Err("lock: the session has ended".to_owned()),
+    }
+    Ok(lock)
 }
 
 /// Sends more large reads over a slow uplink than the agents have memory for. A slow link must not count as a stalled
@@ -179,17 +244,16 @@ pub fn run_readers_beyond_the_memory(seed: u64) -> Report {
 /// Narrows the servers' links to far below the range. The stuck write must be reported, and must finish once the links
 /// have recovered. Call outside a runtime.
 pub fn run_beyond_the_range(seed: u64) -> Report {
-    let good = LinkConditions { round_trip_ms: 20, kbit_per_second: 10_000, lost: 0 };
-    World::simulate(seed, Plan { between_servers: good, uplink: good, flush_ms: 1, has_memory_limit: false }, |world| {
+    World::simulate(seed, Plan::GOOD, |world| {
         let (leader, api) = (world.leader()?, Api::new(&world.ground).with_timeout(LONG));
-        world.link_servers(LinkConditions { kbit_per_second: 64, lost: 50, ..good });
+        world.link_servers(LinkConditions { kbit_per_second: 64, lost: 50, ..GOOD_LINK });
         let write =
             world.users.spawn(async move { api.send_ok(leader, "PUT kv/stuck", vec![7; LARGEST_VALUE_BYTES]).await });
         world.run_for(Duration::from_secs(30))?;
         world.expect_text(leader, "GET operator/autopilot/health", r#""Healthy":false,"FailureTolerance":0"#)?;
         world.expect_text(leader, "GET operator/autopilot/health", r#""Cause":"replication of 524"#)?;
         world.expect_text(CLIENT, "GET agent/doctor", "holds up all writes: replication of 524")?;
-        world.link_servers(good);
+        world.link_servers(GOOD_LINK);
         world.complete(async { write.await.expect("users do not panic") })?;
         world.wait_for("health", leader, "GET operator/autopilot/health").map(drop)
     })
@@ -269,6 +333,11 @@ impl World {
         let session = self.call(CLIENT, "PUT session/create", "")?.json()["ID"].as_str().unwrap_or_default().to_owned();
         self.expect_text(CLIENT, &format!("PUT kv/lock?acquire={session}"), "true")?;
         self.call(CLIENT, &format!("PUT session/renew/{session}"), "").map(|_| session)
+    }
+
+    fn open_lock(&mut self, node: Node) -> Result<Lock, String> {
+        let client = Client::new(AgentTransport(Api::new(&self.ground).with_timeout(LONG), node));
+        self.complete(async move { Lock::open(&client, "job", 1, "").await.map_err(|error| format!("lock: {error}")) })
     }
 
     fn verify_lock(&mut self, session: &str) -> Result<(), String> {

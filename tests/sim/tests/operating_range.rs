@@ -2,8 +2,8 @@
 
 use sim::agents::slow_links::LinkConditions;
 use sim::operating_range::{
-    Plan, run, run_beyond_the_range, run_late_connections, run_leadership_changes, run_readers_beyond_the_memory,
-    run_renewals_beside_bulk_data,
+    Plan, run, run_beyond_the_range, run_interrupted_blocking_queries, run_late_connections, run_leadership_changes,
+    run_lock_holder, run_readers_beyond_the_memory, run_renewals_beside_bulk_data,
 };
 use sim::seeds::Seeds;
 
@@ -15,6 +15,16 @@ fn everything_completes_within_the_range() {
 #[test]
 fn a_client_agent_uses_a_connection_that_opens_while_it_tries_other_servers() {
     Seeds { ci: 3, all: 10 }.assert_all_pass(run_late_connections);
+}
+
+#[test]
+fn a_lock_holder_keeps_its_lock_on_the_worst_uplink_and_stops_before_its_successor_starts() {
+    Seeds { ci: 2, all: 40 }.assert_all_pass(run_lock_holder);
+}
+
+#[test]
+fn a_blocking_query_keeps_its_deadline_when_its_server_fails() {
+    Seeds { ci: 1, all: 10 }.assert_all_pass(run_interrupted_blocking_queries);
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub fn run(seed: u64, servers: usize) -> Report {
     world.report()
 }
 
-/// Cuts the leader's power while it holds a blocking query that a follower with a read-only disk has forwarded. The
+/// Kills the leader, or cuts its power, while it holds a blocking query that a follower with a read-only disk has forwarded. The
 /// query must succeed once that disk has recovered and the remaining servers have elected a leader, and must not start
 /// its wait time again.
 pub fn run_leader_loss(seed: u64) -> Report {
@@ -46,14 +46,14 @@ pub fn run_leader_loss(seed: u64) -> Report {
     let mut world = World::new(seed, plan);
     world.may_exit = false;
     if world.form_cluster() {
-        let verdict = world.lose_leader_during_forwarded_read();
+        let verdict = world.lose_leader_during_forwarded_read(seed.is_multiple_of(2));
         world.scene.record_violation(verdict.map_err(|what| format!("outage: {what}")));
     }
     world.report()
 }
 
 impl World {
-    fn lose_leader_during_forwarded_read(&mut self) -> Result<(), &'static str> {
+    fn lose_leader_during_forwarded_read(&mut self, power_fails: bool) -> Result<(), &'static str> {
         let leader = (0..3).find(|place| self.scene.considers_itself_leader(*place)).ok_or("there is no leader")?;
         let follower = (leader + 1) % 3;
         self.hosts[follower].disks.set_outage(Some(Outage::ReadOnly));
@@ -78,7 +78,7 @@ impl World {
         if self.run_until(QUERY_WAIT - Duration::from_secs(2), |_| read.is_finished()) {
             return Err("the query does not block");
         }
-        self.crash(leader, true);
+        self.crash(leader, power_fails);
         self.hosts[follower].disks.set_outage(None);
         self.run_until(WRITE_RESUME_TIMEOUT, |_| read.is_finished());
         read.abort();

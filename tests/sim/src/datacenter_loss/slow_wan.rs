@@ -159,7 +159,8 @@ pub fn run_short_outages(seed: u64) -> Report {
     simulate(seed, plan([3, 3], connectivity), |world| {
         world.set_up()?;
         world.run_for(SURPLUS_CONNECTION_LIFETIME)?;
-        (0..3).try_for_each(|_| world.survive_short_outage())
+        (0..3).try_for_each(|_| world.survive_short_outage())?;
+        world.block_during_short_outage()
     })
 }
 
@@ -215,10 +216,24 @@ impl World {
         )
     }
 
-    fn survive_short_outage(&mut self) -> Result<(), String> {
-        let (servers, net) = (self.servers(1), self.ground.net.clone());
-        let bytes = || servers.iter().map(|server| net.uplink_bytes(server.ip())).sum::<usize>();
-        let (before, mut readers) = (bytes(), JoinSet::new());
+    /// A blocking query that moves to another path must not start its wait time again. Only the outage may delay it.
+    fn block_during_short_outage(&mut self) -> Result<(), String> {
+        let index = self.request(REMOTE, "", "GET kv/app/version", "")?.index.unwrap_or_default();
+        let (wait, mut readers) = (Duration::from_secs(32), JoinSet::new());
+        for server in self.servers(1) {
+            let api = Api::new(&self.ground).with_timeout(wait + wait / 16 + OUTAGE);
+            let query = format!("GET kv/app/version?dc=dc0&index={index}&wait={}s", wait.as_secs());
+            readers.spawn_on(async move { api.send_ok(server, &query, "").await.map(drop) }, self.users.handle());
+        }
+        self.run_for(wait / 2)?;
+        // The other reads reveal the outage.
+        self.read_during_short_outage()?.pop().map_or(Ok(()), Err)?;
+        self.complete(async move { readers.join_all().await.into_iter().collect() })
+    }
+
+    /// Returns the errors of the reads that were sent during an outage.
+    fn read_during_short_outage(&mut self) -> Result<Vec<String>, String> {
+        let (servers, mut readers) = (self.servers(1), JoinSet::new());
         for &server in servers.iter().cycle().take(15) {
             let api = Api::new(&self.ground).with_timeout(TIME_BETWEEN_OUTAGES);
             let delay = Duration::from_millis(self.random.below(self.random.pick(&[1_500, 6_000])));
@@ -233,10 +248,14 @@ impl World {
             self.apply_partitions();
             self.run_for(time)?;
         }
-        let failures =
-            self.complete(
-                async move { Ok(Vec::from_iter(readers.join_all().await.into_iter().filter_map(Result::err))) },
-            )?;
+        self.complete(async move { Ok(Vec::from_iter(readers.join_all().await.into_iter().filter_map(Result::err))) })
+    }
+
+    fn survive_short_outage(&mut self) -> Result<(), String> {
+        let (servers, net) = (self.servers(1), self.ground.net.clone());
+        let bytes = || servers.iter().map(|server| net.uplink_bytes(server.ip())).sum::<usize>();
+        let before = bytes();
+        let failures = self.read_during_short_outage()?;
         let (used, mut opened) = (bytes() - before, 0);
         for &server in &servers {
             let wan = self.request(server, "", "GET operator/links", "")?.json();

@@ -4,7 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_api::{Call, Error, RawResponse, Transport};
+use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
+use hyper::header::HeaderName;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -46,6 +49,21 @@ pub(crate) struct Api {
     trace: Trace,
     token: String,
     timeout: Duration,
+}
+
+/// Connects the Rust client to an agent.
+pub(crate) struct AgentTransport<H>(pub Api, pub H);
+
+impl<H: HostId> Transport for AgentTransport<H> {
+    fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
+        Box::pin(async move {
+            let request = format!("{} {}", call.method, call.target().trim_start_matches("/v1/"));
+            let Response { status, index, body } =
+                self.0.send(self.1, &request, call.body).await.map_err(Error::Transport)?;
+            let index = index.map(|index| (HeaderName::from_static("x-consul-index"), index.into()));
+            Ok(RawResponse { status, headers: index.into_iter().collect(), body })
+        })
+    }
 }
 
 impl Api {
