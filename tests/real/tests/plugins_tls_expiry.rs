@@ -162,6 +162,9 @@ fn a_handshake_failure_after_a_valid_certificate_is_a_warning() {
         server.read_to_end(&mut reply).unwrap();
         let server_hello_done = reply.windows(9).position(|bytes| bytes == [22, 3, 3, 0, 4, 14, 0, 0, 0]).unwrap();
         client.write_all(&reply[..server_hello_done + 9]).unwrap();
+        // Closing the socket with the client's next message unread would reset the connection instead.
+        client.shutdown(Shutdown::Write).unwrap();
+        let _ = io::copy(&mut client, &mut io::sink());
     });
     let cases = [
         tls_expiry_case(mutual.address, "passing", "the server requires a client certificate"),
