@@ -304,7 +304,7 @@ mod tests {
 
         assert_eq!(list.rebalance(at(119_000)), []);
         for ms in [120_000, 240_000] {
-            assert_eq!(list.deadline().expect("somebody failed").0, at(ms));
+            assert_eq!(list.deadline().expect("a server has failed").0, at(ms));
             assert_eq!(list.rebalance(at(ms)), [before[0]]);
             assert_eq!(order(&list), [before[1], before[2], before[0]]);
         }
