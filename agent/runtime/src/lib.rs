@@ -8,6 +8,7 @@
 //!   recorder is global and the simulator runs many agents in one process. Gauges are computed on request, so they need
 //!   no timer.
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.
+//! - [`mount_table`] and [`unit_sandbox`] tell the host's files from what a systemd unit shows in their place.
 //! - [`shortages`] lists the current resource shortages. [`fair_queue`] shares a bounded resource, such as the threads
 //!   of [`resolver`].
 //! - [`release_files`] stores the downloads of releases, and [`disk_space`] measures free space.
@@ -36,6 +37,7 @@ pub mod file_watch;
 pub mod host_memory;
 pub mod interfaces;
 pub mod mirrored;
+pub mod mount_table;
 pub mod notify;
 pub mod open_files;
 pub mod process_group;
@@ -46,5 +48,6 @@ pub mod shortages;
 pub mod silence;
 pub mod sockaddr;
 pub mod task;
-mod tcp_peers;
+pub mod tcp_peers;
 pub mod telemetry;
+pub mod unit_sandbox;

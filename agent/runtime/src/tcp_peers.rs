@@ -1,4 +1,4 @@
-//! Finds the TCP peers that have stopped acknowledging packets.
+//! Reads the kernel's table of TCP sockets: the peers that have stopped acknowledging packets, and who listens.
 //!
 //! `TCP_USER_TIMEOUT` would close the connections of such peers, but also the connections of live peers that stop
 //! reading for a while. The kernel's socket table distinguishes the two cases: a live peer acknowledges window probes
@@ -17,10 +17,25 @@ const PROBES_UNTIL_UNRESPONSIVE: u32 = 4;
 /// Returns the remote addresses of the TCP connections whose peer is unresponsive. Covers all connections in this
 /// process's network namespace. IPv4-mapped addresses are converted to IPv4. Blocks the thread.
 pub(crate) fn read_unresponsive_peers() -> Vec<SocketAddr> {
+    socket_rows().filter_map(|row| unresponsive_peer(&row)).collect()
+}
+
+/// Returns the user ID of each socket that may accept a connection to `address`. Blocks the thread.
+pub fn read_listening_users(address: SocketAddr) -> Vec<u32> {
+    const LISTENING: &str = "0A";
+    let user = |row: String| {
+        let columns: Vec<&str> = row.split_ascii_whitespace().collect();
+        let [_, local, _, LISTENING, _, _, _, user, ..] = columns[..] else { return None };
+        let local = parse_address(local).filter(|local| local.port() == address.port())?;
+        (local.ip() == address.ip() || local.ip().is_unspecified()).then(|| user.parse().ok())?
+    };
+    socket_rows().filter_map(user).collect()
+}
+
+fn socket_rows() -> impl Iterator<Item = String> {
     // Skip a file that cannot be opened, because `tcp6` does not exist on a host without IPv6.
     let files = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].into_iter().filter_map(|path| File::open(path).ok());
-    let rows = files.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
-    rows.filter_map(|row| unresponsive_peer(&row)).collect()
+    files.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok))
 }
 
 fn unresponsive_peer(row: &str) -> Option<SocketAddr> {

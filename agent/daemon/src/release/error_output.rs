@@ -5,6 +5,7 @@ use std::io::{self, PipeWriter, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_runtime::telemetry::{Level, write_stderr};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -50,5 +51,5 @@ impl ErrorOutput {
 
 /// Prints a message of the supervisor. Unlike `eprintln!`, this does not panic if the log is full or closed.
 pub(crate) fn print_error(message: &str) {
-    let _ = writeln!(io::stderr(), "==> {message}");
+    write_stderr(Level::Error, &format!("==> {message}\n"));
 }

@@ -23,6 +23,7 @@ use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
+use super::journal::ConsoleFormat;
 use super::outputs::Outputs;
 use super::syslog::SyslogOptions;
 use crate::crash_log;
@@ -201,7 +202,7 @@ impl LogStream {
             let record = shared.warning(text);
             shared.write(WriterMessage::Text(record.level, record.to_line(options.json, "    ")));
         }
-        let writer = Writer { console, outputs, clock };
+        let writer = Writer { console, format: ConsoleFormat::of(io::stdout()), outputs, clock };
         thread::Builder::new().name("log".to_owned()).stack_size(128 * 1024).spawn(move || writer.run(&lines))?;
         Ok((LogStream { shared: Arc::clone(&shared) }, LogLayer { shared }))
     }
@@ -499,6 +500,7 @@ pub fn format_timestamp(at_ms: u64) -> String {
 
 struct Writer {
     console: Box<dyn io::Write + Send>,
+    format: ConsoleFormat,
     outputs: Outputs,
     clock: Arc<dyn Clock>,
 }
@@ -525,9 +527,9 @@ impl Writer {
     }
 
     fn write(&mut self, level: Level, text: &str) {
-        self.write_to_console(text);
+        self.write_to_console(&self.format.apply(level, text));
         if let Err(reason) = self.outputs.write(level, text, &*self.clock) {
-            let _ = writeln!(self.console, "==> {reason}");
+            self.write_to_console(&self.format.apply(Level::Error, &format!("==> {reason}\n")));
         }
     }
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use super::log::LogOptions;
 use crate::durable_file::is_disk_shortage;
 use crate::env::Clock;
+use crate::unit_sandbox::explain_write_error;
 
 /// The number of digits in a file name's timestamp, which is in nanoseconds since the Unix epoch.
 const TIMESTAMP_DIGITS: usize = 19;
@@ -67,7 +68,7 @@ impl LogFile {
         {
             Ok((path, file)) => (path, Some(file)),
             Err(error) if is_disk_shortage(&error) => (path.to_owned(), None),
-            Err(error) => return Err(error),
+            Err(error) => return Err(explain_write_error(error, folder)),
         };
         let folder = folder.to_owned();
         Ok(LogFile { folder, stem, extension, path, file, size_bytes: 0, opened_ms, options: options.clone(), mode })
@@ -94,7 +95,11 @@ impl LogFile {
         let LogOptions { rotate_bytes, rotate_ms, .. } = self.options;
         let too_big = rotate_bytes > 0 && self.size_bytes >= rotate_bytes;
         let too_old = rotate_ms > 0 && now_ms.saturating_sub(self.opened_ms) >= rotate_ms;
-        if too_big || too_old || self.file.is_none() { self.rotate(now_ms) } else { Ok(()) }
+        if too_big || too_old || self.file.is_none() {
+            self.rotate(now_ms).map_err(|error| explain_write_error(error, &self.folder))
+        } else {
+            Ok(())
+        }
     }
 
     /// Appends text to the current file. If the disk is full, no part of the text remains in the file.

@@ -6,6 +6,7 @@
 pub mod audit_sink;
 pub mod collector;
 pub mod exposition;
+mod journal;
 pub mod log;
 mod log_file;
 pub mod metrics;
@@ -18,6 +19,6 @@ mod syslog;
 pub use log::{Level, LogOptions, LogStream};
 pub use metrics::Metrics;
 pub use names::{Counter, NamingConfig, Timer};
-pub use outputs::CliLogger;
+pub use outputs::{CliLogger, write_stderr};
 pub use request_id::RequestId;
 pub use syslog::SyslogOptions;

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use parking_lot::Mutex;
 
+use super::journal::ConsoleFormat;
 use super::log::{Level, LogOptions, format_log_line};
 use super::log_file::LogFile;
 use super::syslog::Syslog;
@@ -78,15 +79,15 @@ impl CliLogger {
             return;
         }
         let text = format_log_line(SystemClock.wall_ms(), level, module, message, Vec::new());
-        write_stderr(&text);
+        write_stderr(level, &text);
         let mut outputs = self.outputs.lock();
         if let Err(reason) = outputs.write(level, &text, &SystemClock) {
-            write_stderr(&format!("{reason}\n"));
+            write_stderr(Level::Error, &format!("{reason}\n"));
         }
     }
 }
 
 /// Prints to standard error. Unlike `eprint!`, this does not panic if standard error is closed.
-fn write_stderr(text: &str) {
-    let _ = io::stderr().write_all(text.as_bytes());
+pub fn write_stderr(level: Level, text: &str) {
+    let _ = io::stderr().write_all(ConsoleFormat::of(io::stderr()).apply(level, text).as_bytes());
 }
