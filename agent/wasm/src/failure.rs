@@ -54,6 +54,10 @@ pub enum FailureKind {
     /// The result violates the interface, for example with a `..` path or with too many or too large files.
     #[error("the plugin returned an invalid result: {0}")]
     InvalidResult(String),
+    /// The run depends on a granted path that is missing or hidden. The plugin may have taken that for an absent file, so
+    /// its result is discarded. Holds the cause, as a clause like those in [`Failure::denied`].
+    #[error("the plugin {0}")]
+    PathUnavailable(String),
     /// The renderer returned this error, truncated to 4 KiB.
     #[error("the renderer reported an error: {0}")]
     Renderer(String),
@@ -96,6 +100,7 @@ pub(crate) struct Denials(Mutex<DenialRecords>);
 #[derive(Debug, Default)]
 struct DenialRecords {
     clauses: Vec<String>,
+    unavailable_path: Option<String>,
     memory_limit: bool,
     memory_budget: bool,
     budget: u64,
@@ -114,6 +119,15 @@ impl Denials {
                 denied.clauses.push(clause);
             }
         }
+    }
+
+    /// Makes the run fail with [`FailureKind::PathUnavailable`].
+    pub(crate) fn record_unavailable_path(&self, clause: String) {
+        self.lock().unavailable_path.get_or_insert(clause);
+    }
+
+    pub(crate) fn unavailable_path(&self) -> Option<String> {
+        self.lock().unavailable_path.clone()
     }
 
     pub(crate) fn record_memory_limit_exceeded(&self) {

@@ -2,14 +2,16 @@
 //!
 //! A granted path is opened only when the plugin uses it, so a missing or hanging one affects no other run. Until then,
 //! the guest's descriptor is a [`Mount`]. Everything is opened read-only, and wasmtime-wasi resolves the paths below a
-//! directory and rejects every modification.
+//! directory and rejects every modification. A run fails if it uses a directory that is missing, or a path that the
+//! service's sandbox hides.
 
 mod mounts;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use agent_runtime::task::spawn_blocking;
+use agent_runtime::unit_sandbox::{REMEDY, obstacle_to_reading};
 use rustix::fs::OFlags;
 use wasmtime::component::Resource;
 use wasmtime_wasi::filesystem::{Descriptor, Dir, File, WasiFilesystemView};
@@ -38,11 +40,11 @@ impl RunState {
         let descriptor = match self.mount(handle) {
             None => self.table.get(handle)?.clone(),
             Some(Mount::Directory(host)) => {
-                let directory = self.open_granted(host, "directories", mounts::open_directory).await?;
+                let directory = self.open_granted(host, path, "directories", mounts::open_directory).await?;
                 Descriptor::Dir(Dir::new(directory, FsPerms::ReadOnly, OpenMode::READ, false))
             }
             Some(Mount::File(host)) if path == "." => {
-                let file = self.open_granted(host, "files", move |host| mounts::open_file(host, access)).await?;
+                let file = self.open_granted(host, "", "files", move |host| mounts::open_file(host, access)).await?;
                 Descriptor::File(File::new(file, FsPerms::ReadOnly, OpenMode::READ, false))
             }
             Some(Mount::File(_)) => return Err(ErrorCode::NotDirectory.into()),
@@ -55,20 +57,36 @@ impl RunState {
         Ok(self.table.push(descriptor)?)
     }
 
+    /// Opens the granted path `host`, for an operation on the path `below` it.
     async fn open_granted(
         &mut self,
         host: PathBuf,
+        below: &str,
         setting: &str,
         open: impl FnOnce(&Path) -> io::Result<std::fs::File> + Send + 'static,
     ) -> io::Result<std::fs::File> {
         let shown = host.display().to_string();
-        spawn_blocking(move || open(&host)).await.map_err(io::Error::other)?.inspect_err(|error| {
-            // Many checks test whether a file exists.
-            if error.kind() != io::ErrorKind::NotFound || setting != "files" {
-                let cause = describe_io_error(error);
-                self.denials.add(|| format!("could not open {shown}, which is listed in allow.{setting}: {cause}"));
+        let mut wanted = host.clone();
+        // A path that leaves the granted directory is rejected later.
+        wanted.extend(
+            Path::new(below)
+                .components()
+                .map_while(|part| matches!(part, Component::Normal(_) | Component::CurDir).then_some(part)),
+        );
+        let opened = spawn_blocking(move || obstacle_to_reading(&wanted).map_or_else(|| Ok(open(&host)), Err));
+        let clause = |cause: &str| format!("could not open {shown}, which is listed in allow.{setting}: {cause}");
+        match opened.await.map_err(io::Error::other)? {
+            Err(obstacle) => {
+                self.denials.record_unavailable_path(clause(&format!("{obstacle}: {REMEDY}")));
+                Err(rustix::io::Errno::ACCESS.into())
             }
-        })
+            Ok(opened) => opened.inspect_err(|error| match (setting, error.kind()) {
+                // Many checks test whether a file exists.
+                ("files", io::ErrorKind::NotFound) => {}
+                ("files", _) => self.denials.add(|| clause(&describe_io_error(error))),
+                _ => self.denials.record_unavailable_path(clause(&describe_io_error(error))),
+            }),
+        }
     }
 
     fn is_granted_file(&self, handle: &Handle, path: &str) -> bool {

@@ -53,6 +53,7 @@ mod sockets;
 mod state;
 
 pub use bindings::exports::lictor::plugin::validator::Problem;
+pub use capability::machine::explain_hidden_mounts;
 pub use description::{PluginDescription, RequestedGrants};
 pub use error::{HostError, LoadError};
 pub use failure::{Failure, FailureKind};

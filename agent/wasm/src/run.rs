@@ -159,6 +159,7 @@ impl PluginRun {
             }
             _ if denials.is_starved_of_memory() => Err(FailureKind::Starved),
             Ok(Err(error)) if is_out_of_memory(&error) => Err(FailureKind::NoSystemMemory),
+            _ if let Some(clause) = denials.unavailable_path() => Err(FailureKind::PathUnavailable(clause)),
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => Err(classify_engine_error(&error, &limits, &denials, &lines)),
             Err(Interruption::Cpu) => Err(FailureKind::OutOfCpu(limits.cpu)),

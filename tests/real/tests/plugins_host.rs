@@ -102,3 +102,21 @@ fn the_host_check_applies_thresholds_to_disk_usage_and_memory_and_load() {
     (0..17).for_each(|number| fs::write(disk.path().join(number.to_string()), "").unwrap());
     agent.wait_for("disk", "warning", "uses 90.0% of its inodes, above 85%");
 }
+
+#[test]
+fn a_file_system_that_has_shut_down_is_critical_though_the_mount_table_says_rw() {
+    let (disk, table) = (FixedSizeDisk::mount_ext4(), tempfile::NamedTempFile::new().unwrap());
+    let path = disk.path().to_str().unwrap();
+    // Later kernels add a mount option, so the agent keeps the table from before the error, as on Linux 6.12.
+    let script = r#"cat /proc/$$/mountinfo >"$0" && mount --bind "$0" /proc/$$/mountinfo && exec "$@""#;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script]).arg(table.path()).arg(Binary::Lictor.path());
+    let agent = CheckPluginAgent::start(command, "host", &readme_example_config("host", 0, &[("/data", path)]));
+    agent.register_check("card", &json!({"mounts": [{"path": path}]}));
+    agent.wait_for("card", "passing", "read-write");
+
+    let shut_down = "import fcntl, os, sys; EXT4_IOC_SHUTDOWN = 0x8004587D; \
+                     fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), EXT4_IOC_SHUTDOWN, bytes(4))";
+    expect_success(Command::new("python3").args(["-c", shut_down, path]).output().unwrap());
+    agent.wait_for("card", "critical", "read-only");
+}

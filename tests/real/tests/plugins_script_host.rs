@@ -31,6 +31,7 @@ fn a_script_reads_the_host_without_a_grant_for_proc() {
         ("files.read('/proc/self/environ')", "critical", "add single files to allow.files"),
         ("passing(files.exists('/missing/flag'), files.exists('/proc/uptime'))", "passing", "false true"),
         ("passing(files.exists('/other/flag'))", "critical", "allow.files"),
+        ("files.exists('/unmounted/alarm') ? critical() : passing()", "critical", "could not open /unmounted"),
         ("files.list('/unmounted')", "critical", "which is listed in allow.directories"),
     ];
     start_agent(r#"system = true files = ["/proc/uptime", "/missing/flag"] directories = ["/unmounted"]"#)

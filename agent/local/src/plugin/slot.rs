@@ -296,6 +296,7 @@ impl LoadedPluginVersion {
             Ok(mut found) => {
                 let mut output = secrets.redact_partial_secrets(found.output, limits.output_bytes);
                 let mut unreported = ran.denied;
+                unreported.extend(agent_wasm::explain_hidden_mounts(&grants, &output));
                 unreported.retain(|clause| !output.contains(clause));
                 // A plain command may take a denied file for a missing one, and pass.
                 if (found.status != Status::Passing || self.plugin.is_command()) && !unreported.is_empty() {

@@ -81,7 +81,11 @@ impl unix::Host for RunState {
 async fn connect(run: &mut RunState, path: &str, timeout_ms: u32) -> Result<Channel, Failure> {
     let granted = run.granted_path(&run.grants.unix, "unix", path)?;
     run.consume_socket_quota()?;
-    let connected =
-        async { UnixStream::connect(granted).await.map_err(os_failure(format!("could not connect to {path}"))) };
+    let connected = async {
+        match UnixStream::connect(&granted).await {
+            Ok(socket) => Ok(socket),
+            Err(error) => Err(super::failure_at_path(format!("could not connect to {path}"), error, granted).await),
+        }
+    };
     with_timeout_ms(timeout_ms, connected).await.map(|socket| Channel(Stream::Unix(socket)))
 }

@@ -113,7 +113,8 @@ impl Target {
                 Ok(fd) => (fd, true),
                 Err(Errno::PERM | Errno::ACCESS) => {
                     let message = "the operating system does not allow the agent to send pings: add the agent's group \
-                                   to the sysctl net.ipv4.ping_group_range, or give the agent CAP_NET_RAW";
+                                   to the sysctl net.ipv4.ping_group_range, or give the agent CAP_NET_RAW, as \
+                                   `lictor grant` does for the systemd service";
                     return Err(Failure::Failed(message.to_owned()));
                 }
                 Err(error) => return Err(os_failure("could not open an ICMP socket")(error)),

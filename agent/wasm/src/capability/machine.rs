@@ -1,20 +1,25 @@
 //! The host's uptime, CPU counters, mounts and processes, without the secrets that `/proc` also holds.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
 
+use agent_runtime::mount_table::{MountOrigin, MountTable};
 use agent_runtime::task::spawn_blocking;
+use agent_runtime::unit_sandbox::{Obstacle, REMEDY, hidden_directories};
 use rustix::io::Errno;
 
 use super::device_queues::Locks;
 use super::system::{check_grant, read_proc};
 use super::{Reply, os_failure};
+use crate::Grants;
 use crate::bindings::machine::{self, CpuTimes, Mount, Process};
 use crate::state::RunState;
 
 /// A process that is stuck in the kernel can block its readers. With this lock, it blocks only one thread.
 static LISTING_LOCK: Locks<()> = Locks::new();
+
+/// The same for a disk that does not respond.
+static MOUNTS_LOCK: Locks<()> = Locks::new();
 
 impl machine::Host for RunState {
     async fn uptime(&mut self) -> Reply<f64> {
@@ -26,7 +31,15 @@ impl machine::Host for RunState {
     }
 
     async fn mounts(&mut self) -> Reply<Vec<Mount>> {
-        Ok(read_proc(self, "/proc/self/mountinfo", parse_mounts))
+        if let Err(denial) = check_grant(self) {
+            return Ok(Err(denial));
+        }
+        let guard = MOUNTS_LOCK.lock(()).await;
+        let listed = spawn_blocking(move || {
+            let _guard = guard;
+            list_mounts()
+        });
+        Ok(listed.await?.map_err(os_failure("could not read /proc/self/mountinfo")))
     }
 
     async fn processes(&mut self) -> Reply<Vec<Process>> {
@@ -50,29 +63,33 @@ fn parse_cpu_times(stat: &str) -> Option<CpuTimes> {
     Some(CpuTimes { busy: user + nice + system + irq + softirq, idle, iowait, steal })
 }
 
-/// Reads the options of each file system, and not those of its mount point, which the agent's own sandbox may have made
-/// read-only. The source is left out, because that of a network share can contain a password.
-fn parse_mounts(mountinfo: &str) -> Option<Vec<Mount>> {
-    let (mut mounts, mut places) = (Vec::new(), BTreeSet::new());
-    for line in mountinfo.lines() {
-        let (mount_point, file_system) = line.split_once(" - ")?;
-        let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
-        let mut fields = mount_point.split(' ');
-        let (id, parent, path) = (fields.next()?, fields.next()?, fields.nth(2)?.to_owned());
-        let path = escapes.iter().fold(path, |path, (escape, character)| path.replace(escape, character));
-        let mut fields = file_system.split(' ');
-        let (file_system, options) = (fields.next()?.to_owned(), fields.nth(1)?);
-        // After an error, ext4 in newer kernels keeps `rw`, and adds one of the other two options.
-        let read_only = options.split(',').any(|option| matches!(option, "ro" | "emergency_ro" | "shutdown"));
-        places.extend((id != parent).then(|| (parent, PathBuf::from(&path))));
-        mounts.push((parent, Mount { path, file_system, read_only }));
-    }
-    // A later mount on a directory above a mount point has the same parent, and hides it.
-    mounts.retain(|(parent, it)| {
-        !Path::new(&it.path).ancestors().skip(1).any(|up| places.contains(&(*parent, up.into())))
+/// Lists the host's mounts, without those that the agent's own sandbox has added. Blocks.
+fn list_mounts() -> io::Result<Vec<Mount>> {
+    let table = MountTable::read()?;
+    let of_host = table.topmost().into_iter().filter(|mount| mount.origin == MountOrigin::Host);
+    let mounts = of_host.map(|mount| Mount {
+        path: mount.path.display().to_string(),
+        file_system: mount.file_system.clone(),
+        read_only: mount.is_read_only || has_shut_down(&mount.file_system, &mount.path),
     });
-    let topmost: BTreeMap<_, _> = mounts.into_iter().map(|(_, mount)| (mount.path.clone(), mount)).collect();
-    Some(topmost.into_values().collect())
+    Ok(mounts.collect())
+}
+
+/// Returns a clause like those of denied operations, if a check's `output` names a directory at which the plugin could
+/// not see whether anything is mounted. The list of mounts has no way to say so.
+pub fn explain_hidden_mounts(grants: &Grants, output: &str) -> Option<String> {
+    let is_named =
+        |hidden: &&str| output.split([' ', '\n', ':', ',', '"']).any(|word| Path::new(word).starts_with(hidden));
+    let hidden = grants.system.then(|| hidden_directories().find(is_named))??;
+    let obstacle = Obstacle::Hidden(hidden.into());
+    Some(format!("cannot see the mounts in {hidden}, because {obstacle}: list it in allow.disks, and {REMEDY}"))
+}
+
+/// Whether a file system has stopped after an error. XFS, and ext4 in Linux 6.12 to 6.14, show no mount option for that.
+/// They fail the lookup of any extended attribute, which writes nothing. One in `security` needs no permission.
+fn has_shut_down(file_system: &str, path: &Path) -> bool {
+    let fails = |name| rustix::fs::getxattr(path, name, &mut [0_u8; 0]) == Err(Errno::IO);
+    matches!(file_system, "ext2" | "ext3" | "ext4" | "xfs") && (fails("security.lictor") || fails("user.lictor"))
 }
 
 fn list_processes() -> io::Result<Vec<Process>> {
@@ -88,8 +105,8 @@ fn list_processes() -> io::Result<Vec<Process>> {
     }
     if processes.iter().all(|process| process.id != 1) {
         return Err(io::Error::other(
-            "those of other users are hidden from the agent: set ProtectProc=default with `systemctl edit lictor`, or \
-             mount /proc without hidepid",
+            "those of other users are hidden from the agent: run `lictor grant` as root, which sets ProtectProc=default \
+             in the systemd sandbox, or mount /proc without hidepid",
         ));
     }
     Ok(processes)
@@ -110,19 +127,6 @@ fn parse_process(id: u32, status: &str) -> Option<Process> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_mount_is_read_only_only_if_its_file_system_is() {
-        let mounts = parse_mounts(
-            "1 0 8:1 / / ro shared:1 - ext4 /dev/sda1 rw,errors=remount-ro\n\
-             2 1 8:2 / /a\\040b rw - autofs systemd-1 rw\n\
-             3 2 8:2 / /a\\040b rw - vfat /dev/sda2 ro\n\
-             5 1 8:4 / /data/hidden rw - ext4 /dev/sda4 rw\n\
-             4 1 8:3 / /data rw - ext4 /dev/sda3 rw,emergency_ro\n",
-        );
-        let found: Vec<_> = mounts.iter().flatten().map(|it| (&*it.path, &*it.file_system, it.read_only)).collect();
-        assert_eq!(found, [("/", "ext4", false), ("/a b", "vfat", true), ("/data", "ext4", true)]);
-    }
 
     #[test]
     fn a_process_has_its_name_state_and_memory() {

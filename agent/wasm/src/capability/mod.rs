@@ -10,7 +10,7 @@ mod gateway;
 mod http;
 pub(crate) mod icmp;
 mod key_derivation;
-mod machine;
+pub(crate) mod machine;
 pub(crate) mod progress;
 pub(crate) mod saved_state;
 mod serial;
@@ -26,6 +26,8 @@ use std::time::Duration;
 
 use agent_compat::go::format_io_error;
 use agent_core::plugin::notification::RetryTiming;
+use agent_runtime::task::spawn_blocking;
+use agent_runtime::unit_sandbox;
 use wasmtime::component::{HasSelf, Linker, Resource};
 
 use crate::bindings::{self, device::Failure};
@@ -180,6 +182,16 @@ fn parse_address(address: &str) -> Result<(String, u16), Failure> {
 /// Returns a closure for `map_err` that converts an operating system error to a failure of `operation`.
 fn os_failure<E: Into<std::io::Error>>(operation: impl Display) -> impl FnOnce(E) -> Failure {
     move |error| Failure::Failed(format!("{operation}: {}", describe_io_error(&error.into())))
+}
+
+/// Like [`os_failure`], for a socket or device at `path`, which the service's sandbox may hide.
+async fn failure_at_path(operation: String, error: std::io::Error, path: PathBuf) -> Failure {
+    let message = format!("{operation}: {}", describe_io_error(&error));
+    if !unit_sandbox::is_active() {
+        return Failure::Failed(message);
+    }
+    let explained = spawn_blocking(move || unit_sandbox::explain_failed_read(message, &path)).await;
+    Failure::Failed(explained.unwrap_or(operation))
 }
 
 /// Formats an error. For an operating system error, omits the error number, which means nothing to an operator.

@@ -20,7 +20,7 @@ use wasmtime::component::Resource;
 
 use super::channel::{Channel, Stream};
 use super::device_queues::{DeviceGuard, DeviceQueues};
-use super::{Reply, os_failure, with_timeout_ms};
+use super::{Reply, failure_at_path, with_timeout_ms};
 use crate::bindings::device::Failure;
 use crate::bindings::serial::{self, Parity, Settings};
 use crate::state::RunState;
@@ -46,8 +46,12 @@ async fn open(run: &mut RunState, path: &str, settings: Settings, timeout_ms: u3
     }
     run.consume_socket_quota()?;
     let job = run.capabilities.job.clone();
-    let opened =
-        async { Port::open(granted, settings, job).await.map_err(os_failure(format!("could not open {path}"))) };
+    let opened = async {
+        match Port::open(granted.clone(), settings, job).await {
+            Ok(port) => Ok(port),
+            Err(error) => Err(failure_at_path(format!("could not open {path}"), error, granted).await),
+        }
+    };
     match with_timeout_ms(timeout_ms, opened).await {
         Ok(port) => Ok(Channel(Stream::Serial(port))),
         Err(Failure::TimedOut) => Err(Failure::Failed(format!(

@@ -3,9 +3,11 @@
 //! These values have dedicated host functions, because a grant for `/proc` would also expose the agent's environment
 //! and memory.
 
+use std::io;
 use std::path::PathBuf;
 
 use agent_runtime::task::spawn_blocking;
+use agent_runtime::unit_sandbox::{REMEDY, obstacle_to_reading};
 
 use super::device_queues::Locks;
 use super::{Reply, os_failure};
@@ -33,7 +35,10 @@ impl system::Host for RunState {
         let guard = STATVFS_LOCKS.lock(granted.clone()).await;
         let measured = spawn_blocking(move || {
             let _guard = guard;
-            rustix::fs::statvfs(granted)
+            match obstacle_to_reading(&granted) {
+                Some(obstacle) => Err(io::Error::other(format!("{obstacle}: {REMEDY}"))),
+                None => Ok(rustix::fs::statvfs(granted)?),
+            }
         });
         let usage = measured.await?.map(|disk| DiskUsage {
             total: disk.f_blocks.saturating_mul(disk.f_frsize),

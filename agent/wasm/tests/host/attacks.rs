@@ -176,9 +176,8 @@ async fn a_missing_granted_directory_fails_only_the_run_that_reads_it() {
     let ran = fixture.run_hostile_guest("pass", "", &grants, &Limits::default()).await;
     assert_eq!(ran.result.unwrap().status, Status::Passing);
     let ran = fixture.run_hostile_guest("read", "/no/such/folder/file", &grants, &Limits::default()).await;
-    assert_eq!(ran.result.unwrap().status, Status::Critical);
     let expected = "could not open /no/such/folder, which is listed in allow.directories: no such file or directory";
-    assert_eq!(ran.denied, [expected]);
+    assert_eq!(ran.result.unwrap_err().to_string(), format!("the plugin {expected}"));
 }
 
 #[tokio::test]
