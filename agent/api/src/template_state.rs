@@ -1,5 +1,6 @@
 //! The status of an agent's templates, as `/v1/agent/templates` reports it.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_core::doctor::TemplateReadFailure;
@@ -78,6 +79,8 @@ impl TemplateState {
 #[derive(Debug, Default)]
 pub struct TemplateStates {
     states: watch::Sender<Vec<TemplateState>>,
+    /// For each template that has read a list which ACLs have emptied, the query of that list.
+    emptied_lists: watch::Sender<BTreeMap<usize, String>>,
     is_frozen: AtomicBool,
 }
 
@@ -85,11 +88,13 @@ impl TemplateStates {
     /// Replaces all states.
     pub fn replace(&self, states: Vec<TemplateState>) {
         self.states.send_replace(states);
+        self.emptied_lists.send_replace(BTreeMap::new());
     }
 
     /// Resets the list of templates to the given `(source, destination)` pairs when a runner starts. Each template
     /// keeps its previous error until it succeeds, so that a fatal error stays visible across restarts of the runner.
     pub fn begin(&self, templates: impl Iterator<Item = (String, String)>) {
+        self.emptied_lists.send_replace(BTreeMap::new());
         self.states.send_modify(|states| {
             let state = |(source, destination): (String, String)| {
                 let known = states.iter().find(|known| known.source == source && known.destination == destination);
@@ -121,6 +126,26 @@ impl TemplateStates {
             }
             is_changed
         });
+    }
+
+    /// Sets or clears the query of a list that ACLs have emptied, for templates that are identified by their index.
+    #[doc(hidden)]
+    pub fn set_emptied_lists(&self, queries: impl IntoIterator<Item = (usize, Option<String>)>) {
+        self.emptied_lists.send_modify(|lists| {
+            for (place, query) in queries {
+                match query {
+                    Some(query) => lists.insert(place, query),
+                    None => lists.remove(&place),
+                };
+            }
+        });
+    }
+
+    /// Returns the destination and the query of each template that has read a list which ACLs have emptied.
+    #[doc(hidden)]
+    pub fn emptied_lists(&self) -> Vec<(String, String)> {
+        let (lists, states) = (self.emptied_lists.borrow().clone(), self.all());
+        lists.into_iter().filter_map(|(place, query)| Some((states.get(place)?.destination.clone(), query))).collect()
     }
 
     /// Records that the template runner stopped. `reason` becomes the error of each template that has no result yet.

@@ -42,3 +42,6 @@ pub mod release_package;
 mod repair;
 
 pub use repair::files::stored_hub_cas;
+
+/// The file in the data directory in which `lictor init` records its request.
+pub const INIT_RECORD_FILE: &str = "init.json";

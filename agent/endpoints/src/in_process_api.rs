@@ -2,6 +2,7 @@
 //!
 //! Watches, templates and plugins use this module. Dropping a request's future cancels the request.
 
+mod template_tokens;
 mod transport;
 
 use std::sync::Arc;
@@ -26,12 +27,20 @@ pub struct InProcessApi {
     api: Arc<Api>,
     /// The token for requests; empty for the agent's default token.
     token: String,
+    /// Whether reads of the catalog may use a node token instead. See [`template_tokens`].
+    is_for_local_templates: bool,
 }
 
 impl InProcessApi {
     /// Creates a client that uses the agent's default token.
     pub fn new(api: Arc<Api>) -> InProcessApi {
-        InProcessApi { api, token: String::new() }
+        InProcessApi { api, token: String::new(), is_for_local_templates: false }
+    }
+
+    /// Creates a client for the templates in the agent's own configuration, which can read services and nodes without a
+    /// token.
+    pub fn for_local_templates(api: Arc<Api>) -> InProcessApi {
+        InProcessApi { is_for_local_templates: true, ..InProcessApi::new(api) }
     }
 
     /// Returns a copy of this client that uses `token`. An empty token selects the agent's default token.
@@ -72,11 +81,17 @@ impl InProcessApi {
         matches!(&*self.api, Api::Server(server) if server.store.is_behind_leader())
     }
 
-    /// Resolves when the agent's default token is replaced. Never resolves if this client does not use that token.
+    /// Resolves when one of the agent's tokens that this client may use is replaced.
     pub fn wait_for_default_token_change(&self) -> BoxFuture<'_, ()> {
-        match self.api.access.settings.enabled && self.token.is_empty() {
-            true => Box::pin(self.api.access.wait_for_token_change(TokenPurpose::Default)),
-            false => Box::pin(std::future::pending()),
+        let access = &self.api.access;
+        match access.settings.enabled {
+            true if self.is_for_local_templates => {
+                let tokens = || (access.token(TokenPurpose::Default), access.node_tokens());
+                let (mut changes, before) = (access.token_changes(), tokens());
+                Box::pin(async move { while changes.changed().await.is_ok() && tokens() == before {} })
+            }
+            true if self.token.is_empty() => Box::pin(access.wait_for_token_change(TokenPurpose::Default)),
+            true | false => Box::pin(std::future::pending()),
         }
     }
 
@@ -136,6 +151,9 @@ impl InProcessApi {
     async fn respond(&self, call: Call) -> Result<Response, ApiError> {
         let target = call.target();
         match call.method {
+            "GET" if self.is_for_local_templates => {
+                self.get(&target, &template_tokens::choose(&self.api, &self.token, &call).await?).await
+            }
             "GET" => self.get(&target, &self.token).await,
             method => {
                 let method = method.parse().map_err(|_| ApiError::bad_request("invalid method"))?;

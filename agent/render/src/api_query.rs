@@ -165,6 +165,7 @@ pub fn api_query_for(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
     };
     let path = match dependency {
         Dependency::File { .. } | Dependency::Vault(_) => return None,
+        Dependency::WithToken { query, .. } => return api_query_for(query, node),
         Dependency::Key { path, datacenter } => {
             add("dc", datacenter);
             format!("/v1/kv/{}", escape_path(path))
@@ -210,6 +211,7 @@ pub fn api_query_for(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
 /// The agent returned an error status or an invalid body.
 pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, String> {
     match (status, dependency) {
+        (_, Dependency::WithToken { query, .. }) => return response_to_value(query, status, body),
         (200, _) => {}
         (404, Dependency::Key { .. }) => return Ok(Value::Nil),
         (404, Dependency::Keys { .. }) => return Ok(Value::list([])),
@@ -269,7 +271,7 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
         }
         Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(convert_ca_root)),
         Dependency::Leaf { .. } => convert_leaf_certificate(&json),
-        Dependency::File { .. } | Dependency::Vault(_) => json_to_template_value(&json),
+        Dependency::File { .. } | Dependency::Vault(_) | Dependency::WithToken { .. } => json_to_template_value(&json),
     })
 }
 

@@ -71,6 +71,30 @@ pub enum Dependency {
     Peerings,
     /// Data from Vault.
     Vault(Box<VaultQuery>),
+    /// A query of a template that has its own token. Templates with other tokens do not share the result.
+    WithToken {
+        /// The request to the API.
+        query: Box<Dependency>,
+        /// The number by which the caller knows the token.
+        token: usize,
+    },
+}
+
+impl Dependency {
+    /// Returns this dependency as a template with the given token reads it.
+    #[must_use]
+    pub fn with_token(self, token: Option<usize>) -> Dependency {
+        match (self, token) {
+            (same @ (Dependency::File { .. } | Dependency::Vault(_)), _) | (same, None) => same,
+            (query, Some(token)) => Dependency::WithToken { query: Box::new(query), token },
+        }
+    }
+
+    /// Returns what is read, regardless of the token.
+    #[must_use]
+    pub fn query(&self) -> &Dependency {
+        if let Dependency::WithToken { query, .. } = self { query } else { self }
+    }
 }
 
 /// Selects the instances of a service.
@@ -227,6 +251,7 @@ impl fmt::Display for Dependency {
             Dependency::Leaf { service } => format!("connect.caleaf({service})"),
             Dependency::Peerings => "list.peerings".to_owned(),
             Dependency::Vault(query) => query.to_string(),
+            Dependency::WithToken { query, .. } => query.to_string(),
         };
         out.write_str(&text)
     }

@@ -1,7 +1,7 @@
 //! Decides when repeated failures to read a dependency become an error. The error is reported on each template that
 //! uses the dependency.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,17 +30,22 @@ struct FailureStreak {
     error: Option<DataError>,
 }
 
-/// The dependencies whose last read failed.
+/// The dependencies whose last read failed, and the lists that ACLs have emptied.
 #[derive(Default)]
-pub struct DataErrors(BTreeMap<Arc<Dependency>, FailureStreak>);
+pub struct DataErrors {
+    failing: BTreeMap<Arc<Dependency>, FailureStreak>,
+    emptied: BTreeSet<Arc<Dependency>>,
+}
 
 impl DataErrors {
     /// Records the result of an attempt to read a dependency.
     pub fn record_read_result(&mut self, update: &DependencyUpdate, now: Instant) {
         match update {
             DependencyUpdate::Known(dependency, _) | DependencyUpdate::Recovered(dependency) => {
-                _ = self.0.remove(dependency)
+                _ = self.failing.remove(dependency)
             }
+            DependencyUpdate::Emptied(dependency, true) => _ = self.emptied.insert(Arc::clone(dependency)),
+            DependencyUpdate::Emptied(dependency, false) => _ = self.emptied.remove(dependency),
             DependencyUpdate::Failed(dependency, reason, _)
             | DependencyUpdate::RetriesExhausted(dependency, reason) => {
                 self.record_failure(dependency, reason, now);
@@ -55,7 +60,8 @@ impl DataErrors {
             _ if reason.is_denial => TemplateReadFailure::Denied,
             _ => TemplateReadFailure::Unavailable,
         };
-        let streak = self.0.entry(Arc::clone(dependency)).or_insert(FailureStreak { fault, since: now, error: None });
+        let streak =
+            self.failing.entry(Arc::clone(dependency)).or_insert(FailureStreak { fault, since: now, error: None });
         if streak.fault != fault {
             (streak.fault, streak.since) = (fault, now);
         }
@@ -66,12 +72,18 @@ impl DataErrors {
 
     /// Removes the dependencies that no template reads anymore.
     pub fn retain(&mut self, is_read: impl Fn(&Dependency) -> bool) {
-        self.0.retain(|dependency, _| is_read(dependency));
+        self.failing.retain(|dependency, _| is_read(dependency));
+        self.emptied.retain(|dependency| is_read(dependency));
+    }
+
+    /// The lists that ACLs have emptied.
+    pub fn emptied_lists(&self) -> impl Iterator<Item = &Dependency> {
+        self.emptied.iter().map(|dependency| &**dependency)
     }
 
     /// The dependencies that have failed for too long, each with its last error.
     pub fn errors(&self) -> impl Iterator<Item = (&Dependency, &DataError)> {
-        self.0.iter().filter_map(|(dependency, streak)| Some((&**dependency, streak.error.as_ref()?)))
+        self.failing.iter().filter_map(|(dependency, streak)| Some((&**dependency, streak.error.as_ref()?)))
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use agent_compat::go::format_io_error;
 use agent_render::FileToWrite;
 use agent_runtime::accounts;
+use agent_runtime::unit_sandbox::explain_failed_write;
 
 use super::file_transaction::ReplacedFile;
 
@@ -62,7 +63,7 @@ pub struct StagedFile {
 pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String> {
     let shown = target.path.display();
     let named = |reason: String| format!("{shown}: {reason}");
-    let said = |error: io::Error| named(format_io_error(&error));
+    let said = |error: io::Error| explain_failed_write(named(format_io_error(&error)), &target.path);
     let user = accounts::look_up_user_id(&target.user).map_err(named)?;
     let group = accounts::look_up_group_id(&target.group).map_err(named)?;
     // Preserve a symlink by replacing the file that it points to.

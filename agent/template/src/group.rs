@@ -131,6 +131,8 @@ impl TemplateGroups {
         let settings = &runner.settings;
         let member = |place: &usize| (*place, settings.templates[*place].clone());
         let members: Vec<(usize, TemplateSettings)> = running.places.iter().map(member).collect();
+        let with_token = members.iter().find(|(_, template)| !template.token.0.is_empty());
+        let data = runner.data_of_template(with_token.unwrap_or(&members[0]).0);
         let work = FileReplacementTask {
             journal: journal_path(&members[0].1, name),
             name: name.to_owned(),
@@ -138,7 +140,7 @@ impl TemplateGroups {
             members,
             latest: Arc::clone(&running.latest),
             owes_reload: running.owes_reload,
-            client: runner.data.client(),
+            client: data.client(),
             variables: runner.variables.clone(),
             report: Arc::clone(&runner.report),
             stopping: self.stopping.subscribe(),

@@ -6,17 +6,23 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_api::Client;
 use agent_api::template_state::TemplateStates;
 use agent_core::plugin::render::{DataDependency, File, RenderRequest};
 use agent_render::Dependency;
 use agent_render::dependency::InstanceSelector;
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::spawn;
+use agent_runtime::telemetry::Level;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::data_errors::DataErrors;
-use super::watcher::{AbortOnDropTask, DataSource, DependencyUpdate, QueryOptions, reads_keys, watch_dependency};
+use super::emptied_lists::deny_emptied_lists;
+use super::runner::LogCallback;
+use super::watcher::{
+    AbortOnDropTask, DataSource, DependencyUpdate, QueryOptions, emptied_list_warning, reads_keys, watch_dependency,
+};
 
 /// The delay before calling `DataSource::wait_until_keys_usable` again after it has failed. If a plugin has read KV
 /// keys, its output is held back until that call succeeds.
@@ -58,8 +64,12 @@ pub trait PluginRenderer: Send + Sync {
     /// Waits until [`PluginRenderer::is_loading`] returns `wanted`.
     fn wait_until_loading_is<'a>(&'a self, plugin: &'a str, wanted: bool) -> BoxFuture<'a, ()>;
 
-    /// Runs the plugin once. Returns its result and the data that it read.
-    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)>;
+    /// Runs the plugin once. Returns its result and the data that it read through `client`.
+    fn render<'a>(
+        &'a self,
+        template: &'a PluginTemplate,
+        client: Client,
+    ) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)>;
 }
 
 /// Renders the template at startup, and again whenever its data or its plugin's version changes. Sends each result to
@@ -69,7 +79,7 @@ pub async fn render(
     plugins: Arc<dyn PluginRenderer>,
     data: Arc<dyn DataSource>,
     options: Arc<QueryOptions>,
-    states: Option<Arc<TemplateStates>>,
+    (states, report): (Option<Arc<TemplateStates>>, LogCallback),
     tx: mpsc::Sender<(usize, PluginEvent)>,
 ) {
     let (updates_tx, mut updates) = mpsc::channel(64);
@@ -81,7 +91,10 @@ pub async fn render(
         update.inspect(|update| data_errors.record_read_result(update, Instant::now()));
         data_errors.retain(|dependency| reads.contains(dependency));
         let error = data_errors.errors().next().map(|(_, error)| error);
-        states.iter().for_each(|states| states.set_data_errors([(template.place, error)]));
+        if let Some(states) = &states {
+            states.set_data_errors([(template.place, error)]);
+            states.set_emptied_lists([(template.place, data_errors.emptied_lists().next().map(Dependency::to_string))]);
+        }
     };
     loop {
         if plugins.is_loading(&template.plugin) {
@@ -91,7 +104,7 @@ pub async fn render(
             plugins.wait_until_loading_is(&template.plugin, false).await;
         }
         let mut swaps = plugins.version_changes(&template.plugin);
-        let (made, reads) = plugins.render(&template).await;
+        let (made, reads) = plugins.render(&template, deny_emptied_lists(data.client())).await;
         let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(to_template_dependency).map(Arc::new).collect();
         tasks.retain(|followed, _| reads.contains(followed));
         known.retain(|followed| reads.contains(followed));
@@ -129,8 +142,14 @@ pub async fn render(
                 while let Some(told) = next {
                     next = updates.try_recv().ok();
                     publish(Some(&told), &reads);
-                    if let DependencyUpdate::Known(dependency, _) = told {
-                        known.insert(dependency);
+                    match told {
+                        DependencyUpdate::Known(dependency, _) => _ = known.insert(dependency),
+                        DependencyUpdate::Emptied(list, true) => report(Level::Warn, &emptied_list_warning(&list)),
+                        // A plugin may ignore a denial, and render the data as missing.
+                        DependencyUpdate::Failed(dependency, reason, _) if reason.is_denial => {
+                            known.remove(&dependency);
+                        }
+                        _ => {}
                     }
                 }
                 if reads.is_subset(&known) {

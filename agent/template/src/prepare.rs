@@ -6,6 +6,7 @@ use agent_compat::go::format_io_error;
 use agent_compat::text;
 use agent_core::plugin::render::RenderRequest;
 use agent_render::{Dialect, ForEach, Renderer, Template, TemplateError, TemplateSpec};
+use agent_runtime::unit_sandbox::explain_failed_read;
 
 use super::plugin::PluginTemplate;
 use super::quarantine::TemplateQuarantines;
@@ -115,6 +116,7 @@ pub(crate) fn read_template_text(settings: &TemplateSettings) -> Result<String, 
     }
     let path = &settings.source;
     let said = |reason: String| format!("failed to read template: {reason}");
-    let bytes = fs::read(path).map_err(|error| said(format!("open {path}: {}", format_io_error(&error))))?;
+    let failed = |error| said(explain_failed_read(format!("open {path}: {}", format_io_error(&error)), path.as_ref()));
+    let bytes = fs::read(path).map_err(failed)?;
     text::decode(&bytes).map(|text| text.into_owned()).map_err(|error| said(format!("{path}: {error}")))
 }

@@ -9,6 +9,7 @@ use agent_compat::go::{format_io_error, matches};
 use agent_render::language::{Key, MissingKeyPolicy};
 use agent_render::{Delimiters, Dialect, Template, Value};
 use agent_runtime::process_group::ProcessGroup;
+use agent_runtime::unit_sandbox;
 use tokio::process::{Child, Command};
 
 use super::exec::{Environment, Exec};
@@ -28,7 +29,8 @@ pub async fn run_shell_line(line: &str, timeout: Duration, variables: &EnvVars) 
 /// Like [`run_shell_line`], for a command that accepts or rejects new files.
 pub(crate) async fn run_write_step(line: &str, timeout: Duration, variables: &EnvVars) -> Result<(), WriteError> {
     let child = start(&Exec { command: vec![line.to_owned()], ..Exec::default() }, variables);
-    wait(child.map_err(WriteError::retried)?, timeout).await.map_err(WriteError::rejected)
+    let ended = wait(child.map_err(WriteError::retried)?, timeout).await;
+    ended.map_err(|reason| WriteError::rejected(add_unit_hint(reason, line)))
 }
 
 /// Expands `{{.src}}` and `{{.dest}}` in a command, as confd does.
@@ -115,7 +117,16 @@ fn describe_spawn_error(exec: &Exec, error: &std::io::Error) -> String {
 /// # Errors
 /// The command can't be started, fails or times out. On a timeout, its whole process group is killed.
 pub async fn run(exec: &Exec, variables: &EnvVars) -> Result<(), String> {
-    wait(start(exec, variables)?, exec.timeout).await
+    wait(start(exec, variables)?, exec.timeout).await.map_err(|reason| add_unit_hint(reason, &exec.command.join(" ")))
+}
+
+/// The exit code of `systemctl` does not tell a denial from a unit's failure.
+fn add_unit_hint(reason: String, command: &str) -> String {
+    let controls_unit = command.split([' ', '/']).any(|word| matches!(word, "systemctl" | "service"));
+    match controls_unit && unit_sandbox::is_active() {
+        true => format!("{reason} (if the log says that access is denied, {})", unit_sandbox::REMEDY),
+        false => reason,
+    }
 }
 
 fn start(exec: &Exec, variables: &EnvVars) -> Result<Child, String> {

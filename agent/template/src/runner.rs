@@ -25,7 +25,9 @@ use super::settings::Settings;
 use super::staging::RenderedOutput;
 use super::supervised_process::SupervisedProcess;
 use super::vault::{CertificateReuseOptions, Vault};
-use super::watcher::{AbortOnDropTask, DataSource, DependencyUpdate, QueryOptions, watch_dependency};
+use super::watcher::{
+    AbortOnDropTask, DataSource, DependencyUpdate, QueryOptions, emptied_list_warning, watch_dependency,
+};
 
 /// The capacity of the two channels that bring dependency updates and plugin results to the runner.
 const UPDATE_QUEUE_CAPACITY: usize = 1_024;
@@ -290,7 +292,11 @@ impl Runner {
             followed.tasks.remove(gone);
         }
         for new in step.watch {
-            let (data, options) = (Arc::clone(&self.data), Arc::clone(&followed.options));
+            let data = match *new {
+                Dependency::WithToken { token: place, .. } => self.data_of_template(place),
+                _ => Arc::clone(&self.data),
+            };
+            let options = Arc::clone(&followed.options);
             let task = match followed.vault.as_ref().filter(|_| matches!(*new, Dependency::Vault(_))) {
                 Some((vault, _)) => {
                     // If the templates are rendered only once (`once`), do not reuse a certificate that is due for
@@ -336,6 +342,17 @@ impl Runner {
             }
         }
         states.set_data_errors(places.iter().copied().zip(errors));
+        let mut emptied = vec![None; places.len()];
+        for list in data_errors.emptied_lists() {
+            renderer.dependent_templates(list).iter().for_each(|reader| emptied[*reader] = Some(list.to_string()));
+        }
+        states.set_emptied_lists(places.iter().copied().zip(emptied));
+    }
+
+    /// The data source with the token of the template at index `place`.
+    pub(crate) fn data_of_template(&self, place: usize) -> Arc<dyn DataSource> {
+        let own = Some(&self.settings.templates[place].token.0).filter(|token| !token.is_empty());
+        own.and_then(|token| self.data.with_token(token)).unwrap_or_else(|| Arc::clone(&self.data))
     }
 
     /// Starts the supervised process once all files exist, or schedules its reload if the files changed. Returns the
@@ -361,9 +378,10 @@ impl Runner {
         tx: &mpsc::Sender<(usize, PluginEvent)>,
     ) -> Vec<AbortOnDropTask> {
         let Some(renderers) = &self.renderers else { return Vec::new() };
-        let start = |template| {
-            let (plugins, data) = (Arc::clone(&renderers.plugins), Arc::clone(&self.data));
-            let task = render(template, plugins, data, Arc::clone(options), self.states.clone(), tx.clone());
+        let start = |template: PluginTemplate| {
+            let (plugins, data) = (Arc::clone(&renderers.plugins), self.data_of_template(template.place));
+            let reporting = (self.states.clone(), Arc::clone(&self.report));
+            let task = render(template, plugins, data, Arc::clone(options), reporting, tx.clone());
             AbortOnDropTask(spawn(task).abort_handle())
         };
         templates.into_iter().map(start).collect()
@@ -406,7 +424,8 @@ impl Runner {
     ) -> Result<(), String> {
         match updates {
             DependencyUpdate::Known(dependency, value) => renderer.set_dependency_value(&dependency, value),
-            DependencyUpdate::Recovered(_) => {}
+            DependencyUpdate::Recovered(_) | DependencyUpdate::Emptied(_, false) => {}
+            DependencyUpdate::Emptied(list, true) => (self.report)(Level::Warn, &emptied_list_warning(&list)),
             DependencyUpdate::Failed(dependency, reason, _)
                 if self.settings.once && matches!(*dependency, Dependency::File { .. }) =>
             {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_compat::{duration, go, hcl, text};
+use agent_core::secret::Secret;
 use agent_render::{DebounceSettings, Delimiters, RenderOptions};
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
@@ -90,6 +91,8 @@ pub struct TemplateSettings {
     pub source: String,
     /// The text of an inline template.
     pub contents: String,
+    /// The ACL token with which the template reads; empty for the agent's.
+    pub token: Secret,
     /// The output path.
     pub destination: String,
     /// Whether missing parent directories are created.
@@ -160,7 +163,11 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
         }
     }
     merge(&mut keys, flags.clone());
-    resolve_template_groups(decode(keys)?)
+    let settings = decode(keys)?;
+    if settings.templates.iter().any(|template| !template.token.0.is_empty()) {
+        return Err("template.token applies only in an agent's configuration: set consul.token instead".to_owned());
+    }
+    resolve_template_groups(settings)
 }
 
 /// Prefixes the error message `reason` with the file name and, if possible, a line number. `reason` starts with the
@@ -188,8 +195,13 @@ pub fn decode_agent_templates(keys: Map<String, Value>) -> Result<Settings, Stri
     // Retry forever, because a WAN outage can outlast any fixed number of retries.
     settings.consul.retry.attempts = 0;
     settings.vault.iter_mut().for_each(|vault| vault.retry.attempts = 0);
-    for template in &mut settings.templates {
+    // A token is known by the index of the first template that has it.
+    let mut places = BTreeMap::new();
+    for (place, template) in settings.templates.iter_mut().enumerate() {
         template.error_fatal = false;
+        if !template.token.0.is_empty() {
+            template.options.token = Some(*places.entry(template.token.0.clone()).or_insert(place));
+        }
     }
     Ok(settings)
 }
@@ -404,6 +416,7 @@ fn decode_template(mut block: ConfigBlock, defaults: &TemplateDefaults) -> Resul
         check,
         source: text(block.take_string("source")?),
         contents: text(block.take_string("contents")?),
+        token: Secret(text(block.take_string("token")?)),
         destination: destination.clone(),
         create_dest_dirs: block.take_bool("create_dest_dirs")?.unwrap_or(true),
         perms,
@@ -424,6 +437,7 @@ fn decode_template(mut block: ConfigBlock, defaults: &TemplateDefaults) -> Resul
             has_vault: defaults.has_vault,
             hides_values: false,
             policy_tokens: Default::default(),
+            token: None,
             destination,
         },
         is_confined: false,

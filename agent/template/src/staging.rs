@@ -11,6 +11,7 @@ use agent_compat::go::{format_io_error, quote};
 use agent_core::digest::Digest;
 use agent_core::plugin::render::File;
 use agent_render::{FileToWrite, RenderOutput};
+use agent_runtime::unit_sandbox::explain_failed_write;
 
 use super::file_transaction::ReplacedFile;
 use super::files::{StagedFile, Target, prepare_additional_file, resolve_in_sandbox, stage};
@@ -305,7 +306,8 @@ pub fn split_base_directory(destination: &str) -> Option<(&str, &str)> {
 fn check_base_directory(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
     let (folder, _) = split_base_directory(&template.destination).unwrap_or((".", ""));
     if template.create_dest_dirs {
-        fs::create_dir_all(folder).map_err(|error| format!("{folder}: {}", format_io_error(&error)))?;
+        let failed = |error| explain_failed_write(format!("{folder}: {}", format_io_error(&error)), folder.as_ref());
+        fs::create_dir_all(folder).map_err(failed)?;
     }
     for (path, _) in product.destination_files() {
         resolve_in_sandbox(path, folder)

@@ -17,10 +17,12 @@ use agent_render::{Dependency, Value};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::file_watch::FileWatch;
 use agent_runtime::task::spawn_blocking;
+use agent_runtime::unit_sandbox::explain_failed_read;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
 use super::consul::RetryPolicy;
+use super::emptied_lists::{deny_emptied_lists, is_emptied};
 use super::files::resolve_in_sandbox;
 
 /// The polling interval for endpoints that do not support blocking.
@@ -36,6 +38,16 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 pub trait DataSource: Send + Sync {
     /// Returns the API client for queries.
     fn client(&self) -> Client;
+
+    /// Returns the source for a template that has its own token. Only an agent's configuration can set one.
+    fn with_token(&self, _token: &str) -> Option<Arc<dyn DataSource>> {
+        None
+    }
+
+    /// The agent's node name, if it is known without a request.
+    fn node_name(&self) -> Option<&str> {
+        None
+    }
 
     /// Subscribes to change notifications for a dependency, which are used instead of a blocking query. Returns `None`
     /// if the source does not provide them. Spurious notifications are allowed.
@@ -70,7 +82,12 @@ pub trait DataSource: Send + Sync {
 /// Whether `dependency` reads KV keys. If so, [`DataSource::wait_until_keys_usable`] must succeed before its value is
 /// used.
 pub(crate) fn reads_keys(dependency: &Dependency) -> bool {
-    matches!(dependency, Dependency::Key { .. } | Dependency::Keys { .. })
+    matches!(dependency.query(), Dependency::Key { .. } | Dependency::Keys { .. })
+}
+
+/// The warning about a [`DependencyUpdate::Emptied`] list.
+pub(crate) fn emptied_list_warning(dependency: &Dependency) -> String {
+    format!("{dependency}: the list is empty because ACLs hide its items; use a token that can read them")
 }
 
 /// An agent that is reached over its HTTP API.
@@ -157,6 +174,8 @@ pub enum DependencyUpdate {
     Known(Arc<Dependency>, Value),
     /// A retry succeeded, and the value is unchanged.
     Recovered(Arc<Dependency>),
+    /// The value has become, or is no longer, a list that ACLs have emptied.
+    Emptied(Arc<Dependency>, bool),
     /// The query failed and is retried after this delay.
     Failed(Arc<Dependency>, DependencyError, Duration),
     /// The query failed and is not retried.
@@ -172,11 +191,13 @@ pub async fn watch_dependency(
     options: Arc<QueryOptions>,
     updates: mpsc::Sender<DependencyUpdate>,
 ) {
+    let mut was_emptied = false;
     loop {
+        let (source, options) = (Arc::clone(&data), Arc::clone(&options));
         tokio::select! {
             biased;
             () = data.token_changed() => {}
-            () = watch_using_current_token(Arc::clone(&data), Arc::clone(&dependency), Arc::clone(&options), &updates) => return,
+            () = watch_using_current_token(source, Arc::clone(&dependency), options, &updates, &mut was_emptied) => return,
         }
     }
 }
@@ -186,9 +207,10 @@ async fn watch_using_current_token(
     dependency: Arc<Dependency>,
     options: Arc<QueryOptions>,
     updates: &mpsc::Sender<DependencyUpdate>,
+    was_emptied: &mut bool,
 ) {
     // Subscribe before the first query, so that no change is missed.
-    let changes = data.changes(&dependency);
+    let changes = data.changes(dependency.query());
     let turns = Arc::clone(&options);
     let mut watcher =
         Watcher { data, dependency, options, failures: 0, index: None, changes, query: None, watch: None };
@@ -206,12 +228,20 @@ async fn watch_using_current_token(
             Some(_) => turns.turns.acquire().await.ok(),
             None => None,
         };
-        let goes_on = Box::pin(watcher.query_once(updates)).await;
+        let goes_on = Box::pin(watcher.query_once(updates, was_emptied)).await;
         drop(turn);
         if !goes_on {
             return;
         }
     }
+}
+
+/// The result of a query.
+pub struct Fetched {
+    /// The value for templates.
+    pub value: Value,
+    /// Whether the value is a list from which ACLs have removed every item.
+    pub is_emptied: bool,
 }
 
 struct Watcher {
@@ -225,18 +255,23 @@ struct Watcher {
     /// Change notifications from the data source.
     changes: Option<Watch>,
     /// The blocking query that is used if `changes` is `None`.
-    query: Option<Box<BlockingQuery<Value>>>,
+    query: Option<Box<BlockingQuery<Fetched>>>,
     /// The watch for a file dependency.
     watch: Option<Box<FileWatch>>,
 }
 
 impl Watcher {
     /// Runs one query and reports the result. Returns whether to continue.
-    async fn query_once(&mut self, updates: &mpsc::Sender<DependencyUpdate>) -> bool {
+    async fn query_once(&mut self, updates: &mpsc::Sender<DependencyUpdate>, was_emptied: &mut bool) -> bool {
         let reason = match self.next_value().await {
             Ok(value) => {
                 self.failures = 0;
-                let Some(value) = value else { return true };
+                let Some(Fetched { value, is_emptied }) = value else { return true };
+                if is_emptied != *was_emptied {
+                    // A closed receiver also fails the next send.
+                    let _ = updates.send(DependencyUpdate::Emptied(Arc::clone(&self.dependency), is_emptied)).await;
+                    *was_emptied = is_emptied;
+                }
                 return updates.send(DependencyUpdate::Known(Arc::clone(&self.dependency), value)).await.is_ok();
             }
             Err(reason) => reason,
@@ -263,14 +298,14 @@ impl Watcher {
     }
 
     /// Returns the next value, or `None` if it is unchanged.
-    async fn next_value(&mut self) -> Result<Option<Value>, DependencyError> {
-        match &*self.dependency {
+    async fn next_value(&mut self) -> Result<Option<Fetched>, DependencyError> {
+        match self.dependency.query() {
             Dependency::File { path, sandbox } => {
                 let (path, sandbox) = (path.clone(), sandbox.clone());
-                Ok(Some(self.next_file_contents(path, sandbox).await?))
+                Ok(Some(Fetched { value: self.next_file_contents(path, sandbox).await?, is_emptied: false }))
             }
             Dependency::Datacenters { only_reachable: true } => match self.fetch().await? {
-                Some(all) => Ok(Some(self.reachable_datacenters(all).await)),
+                Some(all) => Ok(Some(Fetched { value: self.reachable_datacenters(all.value).await, ..all })),
                 None => Ok(None),
             },
             _ => {
@@ -287,12 +322,11 @@ impl Watcher {
     ///
     /// Without change notifications, this is a blocking query that waits for a change. With notifications, the watch
     /// loop does the waiting, so this is an ordinary request.
-    async fn fetch(&mut self) -> Result<Option<Value>, Error> {
+    async fn fetch(&mut self) -> Result<Option<Fetched>, Error> {
         if let Some(query) = &mut self.query {
             return Ok(Some(query.next().await?.value));
         }
-        let request =
-            build_dependency_request(&self.data.client(), &self.dependency).await?.max_stale(self.options.max_stale);
+        let request = build_dependency_request(&*self.data, &self.dependency).await?.max_stale(self.options.max_stale);
         if self.changes.is_none() {
             let query = match self.data.streams() {
                 Some(streams) => request.watch_over(streams),
@@ -338,10 +372,14 @@ impl Watcher {
 }
 
 /// Builds the API request for any dependency except a file or a Vault secret.
-pub async fn build_dependency_request(client: &Client, dependency: &Arc<Dependency>) -> Result<Request<Value>, Error> {
-    let node = match &**dependency {
-        Dependency::Node { name, .. } if name.is_empty() => client.agent().info().await?.node_name,
-        _ => String::new(),
+pub async fn build_dependency_request(
+    data: &dyn DataSource,
+    dependency: &Arc<Dependency>,
+) -> Result<Request<Fetched>, Error> {
+    let client = deny_emptied_lists(data.client());
+    let node = match (dependency.query(), data.node_name()) {
+        (Dependency::Node { name, .. }, None) if name.is_empty() => client.agent().info().await?.node_name,
+        (_, known) => known.unwrap_or_default().to_owned(),
     };
     let Some(endpoint) = api_query_for(dependency, &node) else {
         return Err(Error::Config("internal error: the template's query has no API endpoint".to_owned()));
@@ -349,13 +387,17 @@ pub async fn build_dependency_request(client: &Client, dependency: &Arc<Dependen
     let (call, dependency) = (Call { query: endpoint.query, ..Call::get(endpoint.path) }, Arc::clone(dependency));
     Ok(client.request(call, move |raw| match raw.status {
         403 => Err(Error::from_status(raw.status, &raw.body)),
-        status => response_to_value(&dependency, status, &raw.body).map_err(Error::Decode),
+        status => {
+            let value = response_to_value(&dependency, status, &raw.body).map_err(Error::Decode)?;
+            Ok(Fetched { value, is_emptied: is_emptied(&raw) })
+        }
     }))
 }
 
 fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {
     let found = resolve_in_sandbox(path, sandbox)?;
-    let size = fs::metadata(&found).map_err(|error| format!("stat {path}: {}", format_io_error(&error)))?.len();
+    let failed = |error| explain_failed_read(format!("stat {path}: {}", format_io_error(&error)), &found);
+    let size = fs::metadata(&found).map_err(failed)?.len();
     if size > FILE_BYTES_MAX {
         return Err(format!("read {path}: the file size of {size} bytes exceeds the limit of {FILE_BYTES_MAX} bytes"));
     }

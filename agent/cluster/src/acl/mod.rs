@@ -61,6 +61,10 @@ pub struct AccessSettings {
     pub key_list_policy: bool,
     /// Whether agent tokens set through the API persist across restarts (`acl.enable_token_persistence`).
     pub keeps_tokens: bool,
+    /// Whether the DNS token persists although the others do not.
+    pub keeps_dns_token: bool,
+    /// Whether this server creates the DNS token that all agents get (`acl.enable_dns_token`).
+    pub creates_dns_token: bool,
     /// The datacenter whose tokens, policies and roles also apply here (`primary_datacenter`); empty for this one.
     pub primary: String,
     /// Whether tokens, policies and roles are replicated from the primary (`acl.enable_token_replication`).
@@ -82,6 +86,8 @@ impl Default for AccessSettings {
             token_ttl: Duration::from_secs(30),
             key_list_policy: false,
             keeps_tokens: false,
+            keeps_dns_token: false,
+            creates_dns_token: false,
             primary: String::new(),
             copies: false,
             data_dir: None,
@@ -94,7 +100,19 @@ impl Default for AccessSettings {
 impl AccessSettings {
     /// The directory for tokens set through the API, if token persistence is enabled.
     pub fn tokens_directory(&self) -> Option<PathBuf> {
-        self.data_dir.clone().filter(|_| self.keeps_tokens)
+        self.data_dir.clone().filter(|_| self.keeps_tokens || self.keeps_dns_token)
+    }
+
+    /// Returns those of `tokens` that persist across restarts.
+    pub fn persistent_tokens(&self, tokens: &AgentTokens) -> AgentTokens {
+        if self.keeps_tokens {
+            return tokens.clone();
+        }
+        let mut kept = AgentTokens::default();
+        if let Some(token) = tokens.get(TokenPurpose::Dns).filter(|_| self.keeps_dns_token) {
+            kept.set(TokenPurpose::Dns, token);
+        }
+        kept
     }
 
     /// The datacenter that tokens, policies and roles are replicated from, if any.

@@ -140,6 +140,12 @@ impl Permissions {
         self.written.default
     }
 
+    /// Whether at least one resource of a kind, such as one service, may be read.
+    #[must_use]
+    pub fn reads_any(&self, resource: fn(&str) -> Resource<'_>) -> bool {
+        self.rules().map(|rule| rule.name).chain([String::new()]).any(|name| self.allows(Access::Read, resource(&name)))
+    }
+
     /// Whether every request is denied.
     #[must_use]
     pub fn denies_everything(&self) -> bool {

@@ -48,6 +48,10 @@ pub struct Facts {
     pub verifies_rpc: bool,
     /// The file systems that the agent writes to.
     pub disks: Vec<Result<Disk, ComponentFailure>>,
+    /// The configured paths that the service's systemd sandbox hides or makes read-only, each with the cause.
+    pub blocked_paths: Vec<(ConfiguredPath, String)>,
+    /// Whether requests without a token get the permissions of a default token.
+    pub has_default_token: bool,
     /// The resources that are running low.
     pub shortages: Vec<ResourceShortage>,
     /// The state of scheduled backups, if they are configured.
@@ -58,6 +62,8 @@ pub struct Facts {
     pub waiting_templates: Vec<UnrenderedTemplate>,
     /// The templates whose data cannot be read.
     pub template_data_errors: Vec<(ComponentFailure, TemplateReadFailure)>,
+    /// The templates that were rendered with a list from which ACLs have removed every item, each with that query.
+    pub templates_with_hidden_data: Vec<ComponentFailure>,
     /// The `discover` blocks.
     pub discoverers: Vec<DiscovererFacts>,
     /// The declared plugins.
@@ -75,6 +81,10 @@ pub struct ConfigSummary {
     pub ignored: Vec<String>,
     /// The changed settings that the last reload could not apply.
     pub restart_required: Vec<String>,
+    /// Why the last reload failed, without the configured values; `None` if it succeeded.
+    pub reload_error: Option<String>,
+    /// The files and directories of the host that the configuration names.
+    pub paths: Vec<ConfiguredPath>,
     /// The API addresses that other hosts can use without a client certificate.
     pub exposed_api: Vec<String>,
     /// Whether other hosts can reach the gossip and RPC ports.
@@ -93,6 +103,17 @@ pub struct ConfigSummary {
     pub directories: Vec<PathBuf>,
     /// The time between scheduled backups.
     pub backup_interval: Duration,
+}
+
+/// A file or directory that the configuration names.
+#[derive(Clone, Debug)]
+pub struct ConfiguredPath {
+    /// The path.
+    pub path: PathBuf,
+    /// The setting that names it, such as `log_file`.
+    pub setting: String,
+    /// Whether the agent writes there.
+    pub is_written: bool,
 }
 
 /// The result of contacting one server.

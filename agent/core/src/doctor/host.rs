@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::Severity::{Critical, Warning};
 use super::{
-    BackupFacts, ComponentFailure, DiscovererFacts, Disk, Facts, Findings, PluginFacts, TemplateReadFailure,
-    UnrenderedTemplate, format_rounded_duration, format_truncated_list,
+    BackupFacts, ComponentFailure, ConfiguredPath, DiscovererFacts, Disk, Facts, Findings, PluginFacts,
+    TemplateReadFailure, UnrenderedTemplate, format_rounded_duration, format_truncated_list,
 };
 use crate::shortage::{Resource, ResourceShortage};
 
@@ -13,6 +13,13 @@ use crate::shortage::{Resource, ResourceShortage};
 const BACKUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 pub(super) fn check_settings(facts: &Facts, findings: &mut Findings<'_>) {
+    if let Some(cause) = &facts.config.reload_error {
+        findings.add(
+            Critical,
+            format!("The last reload failed, and the agent may not start again with these files: {cause}"),
+            "Correct the configuration until `lictor validate` accepts it, and run `lictor reload`.",
+        );
+    }
     for key in &facts.config.ignored {
         findings.add(
             Warning,
@@ -27,6 +34,17 @@ pub(super) fn check_settings(facts: &Facts, findings: &mut Findings<'_>) {
             format_truncated_list(pending)
         );
         findings.add(Warning, message, "Restart the agent.");
+    }
+}
+
+pub(super) fn check_sandbox(facts: &Facts, findings: &mut Findings<'_>) {
+    for (ConfiguredPath { path, setting, is_written }, cause) in &facts.blocked_paths {
+        let (severity, verb) = if *is_written { (Critical, "write") } else { (Warning, "read") };
+        findings.add(
+            severity,
+            format!("The agent cannot {verb} {} for {setting}: {cause}.", path.display()),
+            "Run `lictor grant` as root.",
+        );
     }
 }
 
@@ -111,7 +129,8 @@ pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
     for (ComponentFailure { subject, cause }, fault) in &facts.template_data_errors {
         let remedy = match fault {
             TemplateReadFailure::Denied => {
-                "Set a default token (acl.tokens.default) that has read access to that data."
+                "Set token in the template block to a token that can read that data. A template without one uses \
+                 acl.tokens.default, and a hub's template uses the node's token."
             }
             TemplateReadFailure::Unavailable => {
                 "Check that the datacenter that has the data is reachable and has a leader."
@@ -121,9 +140,17 @@ pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
         };
         findings.add(Critical, format!("The template for {subject} cannot read its data: {cause}"), remedy);
     }
+    for ComponentFailure { subject, cause } in &facts.templates_with_hidden_data {
+        findings.add(
+            Warning,
+            format!("The template for {subject} got an empty list for {cause}, because ACLs hide its items."),
+            "Set token in the template block to a token that can read that data, or add the permission to the token \
+             that the template uses now.",
+        );
+    }
     for UnrenderedTemplate { destination, data, needs_vault } in &facts.waiting_templates {
-        let remedy = "Create the data that the template is waiting for, or give the default token \
-                      (acl.tokens.default) read access to that data.";
+        let remedy = "Create the data that the template is waiting for, or give the template's token \
+                      read access to that data.";
         findings.add(
             Warning,
             format!("The template for {destination} has not been rendered. It is waiting for {data}."),

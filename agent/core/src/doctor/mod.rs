@@ -17,9 +17,9 @@ use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 pub use facts::{
-    AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, DiscovererFacts, Disk,
-    Facts, FederationFacts, GossipFacts, HubAddresses, PluginFacts, ServerDuties, ServerProbeResult, ServerStatus,
-    TemplateReadFailure, UnrenderedTemplate,
+    AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, ConfiguredPath,
+    DiscovererFacts, Disk, Facts, FederationFacts, GossipFacts, HubAddresses, PluginFacts, ServerDuties,
+    ServerProbeResult, ServerStatus, TemplateReadFailure, UnrenderedTemplate,
 };
 
 // Version 0.7 exposed this through `agent-api`.
@@ -32,7 +32,7 @@ const LISTED_NAMES_MAX: usize = 10;
 type CheckFn = fn(&Facts, &mut Findings<'_>);
 
 /// All checks, each with the name that identifies it in reports and in the `-skip` flag.
-const CHECKS: [(&str, CheckFn); 20] = [
+const CHECKS: [(&str, CheckFn); 21] = [
     ("quorum", cluster::check_quorum),
     ("failure-tolerance", cluster::check_failure_tolerance),
     ("server-loss", server_loss::check_server_loss),
@@ -46,6 +46,7 @@ const CHECKS: [(&str, CheckFn); 20] = [
     ("acl", security::check_acls),
     ("encryption", security::check_encryption),
     ("settings", host::check_settings),
+    ("sandbox", host::check_sandbox),
     ("disk", host::check_disks),
     ("shortages", host::check_shortages),
     ("backups", host::check_backups),
@@ -84,7 +85,11 @@ pub struct ReportWithNotes {
 #[must_use]
 pub fn dns_token_commands(site_policy: &str) -> (String, Vec<String>) {
     let remedy = match site_policy {
-        "" => "With a management token, run on this host:".to_owned(),
+        "" => {
+            "For all agents, set acl.enable_dns_token = true on a server of the primary datacenter, and restart it.\n\
+               For only this agent, run here with a management token:"
+                .to_owned()
+        }
         name => format!("Assign a policy named {name:?} at the hub, or run here with the site's management token:"),
     };
     let commands = [

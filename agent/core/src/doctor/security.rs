@@ -43,6 +43,7 @@ pub(super) fn check_certificates(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn check_acls(facts: &Facts, findings: &mut Findings<'_>) {
     check_api_protection(facts, findings);
+    check_default_token(facts, findings);
     check_denied_catalog_writes(facts, findings);
 }
 
@@ -70,6 +71,21 @@ fn check_denied_catalog_writes(facts: &Facts, findings: &mut Findings<'_>) {
             format!("ACLs deny {}.", list(&facts.denied_agent_updates)),
             "Set acl.tokens.agent to a valid token that has node:write on this node, such as one created with \
              `lictor acl token create -node-identity`.",
+        );
+    }
+}
+
+fn check_default_token(facts: &Facts, findings: &mut Findings<'_>) {
+    let exposed = &facts.config.exposed_api;
+    if facts.has_default_token && facts.acl == AclState::DefaultDeny && !exposed.is_empty() {
+        findings.add(
+            Warning,
+            format!(
+                "Any host that reaches the HTTP API on {} gets the permissions of the default token.",
+                format_truncated_list(exposed)
+            ),
+            "Remove acl.tokens.default. Set token in each template, service and watch, and acl.tokens.dns for DNS. Or \
+             require client certificates with tls.https.verify_incoming.",
         );
     }
 }

@@ -18,6 +18,7 @@ use agent_runtime::durable_file::is_disk_shortage;
 use agent_runtime::env::{Env, ListenAddress, SystemClock};
 use agent_runtime::notify::{ServiceManager, ServiceState};
 use agent_runtime::telemetry::LogStream;
+use agent_runtime::unit_sandbox::explain_failed_write;
 use agent_runtime::{crash_guard, crash_log, exhaustion, host_memory, open_files, reexec};
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
@@ -28,7 +29,7 @@ use super::reenrollment::find_servers_on_lan;
 use super::retry::{StartFailure, StartRetries};
 use super::settings::{self, Settings};
 use super::signals::{Signals, wait_as_ready_service};
-use super::{Agent, AgentDependencies, banner};
+use super::{Agent, AgentDependencies, banner, unit_control};
 use crate::agent::disks::SystemDisks;
 use crate::config::{self, Config, LoadedConfig, last_valid};
 use crate::release::handover::{Handover, RESTART_EXIT_CODE};
@@ -46,7 +47,7 @@ pub fn run(given: &ParsedFlags, program: &str) -> u8 {
     };
     result.unwrap_or_else(|error| {
         print_error(&error);
-        1
+        unit_control::report_failed_start(given, &error)
     })
 }
 
@@ -92,6 +93,7 @@ fn run_in_this_process(given: &ParsedFlags, name: &str) -> Result<u8, String> {
     log.flush();
     runtime.shutdown_background();
     match end {
+        ExitReason::NotStarted(error) => Ok(unit_control::report_failed_start(given, &error)),
         ExitReason::Restart if Handover::current().is_some() => Ok(RESTART_EXIT_CODE),
         ExitReason::Restart => Err(format!("could not restart the agent: {}", reexec::restart_process())),
         ExitReason::Left | ExitReason::Stopped | ExitReason::Failed => Ok(code),
@@ -178,7 +180,7 @@ async fn run_until_exit(given: ParsedFlags, prepared: StartupConfig, name: &str,
     result.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
         crash_log::set_fatal_error(format!("the agent could not start: {error}"));
-        ExitReason::Failed
+        ExitReason::NotStarted(error)
     })
 }
 
@@ -237,6 +239,7 @@ async fn run_agent(
     drop(definitions);
     agent.replace_watches(watches);
     agent.replace_templates(templates).await;
+    agent.running.spawn_until_stopped(unit_control::listen(Arc::clone(&agent.api)).await);
     log.print(&format!("==> {name} agent running!\n"));
     manager.notify_state(ServiceState::Ready);
     let mut main_loop = MainLoop::new(given, config, manager, signals, repair.cloned());
@@ -271,7 +274,7 @@ async fn start_agent(
         Some(repair) => Some(repair.prepare_start().await.map_err(StartFailure::of_data)?),
         None => None,
     };
-    let StoredIdentity { node_id, expects_import } =
+    let StoredIdentity { node_id, expects_import, is_from_init } =
         data_directory::prepare(config, env).map_err(StartFailure::of_data)?;
     if let Some(name) = banner.take() {
         log.print(&banner::banner_text(name, config, &node_id));
@@ -280,6 +283,7 @@ async fn start_agent(
     let (disks, mut settings) =
         (system_disks(config), Settings::from_config(config, node_id, definitions.clone(), env.random.u64()));
     (settings.expects_import, settings.crashes) = (expects_import, crash_guard::crash_series());
+    settings.access.keeps_dns_token = config.access.keeps_dns_token && is_from_init;
     settings.config.limits.memory_bytes_max = prepared.memory_limit;
     settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
     let unreadable = |error| StartFailure::of_data(format!("could not read the CA of the new cluster: {error}"));
@@ -294,7 +298,7 @@ async fn start_agent(
         enrolled = enroll(&mut settings, env, &disks, &prepared.manager) => enrolled.map_err(StartFailure::of_data)?,
         () = signals.stop_requested() => return Ok(None),
     };
-    settings.adjustable.summary = config.summary(ignored, &[]);
+    settings.adjustable.summary = config.summary(ignored, &[], &prepared.loaded.needs());
     settings.template_destinations = super::templates::template_destination_paths(templates.as_ref());
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
     let mut agent = Agent::start(settings, env.clone(), system_dependencies(config, disks, log, updates)).await?;
@@ -428,7 +432,8 @@ struct PidFile(Option<PathBuf>);
 impl PidFile {
     fn write(path: Option<&Path>) -> Result<PidFile, String> {
         if let Some(path) = path {
-            let explain = |error| format!("could not write pid_file {}: {error}", path.display());
+            let explain =
+                |error| explain_failed_write(format!("could not write pid_file {}: {error}", path.display()), path);
             match fs::write(path, std::process::id().to_string()) {
                 Err(error) if is_disk_shortage(&error) => tracing::warn!("{}", explain(error)),
                 written => written.map_err(explain)?,

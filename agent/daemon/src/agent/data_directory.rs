@@ -8,7 +8,9 @@ use agent_local::persist::RecordStore;
 use agent_local::persist::adoption::ConsulDirectory;
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn_blocking;
+use agent_runtime::unit_sandbox::{REMEDY, obstacle_to_writing};
 
+use crate::INIT_RECORD_FILE;
 use crate::config::Config;
 
 /// What the data directory says about this agent.
@@ -16,6 +18,8 @@ pub(super) struct StoredIdentity {
     /// The configured node ID, or else the stored one, or else a new one.
     pub node_id: String,
     pub expects_import: bool,
+    /// Whether `lictor init` has set up this host.
+    pub is_from_init: bool,
 }
 
 /// Performs blocking I/O. An error names the file.
@@ -42,7 +46,8 @@ pub(super) fn prepare(config: &Config, env: &Env) -> io::Result<StoredIdentity> 
         (None, Some(store)) => store.load_or_create_node_id(|| env.uuid())?,
         (None, None) => env.uuid(),
     };
-    Ok(StoredIdentity { node_id, expects_import })
+    let is_from_init = config.data_dir.as_ref().is_some_and(|directory| directory.join(INIT_RECORD_FILE).exists());
+    Ok(StoredIdentity { node_id, expects_import, is_from_init })
 }
 
 /// Records that a former Consul client has found servers with data.
@@ -67,8 +72,12 @@ fn require_stopped_consul(config: &Config) -> io::Result<()> {
 /// The agent needs these entries of its data directory, and the files in them.
 const ESSENTIAL_ENTRIES: [&str; 7] = ["node-id", "raft", "serf", "tls", "repair", "services", "checks"];
 
-/// Returns the remedy if another user's files lock the agent out, which must not be mistaken for damage. Performs blocking I/O.
+/// Returns the remedy if the service's sandbox or another user's files lock the agent out, which must not be mistaken for
+/// damage. Performs blocking I/O.
 pub(super) fn explain_denied_access(data_dir: &Path) -> Option<String> {
+    if let Some(obstacle) = obstacle_to_writing(data_dir) {
+        return Some(format!("could not use data_dir, because {obstacle}: {REMEDY}"));
+    }
     let entries = ESSENTIAL_ENTRIES.map(|name| data_dir.join(name));
     let files = entries.iter().flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
     let is_denied = |path: &PathBuf| {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_cluster::ca::reenrollment::Reenrollment;
 use agent_cluster::gossip::{GossipHandle, RetryJoin, retry_join};
 use agent_compat::goflag::ParsedFlags;
-use agent_endpoints::collect_current_gauges;
+use agent_endpoints::{ReloadableSettings, collect_current_gauges};
 use agent_runtime::control::ControlRequest;
 use agent_runtime::crash_log;
 use agent_runtime::notify::{ServiceManager, ServiceState};
@@ -20,7 +20,7 @@ use tokio::time::Interval;
 use super::changed_files::ConfigFileWatcher;
 use super::signals::{Signals, watchdog_tick};
 use super::{Agent, address};
-use crate::config::{self, Config, LoadedConfig, ReloadableConfig};
+use crate::config::{self, Config, LoadedConfig, ReloadableConfig, last_valid};
 use crate::release::handover::Handover;
 use crate::repair::Repair;
 
@@ -67,7 +67,9 @@ pub(super) enum ExitReason {
     Left,
     /// The agent stopped without leaving the cluster, and is expected to start again later.
     Stopped,
-    /// The agent could not start or continue.
+    /// The agent could not start, for this reason.
+    NotStarted(String),
+    /// The agent could not continue.
     Failed,
     /// The agent restarts immediately, because its advertise address, its cluster's CA or its release has changed.
     Restart,
@@ -82,8 +84,10 @@ impl ExitReason {
             ExitReason::Restart => ServiceState::Reloading,
             // This agent runs under a supervisor process, which reacts to the failure by starting another release.
             // Reporting a stop would end the supervisor too, so report a reload.
-            ExitReason::Failed if Handover::current().is_some() => ServiceState::Reloading,
-            ExitReason::Left | ExitReason::Stopped | ExitReason::Failed => ServiceState::Stopping,
+            ExitReason::Failed | ExitReason::NotStarted(_) if Handover::current().is_some() => ServiceState::Reloading,
+            ExitReason::Left | ExitReason::Stopped | ExitReason::Failed | ExitReason::NotStarted(_) => {
+                ServiceState::Stopping
+            }
         }
     }
 }
@@ -97,6 +101,7 @@ pub(super) struct MainLoop {
     beats: Option<Interval>,
     signals: Signals,
     repair: Option<Arc<Repair>>,
+    has_failed_reload: bool,
 }
 
 impl MainLoop {
@@ -108,7 +113,7 @@ impl MainLoop {
         repair: Option<Arc<Repair>>,
     ) -> MainLoop {
         let (beats, files) = (manager.watchdog_interval(), ConfigFileWatcher::start(&given, &config));
-        MainLoop { given, config, files, manager, beats, signals, repair }
+        MainLoop { given, config, files, manager, beats, signals, repair, has_failed_reload: false }
     }
 
     /// Handles events until the agent must exit or restart, and then shuts it down. The self-updater notifies `restart`
@@ -162,9 +167,8 @@ impl MainLoop {
                     Event::FilesChanged => tracing::info!("configuration files have changed"),
                     _ => tracing::info!(signal = "hangup", "Caught"),
                 }
-                if let Err(error) = self.reload(agent).await {
-                    tracing::error!(error = %error, "Reload failed; fix the error and reload again");
-                }
+                // The reload reports its own failure.
+                let _ = self.reload(agent).await;
                 None
             }
             Event::Control(ControlRequest::Reload { reply }) => {
@@ -221,19 +225,40 @@ impl MainLoop {
         self.manager.notify_state(ServiceState::Reloading);
         let result = self.load_and_apply_config(agent).await;
         self.manager.notify_state(ServiceState::Ready);
+        self.publish_reload_result(agent, result.as_ref().err()).await;
         result
+    }
+
+    /// Shows a failure in the log, in `systemctl status` and in `doctor`, until a reload succeeds.
+    async fn publish_reload_result(&mut self, agent: &Agent, error: Option<&String>) {
+        let Some(error) = error.cloned() else {
+            if std::mem::take(&mut self.has_failed_reload) {
+                self.manager.notify_status("");
+            }
+            return;
+        };
+        tracing::error!(error = %error, "Reload failed; fix the error and reload again");
+        let given = self.given.clone();
+        let cause = spawn_blocking(move || last_valid::redact(&given, &error)).await.unwrap_or_default();
+        self.manager.notify_status(&format!("The last reload failed: {cause}"));
+        self.has_failed_reload = true;
+        let mut settings = ReloadableSettings::clone(&agent.api.adjustable.load());
+        settings.summary.reload_error = Some(cause);
+        agent.api.adjustable.store(Arc::new(settings));
     }
 
     async fn load_and_apply_config(&mut self, agent: &mut Agent) -> Result<(), String> {
         let given = self.given.clone();
         let loaded = spawn_blocking(move || config::load(&given)).await;
-        let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars, .. } = loaded
+        let loaded = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
             .map_err(|error| error.message_with_hints())?;
+        let needs = loaded.needs();
+        let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars, .. } = loaded;
         super::sidecars::check_registered_sidecars_stay_valid(&agent.local().view(), &invalid_sidecars)?;
         let (old, new) = (ReloadableConfig::of(&self.config), ReloadableConfig::of(&config));
         let diff = config::diff_for_reload(&self.config, &config);
-        let summary = diff.config.summary(&ignored, &diff.ignored);
+        let summary = diff.config.summary(&ignored, &diff.ignored, &needs);
         agent.reload(&old, new, definitions, summary).await.map_err(|error| error.to_string())?;
         for warning in warnings {
             tracing::warn!("{warning}");

@@ -37,6 +37,7 @@ pub mod template_source;
 mod templates;
 #[cfg(test)]
 mod tests;
+pub mod unit_control;
 mod unix_socket;
 mod validate;
 pub mod watches;
@@ -69,7 +70,7 @@ use disks::Disks;
 pub use error::AgentError;
 pub use fleet::limits_from_summary;
 pub use settings::Settings;
-pub use validate::{ValidationError, validate_startup};
+pub use validate::{ValidationError, validate_loaded, validate_startup};
 
 use background_tasks::{AbortOnDropTask, BackgroundTasks};
 use templates::Templates;
@@ -209,7 +210,8 @@ impl Agent {
         self.hub.configure(|node| node.template_destinations = destinations).await;
         self.api.templates.replace(Vec::new());
         if let Some(settings) = settings {
-            let (api, states) = (InProcessApi::new(Arc::clone(&self.api)), Arc::clone(&self.api.templates));
+            let api = InProcessApi::for_local_templates(Arc::clone(&self.api));
+            let states = Arc::clone(&self.api.templates);
             self.templates = Some(Templates::start(settings, api, states).await);
         }
     }

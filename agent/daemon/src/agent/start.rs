@@ -214,6 +214,7 @@ async fn load_access_control(settings: &Settings, env: &Env) -> Arc<AccessContro
         Some(folder) => spawn_blocking(move || AgentTokens::load_from(&folder)).await.unwrap_or_default(),
         None => AgentTokens::default(),
     };
+    let kept = settings.access.persistent_tokens(&kept);
     let place = (settings.identity.datacenter.as_str(), settings.identity.node_name.as_str());
     let bytes_max = settings.config.resources.rights_bytes_max;
     let access = AccessControl::new(settings.access.clone(), kept, env.clone(), place, bytes_max);

@@ -31,6 +31,14 @@ impl DataSource for AgentDataSource {
         self.api.client()
     }
 
+    fn with_token(&self, token: &str) -> Option<Arc<dyn DataSource>> {
+        Some(Arc::new(AgentDataSource { api: self.api.with_token(token), fence: self.fence.clone() }))
+    }
+
+    fn node_name(&self) -> Option<&str> {
+        Some(self.api.datacenter_and_node_name().1)
+    }
+
     fn token_changed(&self) -> BoxFuture<'_, ()> {
         self.api.wait_for_default_token_change()
     }
@@ -70,8 +78,6 @@ impl DataSource for AgentDataSource {
 pub struct PluginTemplateRenderer {
     /// The declared plugins.
     pub plugins: Arc<Plugins>,
-    /// The API from which the plugins read data.
-    pub api: InProcessApi,
 }
 
 impl PluginRenderer for PluginTemplateRenderer {
@@ -100,9 +106,13 @@ impl PluginRenderer for PluginTemplateRenderer {
         })
     }
 
-    fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)> {
+    fn render<'a>(
+        &'a self,
+        template: &'a PluginTemplate,
+        client: Client,
+    ) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)> {
         Box::pin(async move {
-            let catalog = HttpApiCatalog::new(self.api.client());
+            let catalog = HttpApiCatalog::new(client);
             match self.plugins.active_version(&template.plugin) {
                 Ok((slot, serving)) => {
                     let request = template.request.clone();

@@ -119,7 +119,7 @@ async fn render_until_stopped(
     loop {
         let (datacenter, node) = api.datacenter_and_node_name();
         let renderers = api.plugins().map(|plugins| Renderers {
-            plugins: Arc::new(PluginTemplateRenderer { plugins: Arc::clone(plugins), api: api.clone() }),
+            plugins: Arc::new(PluginTemplateRenderer { plugins: Arc::clone(plugins) }),
             node: node.to_owned(),
             datacenter: datacenter.to_owned(),
         });

@@ -21,6 +21,9 @@ pub enum ValidationError {
     /// The agent would refuse to start.
     #[error("{0}")]
     Config(String),
+    /// A file could not be read, which may change without any change to the configuration.
+    #[error("{0}")]
+    Unreadable(String),
     /// An update would break these plugins. The hub sees this message.
     #[error(
         "its engine {} cannot load precompiled plugins that are in use: {}. Precompile them with the new version",
@@ -47,13 +50,22 @@ impl From<String> for ValidationError {
 
 /// Validates the agent's files and flags. For an update from the hub, also checks the plugins in use.
 pub fn validate_startup(given: &ParsedFlags) -> Result<(), ValidationError> {
-    let LoadedConfig { config, definitions, .. } =
-        config::load_for_validation(given).map_err(|error| error.message_with_hints())?;
+    let loaded = config::load_for_validation(given).map_err(|error| match error.is_unreadable_file() {
+        true => ValidationError::Unreadable(error.message_with_hints()),
+        false => ValidationError::Config(error.message_with_hints()),
+    });
+    validate_loaded(loaded?)
+}
+
+/// Like [`validate_startup`], for a configuration that has been loaded.
+pub fn validate_loaded(LoadedConfig { config, definitions, .. }: LoadedConfig) -> Result<(), ValidationError> {
     let mut settings = Settings::from_config(&config, PLACEHOLDER_NODE_ID.to_owned(), definitions, 0);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("could not validate the configuration: {error}"))?;
     let plugins = runtime.block_on(fleet::add_plugins_for_validation(&mut settings));
-    runtime.block_on(validate_agent_tls(config.agent_tls.clone())).map_err(|error| error.to_string())?;
+    runtime
+        .block_on(validate_agent_tls(config.agent_tls.clone()))
+        .map_err(|error| ValidationError::Unreadable(error.to_string()))?;
     validate_definitions(settings)?;
     let stranded = Handover::current().map(|_| stranded_plugins(&config, &plugins)).unwrap_or_default();
     if stranded.is_empty() { Ok(()) } else { Err(ValidationError::Plugins(stranded)) }

@@ -84,6 +84,10 @@ impl Directory {
         Directory { path: path.to_owned(), prefix: format!("{node}-{:08x}-", cluster & 0xffff_ffff) }
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Returns the newest backup, or `None` if that backup is damaged.
     pub(crate) fn newest_backup_if_intact(&self) -> io::Result<Option<Backup>> {
         let Some(newest) = self.list()?.pop() else { return Ok(None) };

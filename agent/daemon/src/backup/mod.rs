@@ -17,6 +17,7 @@ use agent_endpoints::ServerApi;
 use agent_endpoints::read::{Consistency, barrier};
 use agent_endpoints::snapshot::status::BackupStatus;
 use agent_runtime::task::spawn_blocking;
+use agent_runtime::unit_sandbox::explain_write_error;
 use agent_template::run_shell_line;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -135,5 +136,5 @@ async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let directory = Arc::clone(directory);
-    spawn_blocking(move || work(&directory)).await?
+    spawn_blocking(move || work(&directory).map_err(|error| explain_write_error(error, directory.path()))).await?
 }

@@ -61,7 +61,7 @@ pub(super) fn read_acl_settings(reader: &mut SettingsReader<'_>, warnings: &mut 
     let datacenter = document.text("datacenter").unwrap_or("dc1");
     let old_ttl = reader.duration("acl_ttl", 30 * duration::SECOND);
     let old_ttl = i64::try_from(old_ttl.as_nanos()).unwrap_or(i64::MAX);
-    let settings = AccessSettings {
+    let mut settings = AccessSettings {
         // In Consul before 1.4, setting `acl_datacenter` was enough to enable ACLs.
         enabled: bool(&["acl.enabled"]).unwrap_or(!text(&["acl_datacenter"]).is_empty()),
         default,
@@ -74,12 +74,20 @@ pub(super) fn read_acl_settings(reader: &mut SettingsReader<'_>, warnings: &mut 
         },
         key_list_policy: bool(&["acl_enable_key_list_policy", "acl.enable_key_list_policy"]).unwrap_or(false),
         keeps_tokens: bool(&["acl.enable_token_persistence"]).unwrap_or(false),
+        // The agent also requires that `lictor init` has set up the host. That of 0.9 did not enable persistence.
+        keeps_dns_token: bool(&["acl.enable_token_persistence"]).is_none() && tokens.get(TokenPurpose::Dns).is_none(),
+        creates_dns_token: bool(&["acl.enable_dns_token"]).unwrap_or(false),
         primary: if primary.eq_ignore_ascii_case(datacenter) { String::new() } else { primary.to_ascii_lowercase() },
         copies: bool(&["enable_acl_replication", "acl.enable_token_replication"]).unwrap_or(false),
         data_dir: None,
         first_secret: Secret(first.to_owned()),
         tokens,
     };
+    if settings.creates_dns_token && (document.bool("server") != Some(true) || !settings.primary.is_empty()) {
+        settings.creates_dns_token = false;
+        warnings
+            .push("acl.enable_dns_token has no effect here: set it on a server of the primary datacenter".to_owned());
+    }
     if !settings.enabled && default == ByDefault::Deny {
         warnings.push("acl.default_policy = \"deny\" is NOT enforced: set acl.enabled = true".to_owned());
     }

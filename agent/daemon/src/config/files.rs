@@ -94,7 +94,10 @@ fn files_at(path: &Path, inline: Option<&Path>) -> Result<Vec<PathBuf>, ConfigEr
     }
     let failed = |what: &str, error: std::io::Error| {
         let name = path.display();
-        ConfigError::new(format!("config: {what} failed on {name}. open {name}: {}", go_io_error_text(&error)))
+        ConfigError::of_unreadable_file(format!(
+            "config: {what} failed on {name}. open {name}: {}",
+            go_io_error_text(&error)
+        ))
     };
     let metadata = std::fs::metadata(path).map_err(|error| failed("Open", error))?;
     if !metadata.is_dir() {
@@ -124,7 +127,7 @@ pub(super) fn read_config_text(file: &Path) -> Result<String, ConfigError> {
     let failed = |error: std::io::Error| {
         let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
         let remedy = if is_denied { " (let the agent's user read the file, with chgrp and chmod g+r)" } else { "" };
-        ConfigError::new(format!(
+        ConfigError::of_unreadable_file(format!(
             "config: ReadFile failed on {name}: open {name}: {}{remedy}",
             go_io_error_text(&error)
         ))

@@ -20,6 +20,7 @@ mod fragment;
 mod gossip;
 pub(crate) mod last_valid;
 mod mesh;
+pub mod needs;
 mod network;
 mod notify;
 #[cfg(test)]
@@ -84,11 +85,21 @@ pub struct ConfigError {
     message: String,
     /// Remedies for the parts of Consul's message that are hard to understand.
     hints: Vec<String>,
+    is_unreadable_file: bool,
 }
 
 impl ConfigError {
     fn new(message: impl std::fmt::Display) -> Self {
-        ConfigError { message: message.to_string(), hints: Vec::new() }
+        ConfigError { message: message.to_string(), hints: Vec::new(), is_unreadable_file: false }
+    }
+
+    fn of_unreadable_file(message: impl std::fmt::Display) -> Self {
+        ConfigError { is_unreadable_file: true, ..ConfigError::new(message) }
+    }
+
+    /// Whether a file could not be read. It may appear later, for example when its file system is mounted.
+    pub fn is_unreadable_file(&self) -> bool {
+        self.is_unreadable_file
     }
 
     fn with_hint(mut self, hint: impl Into<String>) -> Self {
@@ -122,6 +133,8 @@ pub struct LoadedConfig {
     pub templates: Option<agent_template::Settings>,
     /// What a site's server stores in case its configuration becomes invalid.
     pub connection: ConnectionSettings,
+    /// The files of the secrets that are read while the configuration is loaded.
+    pub vital_secrets: Vec<PathBuf>,
 }
 
 /// The format of a configuration file. `-config-format` can select it regardless of the file's extension.
@@ -155,22 +168,42 @@ impl Format {
 /// # Errors
 /// A source cannot be read, or the merged settings are invalid.
 pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
-    load_with_interfaces(given, &interfaces::all())
+    let mut warnings = Vec::new();
+    let document = merge_sources(given, decode, &mut warnings)?;
+    build_loaded_config(&document, given.bool("dev"), &interfaces::all(), warnings)
 }
 
-/// Checks files and flags as [`load`] does, but accepts the address of an interface that is not up yet.
+/// Checks files and flags as [`load`] does, but accepts the address of an interface that is not up yet, and the
+/// credentials of a stopped systemd unit.
 ///
 /// # Errors
 /// A source cannot be read, or the merged settings are invalid, as in [`load`].
 pub fn load_for_validation(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
-    let loopback: Vec<Interface> = interfaces::all().into_iter().filter(|found| found.address.is_loopback()).collect();
-    load(given).or_else(|error| load_with_interfaces(given, &loopback).map_err(|_| error))
-}
-
-fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<LoadedConfig, ConfigError> {
     let mut warnings = Vec::new();
     let document = merge_sources(given, decode, &mut warnings)?;
-    build_loaded_config(&document, given.bool("dev"), host, warnings)
+    build_for_validation(document, given.bool("dev"), warnings)
+}
+
+/// Like [`load_for_validation`], for an agent that has only this `-config-dir`.
+///
+/// # Errors
+/// A source cannot be read, or the merged settings are invalid, as in [`load`].
+pub fn load_directory_for_validation(directory: &Path) -> Result<LoadedConfig, ConfigError> {
+    let (mut document, mut warnings) = (ConfigDocument::default(), Vec::new());
+    files::merge_config_files(&[directory.to_owned()], None, decode, &mut document, &mut warnings)?;
+    build_for_validation(document, false, warnings)
+}
+
+fn build_for_validation(
+    mut document: ConfigDocument,
+    dev: bool,
+    mut warnings: Vec<String>,
+) -> Result<LoadedConfig, ConfigError> {
+    secret_references::skip_absent_credentials(&mut document, &mut warnings);
+    let host = interfaces::all();
+    let loopback: Vec<Interface> = host.iter().filter(|found| found.address.is_loopback()).cloned().collect();
+    build_loaded_config(&document, dev, &host, warnings.clone())
+        .or_else(|error| build_loaded_config(&document, dev, &loopback, warnings).map_err(|_| error))
 }
 
 /// Returns the data directory if this node accepts releases. The supervisor reads no other setting, because the
@@ -255,6 +288,7 @@ pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfi
     let mut warnings = Vec::new();
     let mut document = ConfigDocument::default();
     files::merge_config_files(paths, format, decode, &mut document, &mut warnings)?;
+    secret_references::skip_absent_credentials(&mut document, &mut warnings);
     build_loaded_config(&document, false, &interfaces::all(), warnings)
 }
 
@@ -294,7 +328,7 @@ pub fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<String>
     let mut document = ConfigDocument::default();
     files::merge_config_files(paths, None, decode, &mut document, &mut warnings)?;
     warnings.extend(document.spelling_warnings());
-    Ok((document.definitions("services"), warnings))
+    Ok((secret_references::resolve_in_services(&document)?, warnings))
 }
 
 /// Parses one source into a document.
@@ -362,6 +396,7 @@ fn decode_merged_document(
     host: &[Interface],
     mut warnings: Vec<String>,
 ) -> Result<LoadedConfig, ConfigError> {
+    let vital_secrets = secret_references::referenced_files(document);
     let document = &*secret_references::resolve(document)?;
     let config = build::build_config(document, dev, host, &mut warnings)?;
     unsupported::reject_unenforced_restrictions(document, &config)?;
@@ -381,7 +416,17 @@ fn decode_merged_document(
     warnings.extend(definition::warnings_of(&written.0, &written.1, Source::File));
     let (definitions, invalid_sidecars) = (Definitions { services, checks }, definition::invalid_sidecars(&written.0));
     let connection = ConnectionSettings::of(document);
-    Ok(LoadedConfig { config, connection, warnings, ignored, definitions, watches, templates, invalid_sidecars })
+    Ok(LoadedConfig {
+        config,
+        connection,
+        warnings,
+        ignored,
+        definitions,
+        watches,
+        templates,
+        invalid_sidecars,
+        vital_secrets,
+    })
 }
 
 /// Returns the default configuration of an in-memory server that bootstraps itself and serves only HTTP, at the address

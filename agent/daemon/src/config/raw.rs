@@ -226,12 +226,12 @@ impl DecodeErrors {
             let lines: String = kinds.iter().map(|line| format!("\n* {line}")).collect();
             let count = kinds.len();
             let message = format!("failed to parse {name}: {count} error(s) decoding:\n{lines}");
-            return Err(ConfigError { message, hints: self.hints });
+            return Err(ConfigError { hints: self.hints, ..ConfigError::new(message) });
         }
         if !self.unknown.is_empty() {
             let lines: Vec<String> = self.unknown.iter().map(|path| format!("invalid config key {path}")).collect();
             let message = format!("failed to parse {name}: {}", error_list(&lines));
-            return Err(ConfigError { message, hints: source.hints_for_settings(&self.unknown) });
+            return Err(ConfigError { hints: source.hints_for_settings(&self.unknown), ..ConfigError::new(message) });
         }
         Ok(())
     }

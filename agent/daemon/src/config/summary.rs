@@ -4,11 +4,12 @@ use agent_core::doctor::ConfigSummary;
 use agent_runtime::env::ListenAddress;
 
 use super::Config;
+use super::needs::Needs;
 
 impl Config {
     /// Summarizes the running configuration. `ignored` lists the ignored keys, and `restart_required` lists the changes
     /// that take effect after a restart.
-    pub(crate) fn summary(&self, ignored: &[&str], restart_required: &[&str]) -> ConfigSummary {
+    pub(crate) fn summary(&self, ignored: &[&str], restart_required: &[&str], needs: &Needs) -> ConfigSummary {
         let (network, gossip, backup) = (&self.network, &self.gossip, self.backup.as_ref());
         let open_https = network.https.iter().filter(|_| !self.https_tls.verify_incoming);
         let is_exposed =
@@ -16,6 +17,8 @@ impl Config {
         ConfigSummary {
             ignored: ignored.iter().map(ToString::to_string).collect(),
             restart_required: restart_required.iter().map(ToString::to_string).collect(),
+            reload_error: None,
+            paths: needs.paths(),
             exposed_api: network.http.iter().chain(open_https).filter(is_exposed).map(ToString::to_string).collect(),
             is_networked: !network.bind.is_loopback() || gossip.bind.is_some_and(|address| !address.is_loopback()),
             allows_plain_gossip: !gossip.verify_incoming || !gossip.verify_outgoing,

@@ -15,11 +15,11 @@ pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiErr
     let body = parse_json_body(&request.body)?;
     let word = request.path_after_route();
     let unknown = || ApiError::not_found(format!("Token {word:?} is unknown"));
-    let tokens =
-        api.access.set_token(TokenPurpose::parse(word).ok_or_else(unknown)?, string_field_or_empty(&body, "Token"));
+    let (purpose, settings) = (TokenPurpose::parse(word).ok_or_else(unknown)?, &api.access.settings);
+    let tokens = settings.persistent_tokens(&api.access.set_token(purpose, string_field_or_empty(&body, "Token")));
     // Trigger a sync, because registrations that were denied by ACLs may succeed with the new token.
     api.local.send(Input::ServersChanged).await?;
-    if let Some(folder) = api.access.settings.tokens_directory() {
+    if let Some(folder) = settings.tokens_directory().filter(|_| tokens.get(purpose).is_some()) {
         let kept = spawn_blocking(move || tokens.save_to(&folder)).await;
         let kept = kept.map_err(|panic| panic.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));
         kept.map_err(|why| {

@@ -201,6 +201,8 @@ pub struct RenderOptions {
     pub destination: String,
     /// The ACL tokens that the `policyToken` template function can insert.
     pub policy_tokens: TokensByPolicy,
+    /// The number of the template's own ACL token, if it has one. See [`Dependency::WithToken`].
+    pub token: Option<usize>,
 }
 
 /// Renders a template with the dependency values fetched so far.

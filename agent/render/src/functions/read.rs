@@ -98,6 +98,7 @@ impl RenderScope<'_> {
     /// Records that the template uses `dependency`, and returns the value fetched for it. If there is none yet, records
     /// the dependency as missing, which makes the render incomplete.
     pub(super) fn read(&mut self, dependency: Dependency) -> Option<Value> {
+        let dependency = dependency.with_token(self.options.token);
         let known = self.facts.get(&dependency).cloned();
         if known.is_none() {
             self.rendering.missing.insert(dependency.clone());
@@ -112,7 +113,7 @@ impl RenderScope<'_> {
 
     /// Marks the render as incomplete until `dependency` changes.
     fn mark_dependency_missing(&mut self, dependency: Dependency) -> Value {
-        self.rendering.missing.insert(dependency);
+        self.rendering.missing.insert(dependency.with_token(self.options.token));
         Value::from("")
     }
 }

@@ -25,7 +25,9 @@ use crate::files::{Target, stage};
 use crate::host::SystemHost;
 use crate::program::{expand_command, run_shell_line};
 use crate::runner::LogCallback;
-use crate::watcher::{DataSource, DependencyUpdate, QueryOptions, build_dependency_request, watch_dependency};
+use crate::watcher::{
+    DataSource, DependencyUpdate, QueryOptions, build_dependency_request, emptied_list_warning, watch_dependency,
+};
 
 /// The wait time of blocking queries.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(60);
@@ -118,7 +120,8 @@ impl Confd {
                         known.insert(dependency.clone(), value);
                         changed.push(dependency);
                     }
-                    DependencyUpdate::Recovered(_) => {}
+                    DependencyUpdate::Recovered(_) | DependencyUpdate::Emptied(_, false) => {}
+                    DependencyUpdate::Emptied(list, true) => (self.report)(Level::Warn, &emptied_list_warning(&list)),
                     DependencyUpdate::Failed(dependency, reason, _)
                     | DependencyUpdate::RetriesExhausted(dependency, reason) => {
                         (self.report)(Level::Error, &format!("{dependency}: {reason}"));
@@ -235,7 +238,11 @@ impl Confd {
 
     async fn fetch(&self, dependency: &Arc<Dependency>) -> Result<Value, String> {
         let failed = |error| format!("{dependency}: {error}");
-        build_dependency_request(&self.data.client(), dependency).await.map_err(failed)?.await.map_err(failed)
+        let fetched = build_dependency_request(&*self.data, dependency).await.map_err(failed)?.await.map_err(failed)?;
+        if fetched.is_emptied {
+            (self.report)(Level::Warn, &emptied_list_warning(dependency));
+        }
+        Ok(fetched.value)
     }
 }
 

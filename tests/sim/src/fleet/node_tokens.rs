@@ -60,6 +60,8 @@ impl Fleet {
         self.wait_for_service("third")?;
         let replaced = self.client_agent_tokens();
         require(replaced.secrets().all(|new| issued.secrets().all(|old| old != new)), "a deleted secret returned")?;
+        let has_dns_token = |tokens: &NodeTokens| tokens.get(&NodeTokenPurpose::Dns).is_some();
+        require(has_dns_token(&issued) && has_dns_token(&replaced), "the till lacks the shared DNS token")?;
 
         self.run_for(SETTLE_TIME)?;
         let index = self.site_raft_index();
@@ -94,6 +96,7 @@ impl Fleet {
             config.remove("wan");
             if node == SERVER {
                 config["acl"]["tokens"] = json!({ "initial_management": SITE_TOKEN });
+                config["acl"]["enable_dns_token"] = json!(true);
             } else {
                 let invitation = self.request(SERVER, SITE_TOKEN, "PUT operator/invitation", "{}")?.json();
                 config.retain(|key, _| !key.ends_with("_wan"));

@@ -5,6 +5,7 @@
 //! tokens. Its secret is random, so deleting the token invalidates that secret permanently. [`HubGrants`] decides which
 //! tokens a node may have, and [`Planner`] updates the stored tokens to match.
 
+mod dns;
 mod grants;
 mod plan;
 #[cfg(test)]
@@ -15,6 +16,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use dns::{DNS_TOKEN_ACCESSOR_ID, create_dns_token_op};
 pub use grants::{HubGrants, POLICY_TOKENS_MAX, RequiredAccess};
 pub use plan::{Planner, reconciliation_topics, topics_for_node};
 
@@ -95,12 +97,16 @@ impl fmt::Debug for NodeTokens {
 }
 
 impl NodeTokens {
-    /// The tokens that `node` has.
+    /// The tokens that `node` has. A DNS token from a hub's policy takes precedence over the shared one.
     pub fn for_node(state: &State, node: &str) -> NodeTokens {
         let (mut secrets, mut hashed) = (BTreeMap::new(), Vec::new());
         for (token, marker) in stored_tokens(state, node) {
             hashed.extend(postcard::to_allocvec(&(&marker.purpose, &token.name, &marker.rules)).unwrap_or_default());
             secrets.insert(marker.purpose, token.name);
+        }
+        if let Some(shared) = dns::secret_for_node(state, node) {
+            hashed.extend(shared.as_bytes());
+            secrets.entry(NodeTokenPurpose::Dns.name()).or_insert(shared);
         }
         NodeTokens { fingerprint: if secrets.is_empty() { String::new() } else { Digest::of(&hashed).hex() }, secrets }
     }

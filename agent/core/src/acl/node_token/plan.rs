@@ -35,7 +35,8 @@ const PERMISSION_FIELDS: [&str; 5] = ["Policies", "Roles", "ServiceIdentities", 
 pub fn topics_for_node(state: &State, node: &str) -> Vec<Topic> {
     let settings = [level::DOCUMENT_ID, BOOTSTRAP_SETTING_ID].map(|id| Topic::document(Collection::Setting, id));
     let tokens = stored_tokens(state, node).into_iter().map(|(token, _)| token.id);
-    let tokens = tokens.map(|id| Topic::document(Collection::AclToken, &id));
+    let tokens =
+        tokens.chain([super::DNS_TOKEN_ACCESSOR_ID.to_owned()]).map(|id| Topic::document(Collection::AclToken, &id));
     tokens.chain(settings).chain([applied::applied_bundle_topic(), Topic::documents(Collection::Revocation)]).collect()
 }
 

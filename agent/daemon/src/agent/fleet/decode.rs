@@ -194,6 +194,7 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
         options,
         is_confined,
         command_name,
+        token,
         ledger: _,
         config: _,
         create_dest_dirs: _,
@@ -205,6 +206,7 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
     for (text, field) in texts.into_iter().chain([(&*owning_group, "group"), (&options.sandbox, "sandbox_path")]) {
         reject_field_if_set(!text.is_empty(), field)?;
     }
+    reject_field_if_set(!token.0.is_empty(), "token")?;
     reject_field_if_set(perms.is_some_and(|mode| mode > 0o777), "a setuid, setgid or sticky bit in perms")?;
     (options.sandbox, *is_confined) = (allowed_directory_containing(destination, &limits.template_directories)?, true);
     // Hide values in errors. Errors go into the site's report, which can be read without permission for the template or

@@ -97,7 +97,10 @@ async fn issue_tokens(api: &ServerApi, needs: &NodeTokenRequest) -> Result<NodeT
     }
     for _ in 0..=CONFLICT_RETRIES_MAX {
         let state = api.store.snapshot();
-        let ops = plan_token_ops(api, &state, |planner| planner.plan_issuance(needs, || api.env.uuid())).await;
+        let mut ops = plan_token_ops(api, &state, |planner| planner.plan_issuance(needs, || api.env.uuid())).await;
+        if api.access.settings.creates_dns_token {
+            ops.extend(node_token::create_dns_token_op(&state, api.env.clock.wall_ms(), || api.env.uuid()));
+        }
         if ops.is_empty() {
             return Ok(NodeTokens::for_node(&state, &needs.node));
         }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use agent_cluster::acl::TokenPurpose;
-use agent_core::acl::{Access, Permissions, Resource};
+use agent_core::acl::Resource;
 use agent_core::doctor::dns_token_commands;
 use hyper::StatusCode;
 
@@ -27,16 +27,12 @@ pub(super) async fn note(api: &Api) -> Option<String> {
     };
     let authorizer = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok()?.ok()?;
     let rights = &authorizer.resolved_token()?.rights;
-    if reads_any(rights, |name| Resource::Service(name)) && reads_any(rights, |name| Resource::Node(name)) {
+    if rights.reads_any(|name| Resource::Service(name)) && rights.reads_any(|name| Resource::Node(name)) {
         return None;
     }
     let (title, mut commands) = dns_token_commands(&site_policy);
-    if !api.access.settings.keeps_tokens {
+    if api.access.settings.tokens_directory().is_none() {
         commands.push("# To keep the token after a restart, also set acl.tokens.dns.".to_owned());
     }
     Some(format!("{title}\n  {}", commands.join("\n  ")))
-}
-
-fn reads_any(rights: &Permissions, resource: fn(&str) -> Resource<'_>) -> bool {
-    rights.rules().map(|rule| rule.name).chain([String::new()]).any(|name| rights.allows(Access::Read, resource(&name)))
 }

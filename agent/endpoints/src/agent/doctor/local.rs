@@ -4,15 +4,17 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use agent_cluster::acl::TokenPurpose;
 use agent_core::acl::DefaultPolicy;
 use agent_core::acl::enforcement::bootstrap_disabled_at_index;
 use agent_core::doctor::{
-    AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, Disk, Facts, PluginFacts,
-    UnrenderedTemplate,
+    AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, ConfiguredPath, Disk,
+    Facts, PluginFacts, UnrenderedTemplate,
 };
 use agent_core::state::State;
 use agent_local::plugin::PluginSlot;
 use agent_runtime::task::spawn_blocking;
+use agent_runtime::unit_sandbox::{self, obstacle_to_reading, obstacle_to_writing};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use tokio::time::timeout;
 
@@ -32,6 +34,7 @@ pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
         certificates: certificate_facts(api, &config),
         lacks_https_certificate: config.has_tls_port && api.https_tls.expiry().certificate_ms.is_none(),
         acl: acl_state(api),
+        has_default_token: api.access.configured_token(TokenPurpose::Default).is_some(),
         verifies_rpc: match api {
             Api::Server(_) => tls.verify_incoming,
             Api::Client(_) => tls.has_any_verify_setting() || api.agent_tls.issued_certificate_validity().is_some(),
@@ -50,6 +53,8 @@ pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
         config,
         ..Facts::default()
     };
+    let emptied = api.templates.emptied_lists().into_iter().chain(api.hub_templates.emptied_lists());
+    facts.templates_with_hidden_data = emptied.map(|(subject, cause)| ComponentFailure { subject, cause }).collect();
     for template in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
         let subject = template.destination.clone();
         if let Some(error) = &template.data_error {
@@ -117,6 +122,20 @@ fn plugin_facts(slot: &PluginSlot) -> PluginFacts {
     PluginFacts { name: slot.name.clone(), is_running: slot.active_version().is_some(), error }
 }
 
+/// Returns the paths that the service's sandbox keeps the agent from using, each with the cause. Returns none if a file
+/// system does not respond.
+pub(super) async fn find_blocked_paths(paths: Vec<ConfiguredPath>) -> Vec<(ConfiguredPath, String)> {
+    if !unit_sandbox::is_active() {
+        return Vec::new();
+    }
+    let blocked = |named: ConfiguredPath| {
+        let obstacle = if named.is_written { obstacle_to_writing } else { obstacle_to_reading }(&named.path)?;
+        Some((named, obstacle.to_string()))
+    };
+    let found = timeout(DISK_TIMEOUT, spawn_blocking(move || paths.into_iter().filter_map(blocked).collect())).await;
+    found.ok().and_then(Result::ok).unwrap_or_default()
+}
+
 /// Measures the file system of each directory.
 pub(super) async fn measure_disks(directories: Vec<PathBuf>) -> Vec<Result<Disk, ComponentFailure>> {
     let mut disks = Vec::new();
@@ -137,6 +156,6 @@ fn measure_disk(directory: &Path) -> rustix::io::Result<Disk> {
         path: directory.display().to_string(),
         free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
         total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
-        is_read_only: stats.f_flag.contains(StatVfsMountFlags::RDONLY),
+        is_read_only: stats.f_flag.contains(StatVfsMountFlags::RDONLY) && obstacle_to_writing(directory).is_none(),
     })
 }

@@ -38,15 +38,17 @@ async fn show_doctor_report(api: &Api, request: &Request) -> Result<Response, Ap
 /// Runs all checks for a caller that has `agent:read`. `is_recovery` is set for the agent recovery token.
 pub(crate) async fn run_checks(api: &Api, authorizer: &Authorizer, is_recovery: bool) -> Result<Report, ApiError> {
     let config = api.adjustable.load().summary.clone();
-    let (servers, hub_addresses, gossip, disks) = tokio::join!(
+    let (servers, hub_addresses, gossip, disks, blocked_paths) = tokio::join!(
         servers::probe_rpc(api),
         servers::resolve_hub_addresses(api),
         gossip_facts(api, authorizer),
-        local::measure_disks(config.directories.clone())
+        local::measure_disks(config.directories.clone()),
+        local::find_blocked_paths(config.paths.clone())
     );
     let may_read = |resource: Resource<'_>| is_recovery || authorizer.allows(Access::Read, resource);
     let federation = may_read(Resource::Operator).then(|| federation_facts(api, hub_addresses));
-    let mut facts = Facts { servers, gossip: gossip?, disks, federation, ..local::collect_local_facts(api, config) };
+    let mut facts =
+        Facts { servers, gossip: gossip?, disks, blocked_paths, federation, ..local::collect_local_facts(api, config) };
     denials::add_denied_updates(&mut facts, &api.local.view(), may_read);
     if let Api::Server(server) = api {
         facts.server_names = server.consensus.servers().into_iter().map(|peer| (peer.address, peer.node)).collect();
