@@ -432,6 +432,9 @@ uninstall() {
   done
   find_running_service
   [ -z "$restart" ] || fail "the agent is still running: stop it, and run this command again"
+  if [ -z "$root" ] && [ -e etc/systemd/system/lictor.service.d/grants.json ]; then
+    usr/bin/lictor grant -revoke >/dev/null || echo "Some of the service's grants remain: see /etc/systemd/system/lictor.service.d."
+  fi
   # shellcheck disable=SC2046 # Each word is a path.
   attempt "remove lictor" rm -f $(cat $FILE_RECORD) $RESTART_MARKER etc/runlevels/*/lictor etc/rc.d/[SK]??lictor \
     etc/systemd/system/*.wants/lictor.service

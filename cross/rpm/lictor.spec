@@ -36,12 +36,14 @@ if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
   systemctl stop lictor-init.service || true
   systemctl --no-reload disable --now lictor.service || true
 fi
+[ "$1" -ne 0 ] || lictor grant -revoke >/dev/null 2>&1 || true
 
 %files
 %license /usr/share/doc/lictor/copyright
 /usr/bin/lictor
 /usr/lib/lictor
 /usr/lib/systemd/system/lictor.service
+/usr/lib/systemd/system/lictor-dns.service
 /usr/lib/systemd/system/lictor-init.service
 /usr/lib/systemd/system/multi-user.target.wants/lictor-init.service
 /usr/share/lictor

@@ -4,19 +4,14 @@
 
 use std::time::Duration;
 
-use agent_api::{Address, Config};
 use agent_compat::goflag::FlagSpec;
 use agent_core::doctor::{Problem, Report, ReportWithNotes, Severity, SkippedCheck, all_check_names};
 
-use super::client::{Call, Client};
+use super::client::Call;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
-use super::options::client_config_from_flags;
 
 /// The exit code when the checks could not run.
 pub(crate) const EXIT_UNKNOWN: u8 = 3;
-
-/// The default path of the agent recovery token that `lictor init` writes.
-const AGENT_TOKEN_FILE: &str = "/etc/lictor.d/agent.token";
 
 /// The request timeout. It is long enough for the agent to run its probes and for a server to resolve the ACL token.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,8 +31,8 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Checks a running agent, its host and its connection to the servers, and prints each\n\
         problem with its remedy. It changes nothing, and works without a leader.\n\n\
         The checks are quorum, failure-tolerance, server-loss, rpc, gossip, wan, replication,\n\
-        migration, clock, certificates, acl, encryption, settings, disk, shortages, backups, discovery,\n\
-        templates, plugins and notifiers.\n\n\
+        migration, clock, certificates, acl, encryption, settings, sandbox, disk, shortages, backups,\n\
+        discovery, templates, plugins and notifiers.\n\n\
         With ACLs enabled, this requires agent:read. The wan and replication checks also require\n\
         operator:read, and member names require node:read. The agent recovery token sees everything.\n\
         Without a token and an address, the command uses /etc/lictor.d/agent.token if it can.\n\n\
@@ -104,28 +99,10 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
     Ok(report)
 }
 
-/// Returns a client that uses this host's agent recovery token. Returns `None` if the user has specified a token or a
-/// non-default agent address, or if the client cannot be set up.
-fn client_with_recovery_token(run: &Invocation) -> Option<Client> {
-    let config = client_config_from_flags(&run.flags, run.variable).ok()?;
-    if !config.token.is_empty() || config.address != Address::default() {
-        return None;
-    }
-    let token = agent_compat::text::decode(&std::fs::read(AGENT_TOKEN_FILE).ok()?).ok()?.trim().to_owned();
-    Client::new(Config { token, ..config }, run.observations).ok()
-}
-
 fn fetch_report(run: &Invocation) -> Result<ReportWithNotes, Failure> {
-    let fetch = |client: Client| {
-        let request = client.api().json::<ReportWithNotes>(Call::get("/v1/agent/doctor"));
-        client.block_on(async { tokio::time::timeout(TIMEOUT, request).await })
-    };
-    let mut response = fetch(run.client()?);
-    if matches!(&response, Ok(Err(error)) if error.status() == Some(403))
-        && let Some(client) = client_with_recovery_token(run)
-    {
-        response = fetch(client);
-    }
+    let client = run.client()?;
+    let request = client.api().json::<ReportWithNotes>(Call::get("/v1/agent/doctor"));
+    let response = client.block_on(async { tokio::time::timeout(TIMEOUT, request).await });
     let cause = match response {
         Ok(Ok(report)) => return Ok(report),
         Ok(Err(error)) => match error.status() {

@@ -22,6 +22,7 @@ mod doctor;
 mod event;
 pub mod fleet;
 mod force_leave;
+pub mod host_token;
 pub mod import_consul;
 mod info;
 mod input;

@@ -132,12 +132,17 @@ impl Machine {
         String::from_utf8_lossy(&self.run("tail -n 40 /var/lib/lictor/agent.log").stdout).into_owned()
     }
 
+    /// The file that stands for this machine's network namespace.
+    pub fn network_namespace(&self) -> String {
+        format!("/proc/{}/ns/net", self.holder.id())
+    }
+
     /// Calls `open` in this machine's network namespace to open a socket. Any thread may then use the socket.
     ///
     /// # Panics
     /// If the machine has stopped.
     pub fn open_socket<T: Send>(&self, open: impl FnOnce() -> T + Send) -> T {
-        let network = File::open(format!("/proc/{}/ns/net", self.holder.id())).expect("the machine runs");
+        let network = File::open(self.network_namespace()).expect("the machine runs");
         let open = || {
             move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may enter");
             open()

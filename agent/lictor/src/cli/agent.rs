@@ -11,7 +11,7 @@ use agent_compat::goflag::FlagSpec;
 use agent_daemon::agent;
 use agent_daemon::config::{self, Config, Format};
 
-use super::init::account::require_readable_config;
+use super::init::account::{is_service_config_dir, require_readable_config};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -71,8 +71,10 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let format = Format::parse(invocation.flags.last("config-format").unwrap_or_default())
         // The missing closing quote is deliberate: Consul omits it too, but only in this command.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
-    let config::LoadedConfig { config, mut warnings, definitions, templates, .. } =
-        config::validate(&paths, format).map_err(|error| invalid(error.message_with_hints()))?;
+    let loaded = config::validate(&paths, format).map_err(|error| invalid(error.message_with_hints()))?;
+    let ungranted = paths.iter().any(|path| is_service_config_dir(path)).then(|| super::grant::warnings(&loaded));
+    let config::LoadedConfig { config, mut warnings, definitions, templates, .. } = loaded;
+    warnings.extend(ungranted.into_iter().flatten());
     warnings.extend(missing_certificate_warnings(&config));
     warnings.extend(paths.iter().filter_map(|path| Some(require_readable_config(path).err()?.to_string())));
     warnings.extend(templates.iter().flat_map(agent_template::validate::collect_template_warnings));

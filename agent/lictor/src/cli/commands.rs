@@ -3,13 +3,16 @@
 use agent_cli::command::Command;
 use agent_compat::sort::CompactSort;
 
-use super::{agent, docs, fleet, import_consul, init, plugin, raft_recover, raft_verify, release, services};
+use super::{
+    agent, docs, fleet, grant, import_consul, init, plugin, raft_recover, raft_verify, release, services, unit_hook,
+};
 
 /// The commands that need the agent's configuration, its storage or the plugin runtime.
 const COMMAND_GROUPS: &[&[Command]] = &[
     agent::COMMANDS,
     docs::COMMANDS,
     fleet::COMMANDS,
+    grant::COMMANDS,
     import_consul::COMMANDS,
     init::COMMANDS,
     plugin::COMMANDS,
@@ -17,6 +20,7 @@ const COMMAND_GROUPS: &[&[Command]] = &[
     raft_verify::COMMANDS,
     release::COMMANDS,
     services::COMMANDS,
+    unit_hook::COMMANDS,
 ];
 
 /// All commands, unsorted.

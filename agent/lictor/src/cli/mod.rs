@@ -11,6 +11,7 @@ pub mod commands;
 mod container;
 mod docs;
 mod fleet;
+mod grant;
 pub mod help;
 mod import_consul;
 mod init;
@@ -20,6 +21,7 @@ pub mod raft_verify;
 mod release;
 mod services;
 mod typos;
+mod unit_hook;
 mod unsupported;
 
 use std::io::Write;
@@ -27,7 +29,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use agent_cli::client::Observations;
-use agent_cli::{CONFD_NAME, CONSUL_TEMPLATE_NAME, command, version_text};
+use agent_cli::{CONFD_NAME, CONSUL_TEMPLATE_NAME, command, host_token, version_text};
 use agent_runtime::interfaces::ipv4_of;
 use command::{Command, Failure, Invocation};
 
@@ -51,6 +53,7 @@ pub fn main() -> ExitCode {
         }
     }
     match &*program {
+        grant::systemctl::NAME => return grant::systemctl::run(&args),
         CONSUL_TEMPLATE_NAME => args.insert(0, "template".to_owned()),
         CONFD_NAME => args.insert(0, "confd".to_owned()),
         _ => {}
@@ -163,6 +166,10 @@ fn execute_command(
     let result = arguments::parse(command, args).and_then(|flags| {
         let run = command.run.ok_or_else(|| Failure::new(help))?;
         let warnings = arguments::warnings(command, args, &flags);
+        // Only the command's own client sees this variable, and no child process.
+        let token_file = host_token::find(command, &flags, variable).map(|file| file.display().to_string());
+        let variable =
+            &|name: &str| token_file.clone().filter(|_| name == "CONSUL_HTTP_TOKEN_FILE").or_else(|| variable(name));
         run(&mut Invocation { program, flags, out, err, variable, help, observations }).map(|()| warnings)
     });
     let (code, mut lines) = match result {

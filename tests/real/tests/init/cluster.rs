@@ -6,7 +6,7 @@ use real::machines::{Machine, SimulatedInternet};
 use real::readme::{self, CodeBlock};
 
 use super::{
-    assert_anonymous_access_denied, disk_image_with_lictor, kill_agent, retry_script_until_success,
+    assert_anonymous_http_denied, disk_image_with_lictor, kill_agent, retry_script_until_success,
     wait_until_doctor_passes,
 };
 
@@ -23,12 +23,12 @@ fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_ini
     // Each block starts with a comment, such as `# On server1`, that says which machine runs it. Pass the first
     // server's shell variables to each block, as an operator would do by hand.
     let run = |block: &CodeBlock| {
-        let variables = server1.run_ok(r#"export -p | grep -E ' (SERVER|CLIENT|WEB_|DNS_)' || true"#);
+        let variables = server1.run_ok(r#"export -p | grep -E ' (SERVER|CLIENT|WEB_)' || true"#);
         let name = block.text.lines().next().unwrap().trim_start_matches("# On ");
-        machines[name].run_ok(&format!("{variables}\nset -a\n{}", block.text))
+        machines[name].run_ok(&format!("{variables}\nsudo() {{ \"$@\"; }}\nset -a\n{}", block.text))
     };
     let blocks = readme::blocks(PAGE);
-    let [setup @ .., create_token, set_token, answer, enable_https, use_https] = &blocks[..] else {
+    let [setup @ .., look_up, answer, enable_https, use_https] = &blocks[..] else {
         panic!("the page ends with the DNS token and HTTPS")
     };
     for block in setup {
@@ -39,7 +39,7 @@ fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_ini
     server1.run_ok("lictor kv put config/a 1");
     for machine in machines.values() {
         wait_until_doctor_passes(machine);
-        assert_anonymous_access_denied(machine);
+        assert_anonymous_http_denied(machine);
     }
 
     let modes = server1.run_ok("cd /etc/lictor.d; stat -c '%n %a %U' init-secrets.hcl *.token /var/lib/lictor");
@@ -53,8 +53,7 @@ fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_ini
         assert!(!machine.run_ok("cat /etc/lictor.d/*").contains("lictor-invitation"), "{}", machine.name);
     }
 
-    run(create_token);
-    assert!(readme::contains_lines(&run(set_token), &answer.text));
+    assert!(readme::contains_lines(&run(look_up), &answer.text));
     run(enable_https);
 
     // The client must be able to restart while the first server is down, although the client's invitation listed only

@@ -14,7 +14,7 @@ use super::TIMEOUT;
 const GETTING_STARTED_PAGE: &str = include_str!("../../../../docs/guide/fleet.md");
 
 /// Counts the commands of a script, without the lines of its here-documents.
-fn count_commands(script: &str) -> usize {
+pub(crate) fn count_commands(script: &str) -> usize {
     let (mut lines, mut count) = (script.lines(), 0);
     while let Some(line) = lines.next() {
         if line.contains("<<'END'") {

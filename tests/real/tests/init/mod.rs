@@ -5,13 +5,14 @@ mod errors;
 mod federation;
 mod fleet;
 mod forward;
-mod getting_started;
+pub(crate) mod getting_started;
 mod growth;
 mod health;
 mod mistakes;
 mod networks;
 mod recovery;
 mod repair;
+mod tokens;
 
 use std::time::Duration;
 
@@ -52,6 +53,11 @@ fn wait_until_doctor_passes(machine: &Machine) {
 
 /// Checks that a caller without a token can neither read nor write. The datacenter must have the key `config/a`.
 fn assert_anonymous_access_denied(machine: &Machine) {
+    assert_anonymous_http_denied(machine);
+    assert_eq!(machine.run_ok(&format!("dig @127.0.0.1 -p 8600 +short {}.node.consul", machine.name)), "");
+}
+
+fn assert_anonymous_http_denied(machine: &Machine) {
     let request =
         |arguments: &str| machine.run_ok(&format!("curl -s -w ' %{{http_code}}' localhost:8500/v1/{arguments}"));
     let denied = [
@@ -71,7 +77,6 @@ fn assert_anonymous_access_denied(machine: &Machine) {
     for (path, empty) in [("catalog/nodes", "[]"), ("agent/members", "[]"), ("catalog/services", "{}")] {
         assert_eq!(request(path).split_whitespace().collect::<Vec<_>>(), [empty, "200"], "{}: {path}", machine.name);
     }
-    assert_eq!(machine.run_ok(&format!("dig @127.0.0.1 -p 8600 +short {}.node.consul", machine.name)), "");
 }
 
 /// Stops the agent as a power cut would.

@@ -4,18 +4,21 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use agent_cli::host_token::SERVICE_CONFIG_DIR;
 use agent_runtime::accounts::{look_up_group_id, look_up_user_id};
-
-use super::plan::SERVICE_CONFIG_DIR;
 
 /// The user and group of the packaged services.
 const SERVICE_ACCOUNT: &str = "lictor";
 
 /// Returns the user ID and group ID under which the agent runs, or `None` if the agent runs under the caller's account.
-pub(super) fn service_account(config_dir: &Path) -> Option<(u32, u32)> {
+pub(in crate::cli) fn service_account(config_dir: &Path) -> Option<(u32, u32)> {
     // The account may not exist. OpenWrt has none, because its service manager runs the agent as root.
     let ids = look_up_user_id(SERVICE_ACCOUNT).ok().flatten().zip(look_up_group_id(SERVICE_ACCOUNT).ok().flatten());
-    ids.filter(|_| rustix::process::geteuid().is_root() && config_dir == Path::new(SERVICE_CONFIG_DIR))
+    ids.filter(|_| rustix::process::geteuid().is_root() && is_service_config_dir(config_dir))
+}
+
+pub(in crate::cli) fn is_service_config_dir(path: &Path) -> bool {
+    path == Path::new(SERVICE_CONFIG_DIR)
 }
 
 /// Changes the owner durably. Follows no symbolic link.

@@ -5,6 +5,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
+use agent_cli::host_token::MANAGEMENT_TOKEN_FILE;
+use agent_cluster::acl::TokenPurpose;
+use agent_daemon::INIT_RECORD_FILE;
+use agent_daemon::config::needs::Needs;
 use agent_daemon::config::{self, Config};
 use agent_runtime::durable_file::{add_file_name_to_error, read_bounded, remove_durably, replace_secret};
 use serde::{Deserialize, Serialize};
@@ -15,8 +19,8 @@ use super::plan::{Options, Plan};
 use super::render::{GENERATED_FILES, GeneratedFile, MAIN_FILE};
 use super::repeated;
 
-/// The file in the data directory that holds the [`InitRecord`].
-const INIT_RECORD_FILE: &str = "init.json";
+/// The start of the name of a directory with the files of an earlier setup. A number follows.
+const EARLIER_FILES_PREFIX: &str = "previous-";
 
 /// The entries of a data directory that show that an agent has run there.
 const AGENT_DATA_DIR_ENTRIES: [&str; 2] = ["raft", "node-id"];
@@ -51,12 +55,24 @@ pub(super) struct InitializedHost {
     pub config_dir: PathBuf,
     pub data_dir: PathBuf,
     pub config: Config,
+    pub needs: Needs,
+}
+
+impl InitializedHost {
+    /// Whether `management.token` belongs to this setup. A host that has started over keeps the file of its earlier one.
+    pub(super) fn has_own_management_token(&self) -> bool {
+        let access = &self.config.access;
+        let is_first_server =
+            !access.first_secret.0.is_empty() || access.tokens.get(TokenPurpose::Replication).is_some();
+        is_first_server && self.config_dir.join(MANAGEMENT_TOKEN_FILE).exists()
+    }
 }
 
 pub(super) fn load_initialized_host(options: &Options) -> Result<InitializedHost, InitError> {
-    let config = config::validate(std::slice::from_ref(&options.config_dir), None)?.config;
+    let loaded = config::validate(std::slice::from_ref(&options.config_dir), None)?;
+    let (needs, config) = (loaded.needs(), loaded.config);
     let data_dir = config.data_dir.clone().unwrap_or_default();
-    Ok(InitializedHost { config_dir: options.config_dir.clone(), data_dir, config })
+    Ok(InitializedHost { config_dir: options.config_dir.clone(), data_dir, config, needs })
 }
 
 /// Returns this host's directories and configuration if an earlier `init` has finished. Fails if those settings
@@ -122,24 +138,41 @@ impl InitTransaction {
         self.discards_credentials = false;
     }
 
-    /// Makes the agent's user the owner of the files, and then renames the staged files to their final names.
-    pub(super) fn commit(mut self, plan: &Plan, files: &[GeneratedFile]) -> Result<(), InitError> {
+    /// Makes the agent's user the owner of the files, and then renames the staged files to their final names. Returns the
+    /// directory that holds the files of an earlier setup, if there were any.
+    pub(super) fn commit(mut self, plan: &Plan, files: &[GeneratedFile]) -> Result<Option<PathBuf>, InitError> {
         self.keep_credentials_on_failure();
         self.stage_config_files(files)?;
         if let Some(account) = service_account(&self.config_dir) {
             self.change_owner(account, plan, files)?;
         }
+        let earlier = self.set_earlier_files_aside(files).map_err(InitError::failed_to_write(&self.config_dir))?;
         // Iterate in reverse, because the main file is first in the list but must be created last.
-        for name in GENERATED_FILES.into_iter().rev() {
+        for GeneratedFile { name, .. } in files.iter().rev() {
             let path = self.config_dir.join(name);
-            let changed = match files.iter().any(|file| file.name == name) {
-                true => fs::rename(self.staged_path(name), &path).and_then(|()| sync(&self.config_dir)),
-                false => remove_durably(&path),
-            };
-            changed.map_err(InitError::failed_to_write(&path))?;
+            let renamed = fs::rename(self.staged_path(name), &path).and_then(|()| sync(&self.config_dir));
+            renamed.map_err(InitError::failed_to_write(&path))?;
         }
         self.created.clear();
-        Ok(())
+        Ok(earlier)
+    }
+
+    /// Moves the files of an earlier setup into a new directory. They may hold the only copy of the management token and
+    /// the gossip key, which a restored backup needs. A management token that is not replaced stays, because it is still
+    /// valid if this host joins its old cluster.
+    fn set_earlier_files_aside(&self, files: &[GeneratedFile]) -> io::Result<Option<PathBuf>> {
+        let stays = |name: &str| name == MANAGEMENT_TOKEN_FILE && files.iter().all(|file| file.name != name);
+        let exists = |path: &Path| fs::symlink_metadata(path).is_ok();
+        let names = Vec::from_iter(
+            GENERATED_FILES.into_iter().filter(|name| !stays(name) && exists(&self.config_dir.join(name))),
+        );
+        let mut directories = (1..).map(|number: u64| self.config_dir.join(format!("{EARLIER_FILES_PREFIX}{number}")));
+        let Some(directory) = directories.find(|path| !exists(path)).filter(|_| !names.is_empty()) else {
+            return Ok(None);
+        };
+        DirBuilder::new().mode(0o700).create(&directory)?;
+        names.iter().try_for_each(|name| fs::rename(self.config_dir.join(name), directory.join(name)))?;
+        sync(&directory).and_then(|()| sync(&self.config_dir)).map(|()| Some(directory))
     }
 
     fn create_directory(&mut self, path: &Path, mode: u32) -> Result<(), InitError> {

@@ -7,7 +7,7 @@
 //! 2. `directories` claims the two directories and stages the files that `render` produces.
 //! 3. `enroll` obtains the credentials, which may use up the invitation.
 //! 4. `directories` renames the staged files. The host is initialized once `init.hcl` exists.
-//! 5. `service` starts the agent.
+//! 5. `grant` adapts the systemd sandbox to the configuration, and `service` starts the agent.
 
 pub(super) mod account;
 mod directories;
@@ -17,17 +17,20 @@ mod next_steps;
 mod plan;
 mod render;
 mod repeated;
-mod service;
+pub(super) mod service;
+
+use std::path::PathBuf;
 
 use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 use agent_runtime::env::Env;
 
-use directories::InitTransaction;
+use directories::{InitTransaction, InitializedHost};
 use enroll::Enrollment;
 use error::InitError;
 use plan::{Options, Plan};
+use service::ServiceManagerKind;
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -38,8 +41,9 @@ pub const COMMANDS: &[Command] = &[Command {
         With an invitation from `lictor invite`, it becomes a server, a client agent, a site, or the\n\
         first server of a secondary datacenter.\n\n\
         Other files in the configuration directory stay in effect. Running the command again is\n\
-        safe: it never replaces a cluster or its configuration.",
+        safe: it never replaces a cluster or its configuration, and never deletes a secret.",
     examples: &[
+        "init -start -allow-dns",
         "init -start -datacenter=hub -address=hub.example.com",
         "init -start -join=INVITATION",
         "init -start -join=WAN_INVITATION -datacenter=dc2",
@@ -79,8 +83,15 @@ pub const COMMANDS: &[Command] = &[Command {
             "allow-repair",
             "At a site: let the hub read this node's log, and repair its data if it is a broken server.",
         ),
+        FlagSpec::bool(
+            "allow-dns",
+            "On the first server: give DNS a token for all services and nodes, on every agent that joins.",
+        ),
         FlagSpec::value("hcl", "text", "Further settings in HCL, which are written to init.local.hcl."),
-        FlagSpec::bool("start", "Enable and start the service, and wait until the agent is ready."),
+        FlagSpec::bool(
+            "start",
+            "Grant the service what it needs, enable and start it, and wait until the agent is ready.",
+        ),
     ],
     run: Some(run),
     ..COMMAND_DEFAULTS
@@ -101,7 +112,14 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
     let (host, enrollment) = match directories::find_initialized_host(&options)? {
         Some(host) => (host, None),
         None => {
-            let enrollment = initialize(&options)?;
+            let (enrollment, earlier_files) = initialize(&options)?;
+            if let Some(directory) = earlier_files {
+                invocation.eprint_line(&format!(
+                    "Note: the tokens and the gossip key of this host's earlier setup are now in {}. A backup of that \
+                     cluster needs them.",
+                    directory.display()
+                ));
+            }
             (directories::load_initialized_host(&options)?, Some(enrollment))
         }
     };
@@ -111,6 +129,7 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
     // that file only after the agent's service is enabled. If `init` is interrupted earlier, the next boot runs it
     // again.
     if options.starts {
+        grant_sandbox(invocation, &host);
         invocation.print_line(&service::start(&host)?);
     }
     if let Some(Err(error)) = options.invitation_file.as_deref().map(directories::erase_secret_file) {
@@ -135,7 +154,17 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
     Ok(())
 }
 
-fn initialize(options: &Options) -> Result<Enrollment, InitError> {
+/// A failure is only a warning, because the agent may still start, and `doctor` then names what it lacks.
+fn grant_sandbox(invocation: &mut Invocation, host: &InitializedHost) {
+    if ServiceManagerKind::detect(host) == ServiceManagerKind::Systemd
+        && let Err(error) = super::grant::grant_for_init(invocation, &host.needs)
+    {
+        invocation.eprint_line(&format!("Warning: could not grant the service what its configuration needs: {error}"));
+    }
+}
+
+/// Also returns the directory to which the files of an earlier setup have moved.
+fn initialize(options: &Options) -> Result<(Enrollment, Option<PathBuf>), InitError> {
     let env = Env::real();
     let mut plan = Plan::new(options)?;
     enroll::find_servers(&mut plan)?;
@@ -148,6 +177,6 @@ fn initialize(options: &Options) -> Result<Enrollment, InitError> {
     secrets.issued.clone_from(&enrollment.tokens);
     plan.datacenter.clone_from(&enrollment.datacenter);
     plan.bind = plan.bind.take().or(enrollment.needs_ipv6.then(|| "::".to_owned()));
-    transaction.commit(&plan, &render::files(&plan, &secrets))?;
-    Ok(enrollment)
+    let earlier_files = transaction.commit(&plan, &render::files(&plan, &secrets))?;
+    Ok((enrollment, earlier_files))
 }

@@ -1,11 +1,13 @@
 //! What `init` prints for the operator.
 
+use agent_cli::host_token::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE};
 use agent_core::ca::invitation::Invitation;
 use agent_tls::HostPort;
 
+use super::account::is_service_config_dir;
 use super::directories::InitializedHost;
-use super::render::{AGENT_TOKEN_FILE, MAIN_FILE, MANAGEMENT_TOKEN_FILE};
-use super::service::ServiceManagerKind;
+use super::render::MAIN_FILE;
+use super::service::{ServiceManagerKind, has_dns_note};
 
 fn hub_name(host: &InitializedHost) -> Option<String> {
     host.config.wan.join.iter().find_map(|entry| Some(Invitation::parse_site_invitation(entry)?.datacenter))
@@ -37,6 +39,9 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
     if !is_started {
         let mut commands: Vec<String> =
             ServiceManagerKind::detect(host).commands().iter().map(|words| words.join(" ")).collect();
+        if ServiceManagerKind::detect(host) == ServiceManagerKind::Systemd {
+            commands.insert(0, "lictor grant".to_owned());
+        }
         if commands.is_empty() {
             commands.push(format!("lictor agent -config-dir={}", shell_quote(&host.config_dir)));
         }
@@ -61,14 +66,21 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
             vec![format!("pass {} to init", if host.config.server.enabled { "-datacenter" } else { "-node" })],
         ));
     }
-    if host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists() && hub_name(host).is_none() {
+    if host.has_own_management_token() && hub_name(host).is_none() {
         let invite = [
             "lictor invite -server    # another server",
             "lictor invite            # a client agent",
             "lictor invite -site      # a site",
         ];
         steps.push((
-            "Keep a copy of the management token in a safe place. To use it in this shell:".to_owned(),
+            match is_service_config_dir(&host.config_dir) {
+                true => {
+                    "Keep a copy of the management token in a safe place. Root's administrative commands find it.\n\
+                         For others, such as `services register`:"
+                }
+                false => "Keep a copy of the management token in a safe place. To use it in this shell:",
+            }
+            .to_owned(),
             vec![export(MANAGEMENT_TOKEN_FILE)],
         ));
         steps.push(("To add a machine, create an invitation:".to_owned(), invite.map(str::to_owned).to_vec()));
@@ -77,11 +89,15 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
             vec!["lictor init -start -join=INVITATION".to_owned()],
         ));
     } else {
-        let is_site_server = host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists();
+        let is_site_server = host.has_own_management_token();
         let token = if is_site_server { MANAGEMENT_TOKEN_FILE } else { AGENT_TOKEN_FILE };
         steps.push(("To check this agent:".to_owned(), vec![export(token), "lictor doctor".to_owned()]));
     }
-    if !host.config.network.dns.is_empty() {
+    // An agent that joins may get the token from its servers, so only its `doctor` can tell.
+    let is_joining = !host.has_own_management_token() || !host.config.access.primary.is_empty();
+    let lacks_dns_token =
+        if is_joining && is_started { has_dns_note(host) } else { !host.config.access.creates_dns_token };
+    if !host.config.network.dns.is_empty() && lacks_dns_token {
         steps.push(agent_core::doctor::dns_token_commands(&host.config.fleet.dns_policy));
     }
     // A configured template directory shows that this node belongs to a site. `init` configures a template directory on
@@ -116,7 +132,7 @@ fn shell_quote(path: &std::path::Path) -> String {
 /// Describes what the addresses of a hub still need, because `init` cannot test them from outside.
 pub(super) fn address_warnings(host: &InitializedHost) -> Vec<String> {
     let (fleet, port) = (&host.config.wan.fleet, host.config.network.ports.serf_wan);
-    let is_first_server = host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists();
+    let is_first_server = host.has_own_management_token();
     let warning = |address: &String| match HostPort::parse(address, agent_core::wan::dialing::PORT)?.port {
         dialed if ![port, fleet.extra_tcp_port].contains(&Some(dialed)) => Some(format!(
             "Warning: sites dial {address}, but the agent does not listen on port {dialed}. Forward that port to the \

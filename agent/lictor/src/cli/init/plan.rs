@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use agent_cli::host_token::SERVICE_CONFIG_DIR;
 use agent_compat::goflag::ParsedFlags;
 use agent_core::ca::enrollment::check_node_name;
 use agent_core::ca::invitation::{Invitation, Invitee, InviteeSettings, check_site_eligibility};
@@ -19,9 +20,6 @@ use agent_tls::proxy::ProxySettings;
 
 use super::error::InitError;
 use super::render::{GENERATED_FILES, GeneratedFile};
-
-/// The configuration directory of the system service that lictor's packages install.
-pub(super) const SERVICE_CONFIG_DIR: &str = "/etc/lictor.d";
 
 const DATA_DIR_DEFAULT: &str = "/var/lib/lictor";
 
@@ -46,6 +44,7 @@ pub(super) struct Options {
     pub invitation_file: Option<PathBuf>,
     pub starts: bool,
     pub allows_repair: bool,
+    pub allows_dns: bool,
 }
 
 impl Options {
@@ -84,6 +83,7 @@ impl Options {
             invitation_file,
             starts: flags.bool("start"),
             allows_repair: flags.bool("allow-repair"),
+            allows_dns: flags.bool("allow-dns"),
         })
     }
 }
@@ -232,6 +232,7 @@ pub(super) struct Plan {
     pub proxy: Option<[String; 2]>,
     pub uses_edge_profile: bool,
     pub allows_repair: bool,
+    pub allows_dns: bool,
     pub hcl: Option<String>,
     /// The configuration files that `init` does not own.
     other_files: Vec<PathBuf>,
@@ -248,6 +249,11 @@ impl Plan {
         }
         if options.allows_repair && !kind.is_site_node() {
             return Err(InitError::Flags("-allow-repair applies only to the nodes of a site: remove it"));
+        }
+        if options.allows_dns && (!kind.is_server() || kind.primary().is_some()) {
+            return Err(InitError::Flags(
+                "-allow-dns applies only to a server of the primary datacenter, and from there to every agent: remove it",
+            ));
         }
         let other_files = operator_config_files(&options.config_dir)?;
         let keys = ["data_dir", "node_name", "datacenter", "bind_addr", "profile", "wan.proxy"];
@@ -283,6 +289,7 @@ impl Plan {
             release_keys: options.release_keys.clone(),
             hcl: options.hcl.clone(),
             allows_repair: options.allows_repair,
+            allows_dns: options.allows_dns,
             kind,
             node,
             wan_addresses,

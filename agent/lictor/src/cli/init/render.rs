@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use agent_cli::host_token::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE, SECRETS_FILE};
 use agent_cluster::gossip::encode_key;
 use agent_compat::hcl::quote;
 use agent_core::acl::secondary_tokens::SecondaryTokens;
@@ -16,16 +17,8 @@ use super::plan::{EnrollmentKind, Plan};
 /// The name of the main configuration file. The host is initialized once this file exists.
 pub(super) const MAIN_FILE: &str = "init.hcl";
 
-const SECRETS_FILE: &str = "init-secrets.hcl";
-
 /// The file that holds the text of the `-hcl` flag. The agent reads it after [`MAIN_FILE`].
 pub(super) const EXTRA_HCL_FILE: &str = "init.local.hcl";
-
-/// The operator's token for the whole datacenter.
-pub(super) const MANAGEMENT_TOKEN_FILE: &str = "management.token";
-
-/// The name of the file that holds the `agent_recovery` token. The operator uses that token to manage this agent.
-pub(super) const AGENT_TOKEN_FILE: &str = "agent.token";
 
 /// Every file that `init` may write.
 pub(super) const GENERATED_FILES: [&str; 5] =
@@ -134,10 +127,16 @@ fn identity_section(plan: &Plan) -> String {
 fn acl_section(plan: &Plan) -> String {
     format!(
         "# A request without a token is denied. The agent obtains the tokens for its own work with its certificate.\n\
-         acl {{\n  enabled        = true\n  default_policy = \"deny\"\n\n  enable_token_persistence = true\n{}}}\n",
-        if plan.kind.primary().is_some() { "  enable_token_replication = true\n" } else { "" }
+         acl {{\n  enabled        = true\n  default_policy = \"deny\"\n\n  enable_token_persistence = true\n{}{}}}\n",
+        if plan.kind.primary().is_some() { "  enable_token_replication = true\n" } else { "" },
+        if plan.allows_dns { DNS_TOKEN_LINES } else { "" }
     )
 }
+
+const DNS_TOKEN_LINES: &str = "
+  # Every agent gets a token with which DNS finds all services and nodes.
+  enable_dns_token = true
+";
 
 const TLS_SECTION: &str = "\
 # Agents authenticate each other with certificates from the built-in CA, which they renew by themselves.

@@ -76,6 +76,7 @@ pub(super) fn require_flags_in_effect(
     let flags = [
         ("address", "wan.addresses", options.addresses.iter().all(is_dialed)),
         ("allow-repair", "fleet.allow_repair", !options.allows_repair || host.config.fleet.allow_repair),
+        ("allow-dns", "acl.enable_dns_token", !options.allows_dns || host.config.access.creates_dns_token),
         ("bind", "bind_addr", options.bind.is_none() || options.bind == bind),
     ];
     match flags.into_iter().find(|(.., is_in_effect)| !is_in_effect) {

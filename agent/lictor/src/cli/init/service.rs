@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use agent_api::{Address, Target};
 use agent_cli::client::{Call, Client, Observations};
+use agent_cli::host_token::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE, SERVICE_CONFIG_DIR};
 use agent_core::ca::invitation::looks_like_invitation;
 use agent_core::doctor;
 use agent_runtime::env::ListenAddress;
@@ -18,8 +19,6 @@ use serde_json::Value;
 use super::account::{change_owner_of_tree, service_account};
 use super::directories::InitializedHost;
 use super::error::InitError;
-use super::plan::SERVICE_CONFIG_DIR;
-use super::render::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE};
 
 /// How long a started agent may take to reach a leader.
 const AGENT_READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,6 +27,7 @@ const AGENT_READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// hub.
 const HUB_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+const NODE_TOKENS_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -47,11 +47,9 @@ pub(super) enum ServiceManagerKind {
 impl ServiceManagerKind {
     pub(super) fn detect(host: &InitializedHost) -> ServiceManagerKind {
         let exists = |path: &str| Path::new(path).exists();
-        let has_unit =
-            ["/etc", "/usr/lib", "/lib"].iter().any(|top| exists(&format!("{top}/systemd/system/lictor.service")));
         match () {
             () if host.config_dir != Path::new(SERVICE_CONFIG_DIR) => ServiceManagerKind::None,
-            () if exists("/run/systemd/system") && has_unit => ServiceManagerKind::Systemd,
+            () if is_systemd_running() && has_systemd_unit() => ServiceManagerKind::Systemd,
             () if exists("/run/openrc") && exists(INIT_SCRIPT) => ServiceManagerKind::OpenRc,
             () if exists("/sbin/procd") && exists(INIT_SCRIPT) => ServiceManagerKind::Procd,
             () => ServiceManagerKind::None,
@@ -79,6 +77,14 @@ impl ServiceManagerKind {
             ServiceManagerKind::None => format!("tail {}", log_file(host).display()),
         }
     }
+}
+
+pub(in crate::cli) fn has_systemd_unit() -> bool {
+    ["/etc", "/usr/lib", "/lib"].iter().any(|top| Path::new(top).join("systemd/system/lictor.service").exists())
+}
+
+pub(in crate::cli) fn is_systemd_running() -> bool {
+    Path::new("/run/systemd/system").exists()
 }
 
 fn log_file(host: &InitializedHost) -> PathBuf {
@@ -206,12 +212,19 @@ pub(super) fn doctor_warnings(host: &InitializedHost) -> Vec<String> {
     relevant.map(|problem| format!("Warning: {} {}", problem.message, problem.remedy)).collect()
 }
 
+/// Whether `doctor` finds that DNS has no token. A new agent gets its tokens a moment after it has reached a leader.
+pub(super) fn has_dns_note(host: &InitializedHost) -> bool {
+    let Some(address) = host.config.network.http.first() else { return true };
+    poll_until(NODE_TOKENS_TIMEOUT, || host.data_dir.join("node-tokens.json").exists());
+    LocalApi { host, address }.get(AGENT_TOKEN_FILE, "/v1/agent/doctor").is_none_or(|report| !report["Notes"].is_null())
+}
+
 #[expect(
     clippy::disallowed_types,
     clippy::disallowed_methods,
     reason = "a synchronous command waits for another process"
 )]
-fn poll_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
+pub(in crate::cli) fn poll_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
     let deadline = std::time::Instant::now() + timeout;
     while !condition() {
         if std::time::Instant::now() >= deadline {
@@ -231,7 +244,7 @@ impl LocalApi<'_> {
     fn is_ready(&self) -> bool {
         // Another agent may be using the port, so compare the node ID.
         let own_id = fs::read_to_string(self.host.data_dir.join("node-id")).unwrap_or_default();
-        let has_token = self.host.config_dir.join(MANAGEMENT_TOKEN_FILE).exists();
+        let has_token = self.host.has_own_management_token();
         self.get(AGENT_TOKEN_FILE, "/v1/agent/self").is_some_and(|agent| agent["Config"]["NodeID"] == own_id.trim())
             && self.get("", "/v1/status/leader").is_some_and(|leader| leader != "")
             && (!has_token || self.get(MANAGEMENT_TOKEN_FILE, "/v1/acl/token/self").is_some())

@@ -1,0 +1,74 @@
+//! `systemd-hook`: the commands with which the packaged units talk to the agent. See
+//! [`agent_daemon::agent::unit_control`].
+
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use agent_cli::options::RequestScope;
+use agent_daemon::agent::unit_control::{DNS_WAIT_MAX, RELOAD, SOCKET_VARIABLE, SUCCESS, WAIT_FOR_DNS};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::init::service::poll_until;
+
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+
+/// The unit lists 1 in `SuccessExitStatus`, which also applies to `ExecReload`.
+const RELOAD_FAILED: u8 = 2;
+
+/// Less than systemd's default timeout for a reload.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(80);
+
+/// This module's entries in the command table.
+pub const COMMANDS: &[Command] = &[Command {
+    name: "systemd-hook",
+    synopsis: "Run a step of the packaged systemd units",
+    arguments: "reload|wait-for-dns",
+    about: "The packaged units run this command. reload makes `systemctl reload lictor` fail if the agent\n\
+        rejects its files. wait-for-dns holds back nss-lookup.target until the agent's DNS has answers,\n\
+        for at most 30 seconds.",
+    http: RequestScope::NoRequests,
+    run: Some(run),
+    ..COMMAND_DEFAULTS
+}];
+
+fn run(invocation: &mut Invocation) -> Result<(), Failure> {
+    let socket = (invocation.variable)(SOCKET_VARIABLE).ok_or_else(|| {
+        Failure::new(format!("{SOCKET_VARIABLE} is not set: only the systemd units run this command"))
+    })?;
+    match invocation.args() {
+        [step] if step == RELOAD => reload(&socket, (invocation.variable)("MAINPID"))
+            .map_err(|error| Failure { message: format!("Error reloading: {error}"), code: RELOAD_FAILED }),
+        [step] if step == WAIT_FOR_DNS => {
+            if !poll_until(DNS_WAIT_MAX, || send(&socket, WAIT_FOR_DNS, DNS_WAIT_MAX).is_ok()) {
+                invocation.eprint_line("Warning: the agent has not reached a leader, so DNS may lack answers.");
+            }
+            Ok(())
+        }
+        _ => Err(Failure::new(invocation.help)),
+    }
+}
+
+fn reload(socket: &str, main_process: Option<String>) -> io::Result<()> {
+    match (send(socket, RELOAD, RELOAD_TIMEOUT), main_process.and_then(|id| Pid::from_raw(id.parse().ok()?))) {
+        // An earlier process has left the socket, and the agent runs an older release or cannot start.
+        (Err(error), Some(id)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            Ok(kill_process(id, Signal::HUP)?)
+        }
+        (result, _) => result,
+    }
+}
+
+/// Sends a request to the agent, and waits for its result.
+fn send(socket: &str, request: &str, timeout: Duration) -> io::Result<()> {
+    let (mut stream, mut response) = (UnixStream::connect(socket)?, String::new());
+    stream.set_read_timeout(Some(timeout))?;
+    stream.write_all(format!("{request}\n").as_bytes())?;
+    stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut response)?;
+    match &*response {
+        SUCCESS => Ok(()),
+        "" => Err(io::Error::other("the agent has stopped")),
+        _ => Err(io::Error::other(response)),
+    }
+}
