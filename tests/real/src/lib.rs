@@ -24,6 +24,7 @@ pub mod readme;
 pub mod releases;
 pub mod script_examples;
 pub mod servers;
+pub mod systemd_host;
 pub mod tls_files;
 pub mod tools;
 

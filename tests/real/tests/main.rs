@@ -32,6 +32,7 @@ mod fleet_history;
 mod https;
 mod import_consul;
 mod init;
+mod installed;
 mod installer;
 mod invite;
 mod kill;

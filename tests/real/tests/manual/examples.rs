@@ -67,14 +67,18 @@ pages! {
     troubleshooting: "docs/troubleshooting.md", "running_agent -dev";
 }
 
-/// The pages whose blocks that start with `# On MACHINE` run in the module `init`.
-const PAGES_WITH_MACHINES: [&str; 6] = [
+/// The pages whose blocks that start with `# On MACHINE` run in the modules `init` and `installed`.
+const PAGES_WITH_MACHINES: [&str; 10] = [
     "docs/federation.md",
     "docs/guide/change-fleet.md",
+    "docs/guide/checks.md",
     "docs/guide/cluster.md",
     "docs/guide/federation.md",
     "docs/guide/fleet.md",
+    "docs/guide/install.md",
     "docs/guide/repair-site.md",
+    "docs/guide/small-devices.md",
+    "docs/guide/templates.md",
 ];
 
 #[test]

@@ -1,0 +1,143 @@
+//! `lictor grant`, and what the agent says while a grant is missing.
+
+use real::systemd_host::SystemdHost;
+
+use super::{DOCTOR, check_result, installed_host};
+
+const CHECKS_OF_THE_HOST: &str = r#"
+plugin "host" { bundled = true limits { cpu = "10s" wall = "60s" } allow { system = true disks = ["/home/full"] } }
+plugin "script" { bundled = true limits { cpu = "10s" wall = "60s" } allow { directories = ["/tmp", "/var"] } }
+checks = [
+  { name = "disk" plugin = "host" interval = "1s" timeout = "60s" config = { disks = [{ path = "/home/full" }] } },
+  { name = "home" plugin = "host" interval = "1s" timeout = "60s" config = { mounts = [{ path = "/home" }] } },
+  { name = "data" plugin = "host" interval = "1s" timeout = "60s" config = { mounts = [{ path = "/var/lib/lictor" }] } },
+  { name = "full" plugin = "host" interval = "1s" timeout = "60s" config = { mounts = [{ path = "/home/full" }] } },
+  { name = "alarm" plugin = "script" interval = "1s" timeout = "60s"
+    config = { source = "try { files.size('/tmp/alarm'); critical('raised') } catch { passing() }" } },
+  { name = "below" plugin = "script" interval = "1s" timeout = "60s"
+    config = { source = "passing(files.exists('/var/tmp/alarm'))" } },
+]"#;
+
+const OUTPUTS: &str = r#"
+log_file = "/var/log/lictor/"
+pid_file = "/run/lictor/pid"
+backup { directory = "/srv/backups" interval = "1h" }
+template {
+  contents    = "nodes: {{ len nodes }}"
+  destination = "/etc/nginx/snippets/nodes"
+  group       = "www-data"
+  command     = "service nginx reload"
+}"#;
+
+fn assert_contains_all(output: &str, parts: &[&str]) {
+    assert!(parts.iter().all(|part| output.contains(part)), "expected {parts:?} in:\n{output}");
+}
+
+/// Runs a command as a script check would: in the sandbox of the agent, and as its user.
+fn as_service(host: &SystemdHost, command: &str) -> String {
+    host.run_ok(&format!(
+        r#"id=$(systemctl show --value -p MainPID lictor)
+           path=$(sudo cat /proc/$id/environ | tr '\0' '\n' | grep ^PATH=)
+           sudo nsenter -m -t $id setpriv --reuid=lictor --regid=lictor --clear-groups env "$path" {command} || true"#
+    ))
+}
+
+#[test]
+fn a_check_sees_the_host_or_names_the_sandbox() {
+    let (host, _network) = installed_host(&["host", "script"]);
+    host.run_ok(
+        "sudo lictor init -start
+         sudo mkdir /home/full; sudo mount -t tmpfs -o size=4k tmpfs /home/full; echo full | sudo tee /home/full/file
+         touch /tmp/alarm /var/tmp/alarm",
+    );
+    host.write("/etc/lictor.d/checks.hcl", CHECKS_OF_THE_HOST);
+    host.run_ok("sudo systemctl reload lictor");
+    for (check, hidden) in [("disk", "/home"), ("home", "/home"), ("alarm", "/tmp"), ("below", "/var/tmp")] {
+        let result = host.wait_for_output(&check_result(check), &format!("systemd sandbox hides {hidden}"));
+        assert_contains_all(&result, &["critical: ", "lictor grant"]);
+    }
+    assert_contains_all(&host.run_failing(DOCTOR), &["WARNING sandbox: The agent cannot read /home/full"]);
+
+    host.run_ok("sudo lictor grant");
+    for (check, result) in [
+        ("disk", "critical: disk /home/full is 100.0% used"),
+        ("home", "critical: /home is not mounted"),
+        ("data", "critical: /var/lib/lictor is not mounted"),
+        ("full", "passing: /home/full is mounted read-write"),
+        ("alarm", "critical: raised"),
+        ("below", "passing: true"),
+    ] {
+        host.wait_for_output(&check_result(check), result);
+    }
+    assert_contains_all(&as_service(&host, "touch /tmp/new"), &["Read-only file system"]);
+    host.run_ok("sudo umount /home/full");
+    host.wait_for_output(&check_result("full"), "critical: /home/full is not mounted");
+}
+
+#[test]
+fn the_configuration_decides_what_the_unit_permits() {
+    let (mut host, _network) = installed_host(&[]);
+    host.run_ok("sudo sed -i 's|/var/lib/lictor|/srv/my data|' /etc/lictor.d/lictor.hcl; sudo lictor init");
+    host.run_failing("sudo systemctl enable --now lictor");
+    let cause = "systemd sandbox makes /srv/my data read-only: run `lictor grant` as root";
+    host.wait_for_output("sudo journalctl -u lictor -p err", cause);
+    assert_contains_all(&host.run_ok("sudo lictor grant"), &["+ keep its data in /srv/my data", "Started the agent."]);
+
+    host.write("/etc/lictor.d/outputs.hcl", &OUTPUTS.replace("pid_file", "# pid_file"));
+    host.run_ok("sudo systemctl restart lictor");
+    let report = host.wait_for_output("sudo lictor doctor", "The template for /etc/nginx/snippets/nodes failed");
+    assert_contains_all(&report, &["cannot write /srv/backups for backup.directory", "for log_file", "lictor grant"]);
+    assert!(!report.contains("kernel log"), "{report}");
+    host.write("/etc/lictor.d/outputs.hcl", OUTPUTS);
+    assert_contains_all(&host.run_ok("sudo lictor validate /etc/lictor.d"), &["no grant to write in /var/log/lictor"]);
+    let plan = host.run_ok("sudo lictor grant -dry-run; [ ! -e /srv/backups ]");
+    assert_eq!(host.run_ok("sudo lictor grant"), format!("{plan}\nRestarted the agent."));
+    assert_eq!(host.run_ok("sudo lictor grant"), "The service's grants are up to date.\nReloaded the agent.");
+
+    host.wait_for_output("sudo journalctl -b -u nginx", "Reloaded nginx");
+    host.run_ok("sudo rm -f /etc/nginx/snippets/nodes");
+    host.reboot();
+    host.wait_for_output("stat -c %G /etc/nginx/snippets/nodes", "www-data");
+    host.wait_for_output(
+        "sudo ls /srv/backups /var/log/lictor /run/lictor/pid | xargs",
+        ".snap /var/log/lictor: lictor-",
+    );
+    host.wait_for_output(DOCTOR, "No problems found");
+    assert_eq!(as_service(&host, "systemctl reload nginx"), "");
+    assert_contains_all(&as_service(&host, "systemctl restart nginx"), &["Access denied"]);
+    assert_eq!(as_service(&host, "systemctl is-active nginx"), "active");
+
+    host.run_ok("sudo rm /etc/lictor.d/outputs.hcl");
+    assert_contains_all(
+        &host.run_ok("sudo lictor grant"),
+        &["- write in /etc/nginx/snippets", "- run `systemctl reload"],
+    );
+    assert_eq!(host.run_ok("ls -ld /etc/nginx/snippets | cut -c 1-11"), "drwxr-xr-x");
+    assert_contains_all(&as_service(&host, "systemctl reload nginx"), &["Access denied"]);
+    assert_contains_all(&as_service(&host, "touch /srv/backups/new"), &["Read-only file system"]);
+
+    assert_service_cannot_widen_its_grants(&host);
+    host.run_ok("sudo sh dist/install.sh --uninstall; ! ls -d /etc/systemd/system/lictor*");
+}
+
+fn assert_service_cannot_widen_its_grants(host: &SystemdHost) {
+    let template = |path: &str| format!("template {{ contents = \"x\" destination = \"{path}\" }}");
+    for (path, refusal) in
+        [("/etc/hosts", "must not write in /etc,"), ("/etc/lictor.d/x.hcl", "write in /etc/lictor.d,")]
+    {
+        host.write("/etc/lictor.d/wide.hcl", &template(path));
+        assert_contains_all(&host.run_failing("sudo lictor grant"), &[refusal]);
+    }
+
+    host.write("/etc/lictor.d/wide.hcl", &template("/opt/app/out/file"));
+    host.run_ok("sudo lictor grant");
+    host.wait_for_output("cat /opt/app/out/file", "x");
+    as_service(host, "ln -sf /etc/cron.d/job /opt/app/out/file");
+    assert_contains_all(&host.run_failing("sudo lictor grant"), &["/opt/app/out/file is a link"]);
+    host.run_failing("grep cron /etc/systemd/system/lictor.service.d/00-grant.conf");
+
+    host.run_ok(
+        "sudo rm /etc/lictor.d/wide.hcl; sudo touch /opt/app/out/x.hcl; sudo ln -s /opt/app/out/x.hcl /etc/lictor.d",
+    );
+    assert_contains_all(&host.run_failing("sudo lictor grant"), &["the service can change /opt/app/out/x.hcl"]);
+}
