@@ -22,7 +22,7 @@ use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
 use agent_core::wan::target::RemoteTarget;
 use agent_dns::{DnsResponder, RemoteLookup, remote_query};
-use agent_http::message::{ApiError, Request, Response};
+use agent_http::message::{ApiError, Request, RequestOrigin, Response};
 use agent_local::sync::RaftCatalog;
 use agent_raft::{Consensus, Rpc, RpcRejection};
 use agent_runtime::env::{BoxFuture, Stream};
@@ -100,7 +100,9 @@ impl RpcHandlers for ServerRpcHandlers {
         head: HttpHead<'_>,
         body: Bytes,
     ) -> BoxFuture<'static, Response> {
-        self.serve_http(head, body, |request| Request { is_remote_origin: true, of_peer: peer, ..request })
+        // A hub, site or peer names no agent, even when it forwards a client's request.
+        let origin = RequestOrigin::Forwarded;
+        self.serve_http(head, body, |request| Request { origin, is_remote_origin: true, of_peer: peer, ..request })
     }
 
     fn catalog(

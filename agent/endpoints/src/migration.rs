@@ -10,7 +10,7 @@ use agent_core::migration::{
     command_to_remove_unmigrated_node, import_status,
 };
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::{ApiError, Request, Response};
+use agent_http::message::{ApiError, Request, RequestOrigin, Response};
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use serde_json::json;
@@ -116,7 +116,8 @@ async fn record_step(api: &ServerApi, request: &Request) -> Result<Response, Api
 /// Responds whether the import is pending. A former Consul client has no valid token before the import.
 async fn expect_import(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     // A site gets its data from its hub.
-    if request.peer.is_none() && api.fleet.hubs().is_empty() && api.store.read(import_status).is_none() {
+    if request.origin == RequestOrigin::Agent && api.fleet.hubs().is_empty() && api.store.read(import_status).is_none()
+    {
         record_status(api, true).await?;
         api.store.is_import_pending().then(warn_of_pending_import);
     }

@@ -10,7 +10,7 @@ use agent_core::dns::MESSAGE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::request::{Delivery, format_wait};
 use agent_http::message::response::{Chunks, Content, names};
-use agent_http::message::{ApiError, Request, Response};
+use agent_http::message::{ApiError, Request, RequestOrigin, Response};
 use agent_runtime::telemetry::RequestId;
 use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
@@ -102,7 +102,9 @@ impl<'a> HttpHead<'a> {
         let method = Method::from_bytes(method.as_bytes()).map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let uri: Uri = uri.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let request = Request::new(method, &uri, &HeaderMap::new(), body, peer)?;
-        Ok(Request { authorizer: Authorizer::new(token.to_owned()), agent: Some(agent.into()), delivery, ..request })
+        let origin = if agent.is_empty() && peer.is_none() { RequestOrigin::Agent } else { RequestOrigin::Forwarded };
+        let authorizer = Authorizer::new(token.to_owned());
+        Ok(Request { authorizer, agent: Some(agent.into()), origin, delivery, ..request })
     }
 }
 

@@ -69,9 +69,9 @@ pub struct HttpHead<'a> {
     pub uri: Cow<'a, str>,
     /// The token; empty for none.
     pub token: &'a str,
-    /// The node name of the agent that received the request.
+    /// The node name of the agent that received the request. Only an agent's own call may leave it empty.
     pub agent: &'a str,
-    /// The HTTP client's address; `None` on a Unix socket.
+    /// The HTTP client's address; `None` on a Unix socket, and for background work.
     pub peer: Option<SocketAddr>,
 }
 

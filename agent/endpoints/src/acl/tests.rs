@@ -8,7 +8,7 @@ use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
 use agent_core::acl::DefaultPolicy as ByDefault;
 use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::{Request, Response};
+use agent_http::message::{Request, RequestOrigin, Response};
 use agent_runtime::env::Env;
 use bytes::Bytes;
 use hyper::Method;
@@ -125,6 +125,38 @@ async fn protected_routes_return_no_data_to_a_token_without_permissions() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert_eq!(server.store.snapshot().index, index, "something was written");
+}
+
+#[tokio::test]
+async fn no_request_without_a_token_writes_whatever_its_origin() {
+    let world = AclTestAgent::new().await;
+    // The first read of the roots creates the mesh CA, for any caller.
+    assert_eq!(world.ask(Some(""), Method::GET, "/v1/connect/ca/roots", "").await.0, 200);
+    let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
+    let index = server.store.snapshot().index;
+    let address = "127.0.0.1:4000".parse().ok();
+    let senders = [
+        (RequestOrigin::InProcess, None),
+        (RequestOrigin::Tcp, address),
+        (RequestOrigin::UnixSocket, None),
+        (RequestOrigin::Forwarded, address),
+        (RequestOrigin::Forwarded, None),
+    ];
+    for route in routes::all_routes().filter(|route| route.right == RoutePermission::Nothing) {
+        for (origin, peer) in senders {
+            let uri = route.pattern.parse().expect("patterns are paths");
+            let body = Bytes::from_static(br#"{"Node": "n2", "Address": "10.0.0.2"}"#);
+            let request = || {
+                let request = Request::new(route.method.clone(), &uri, &HeaderMap::new(), body.clone(), peer);
+                Request { origin, ..request.expect("a good request") }
+            };
+
+            respond_by_value(&world.api, request()).await;
+            crate::respond_to_forwarded_request(Arc::clone(server), request()).await;
+
+            assert_eq!(server.store.snapshot().index, index, "{} {} from {origin:?}", route.method, route.pattern);
+        }
+    }
 }
 
 #[tokio::test]

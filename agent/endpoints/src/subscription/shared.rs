@@ -169,6 +169,7 @@ fn copy_with_deadline(request: &Request, deadline: Instant) -> Result<Request, A
         query: request.query.clone(),
         delivery: request.delivery,
         peer: request.peer,
+        origin: request.origin,
         rest_at: request.rest_at,
         authorizer: Authorizer::new(request.authorizer.token().to_owned()),
         agent: request.agent.clone(),

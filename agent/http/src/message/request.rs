@@ -15,7 +15,7 @@ use hyper::{Method, Uri};
 use tokio::sync::mpsc;
 
 use super::authorize::{Access, Authorizer, Resource, UnknownToken};
-use super::{ApiError, path};
+use super::{ApiError, RequestOrigin, path};
 use crate::Stream;
 
 /// Takes over an HTTP connection after the response `101 Switching Protocols`.
@@ -59,8 +59,10 @@ pub struct Request {
     pub upload: Option<Box<Incoming>>,
     /// The channel for handing the connection over to a handler; set if the request has an `Upgrade` header.
     pub upgrade: Option<mpsc::Sender<UpgradeHandler>>,
-    /// The client's address; `None` on a Unix socket.
+    /// The client's address, if it has one. Use `origin` to tell who the sender is.
     pub peer: Option<SocketAddr>,
+    /// The kind of sender. It is [`RequestOrigin::InProcess`] unless the listener that received the request sets it.
+    pub origin: RequestOrigin,
     /// The offset in `path` at which the route's pattern ends.
     pub rest_at: usize,
     /// The request's token and its permissions.
@@ -120,6 +122,7 @@ impl Request {
             upload: None,
             upgrade: None,
             peer,
+            origin: RequestOrigin::InProcess,
             rest_at: 0,
             authorizer: Authorizer::new(token),
             agent: None,

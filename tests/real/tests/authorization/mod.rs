@@ -9,6 +9,7 @@ mod differential;
 mod enforcement;
 mod federation;
 mod issuer;
+mod listeners;
 mod login;
 mod policy;
 mod property;
