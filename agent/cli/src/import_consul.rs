@@ -31,6 +31,7 @@ const STATE_BYTES_MAX: u64 = 8 << 30;
 const OUTDATED_AFTER: Duration = Duration::from_secs(15 * 60);
 
 const IMPORT_PATH: &str = "/v1/operator/import";
+const ANNOUNCE_PATH: &str = "/v1/operator/import/announce";
 
 /// The response of [`IMPORT_PATH`].
 #[derive(serde::Deserialize)]
@@ -69,6 +70,7 @@ pub const COMMAND: Command = Command {
             "dry-run",
             "Import into a temporary server in memory, to show what would be imported and rejected.",
         ),
+        FlagSpec::bool("expect", "Import nothing yet, and make new servers answer requests only after the import."),
         FlagSpec::bool("finish", "Import nothing more, and let the servers answer with the data that they have."),
         FlagSpec::bool(
             "force",
@@ -83,6 +85,15 @@ pub const COMMAND: Command = Command {
 /// # Errors
 /// The import failed or was incomplete.
 pub fn run(run: &mut Invocation, client: &Client) -> Result<(), Failure> {
+    if run.flags.bool("expect") {
+        if !run.args().is_empty() || run.flags.bool("dry-run") || run.flags.bool("finish") {
+            return Err(Failure::new("-expect cannot be combined with a file, -dry-run or -finish"));
+        }
+        let response = client.send_expecting_200(Call::new("PUT", ANNOUNCE_PATH));
+        response.map_err(|error| Failure::new(format!("Error announcing the import: {error}")))?;
+        run.print_line("The servers now wait for the import.");
+        return Ok(());
+    }
     if run.flags.bool("finish") {
         if !run.args().is_empty() || run.flags.bool("dry-run") {
             return Err(Failure::new("-finish cannot be combined with a file or -dry-run"));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use agent_api::Rejection;
 use agent_cluster::ServerError;
 use agent_cluster::acl::{TokenLookupOutcome, TokenPermissions, UnknownToken, is_delegated_token};
-use agent_cluster::client::{ForwardError, RetryPolicy, SLOW_SERVER_TIME, Servers};
+use agent_cluster::client::{ForwardError, ImportGate, RetryPolicy, SLOW_SERVER_TIME, Servers};
 use agent_cluster::rpc::forward::buffer_for_caching;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::TunnelTarget;
@@ -35,6 +35,7 @@ use tokio::time::Instant;
 use super::body_cache::cache_key_suffix;
 use super::fleet::release::HUB_CONTACT_PATH;
 use super::mesh::proxy::SILENCE_PATH;
+use super::migration::import_gate;
 use super::read::{Consistency, ReadOptions};
 use super::routes::{named_peer, remote_datacenter};
 use super::{ClientApi, ServerApi, question_of};
@@ -72,7 +73,8 @@ impl ClientApi {
             _ => !is_remote,
         };
         let leader = needs_leader.then(|| servers.shortcut_to_leader(retry_policy)).flatten();
-        let answered = servers.call_leader_first(leader, retry_policy, |to| {
+        let gate = if servers.is_expecting_import() { import_gate(self, request) } else { ImportGate::Wait };
+        let answered = servers.call_leader_first(leader, retry_policy, gate, |to| {
             let mut head = HttpHead::of(request, &self.identity.node_name).with_flow_control(request, budget);
             if let Some(wait) = request.remaining_wait(started.elapsed()) {
                 head = head.with_wait(wait);
@@ -396,7 +398,12 @@ impl ServerApi {
 }
 
 fn to_api_error(failure: &ForwardError) -> ApiError {
-    ApiError::internal(failure.to_string())
+    match failure {
+        ForwardError::AwaitsImport => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, failure.to_string()),
+        ForwardError::NoServers | ForwardError::Unreachable(_) | ForwardError::Unknown(_) => {
+            ApiError::internal(failure.to_string())
+        }
+    }
 }
 
 /// Whether the response to a request may be cached. A request is not cached if it has the `since` parameter or reads a

@@ -142,3 +142,8 @@ fn the_simulator_detects_when_a_blocking_query_misses_a_change() {
 fn no_reader_sees_a_partial_import_from_consul() {
     Seeds { ci: 2, all: 50 }.assert_all_pass(migration::run);
 }
+
+#[test]
+fn a_former_consul_client_waits_for_the_import_without_stopping_new_servers() {
+    Seeds { ci: 2, all: 50 }.assert_all_pass(migration::run_with_new_servers);
+}

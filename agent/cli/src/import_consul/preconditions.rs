@@ -24,7 +24,7 @@ impl Writer<'_> {
                 .iter()
                 .any(|node| node["ID"] == server["ID"] || node["Node"] == server["Node"] && node["Address"] == host)
         };
-        // Servers on new machines wait because a former Consul client has joined them.
+        // The snapshot cannot list servers on new machines, but it lists the former Consul clients that have joined.
         let is_member = |node: &Value| self.destination.member_ids.contains(&json_field_text(node, "ID"));
         if json_array_items(&raft["Servers"]).iter().any(is_saved) || registrations.iter().any(is_member) {
             return Ok(());

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::{ForwardError, RetryPolicy, Servers};
+use super::{ForwardError, ImportGate, RetryPolicy, Servers};
 use crate::acl::{PERMISSION_DENIED_MESSAGE, TokenPurpose, UnknownToken};
 use crate::catalog::{Catalog, WriteReply, decode_with_index, encode_with_index, to_sync_result};
 use crate::rpc::{CatalogRequestHead, Pool, RequestHead, TrafficLane};
@@ -58,7 +58,7 @@ impl ClientAgentCatalog {
         };
         servers.check_rpc_rate_limit()?;
         let leader = matches!(head, CatalogRequestHead::Write).then(|| servers.shortcut_to_leader(patience)).flatten();
-        servers.call_leader_first(leader, patience, send).await
+        servers.call_leader_first(leader, patience, ImportGate::Wait, send).await
     }
 }
 
@@ -84,7 +84,9 @@ impl Catalog for ClientAgentCatalog {
             let reply =
                 self.send_catalog_request(token, CatalogRequestHead::Write, payload, Some(CATALOG_CALL_TIMEOUT));
             reply.await.map_err(|error| match error {
-                ForwardError::NoServers | ForwardError::Unreachable(_) => WriteError::NoLeader,
+                ForwardError::NoServers | ForwardError::Unreachable(_) | ForwardError::AwaitsImport => {
+                    WriteError::NoLeader
+                }
                 ForwardError::Unknown(_) => WriteError::Unknown,
             })
         };

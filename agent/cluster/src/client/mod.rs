@@ -30,6 +30,7 @@ use agent_core::backoff::Backoff;
 use agent_core::client::retry::is_retryable_request;
 use agent_core::client::server_list::{Input, Output, ServerList};
 use agent_core::leader::reconcile::GossipPresence;
+use agent_core::migration::CLIENT_WAITS_MESSAGE;
 use agent_gossip::Status;
 use agent_runtime::env::Env;
 use agent_runtime::silence;
@@ -44,11 +45,13 @@ use crate::gossip::{GossipHandle, roster};
 use crate::load_shedding::rate::{RateLimitKind, RateLimiter};
 use crate::rpc::{CallError, Pool};
 use event_counter::EventCounter;
+use migration::ImportWait;
 
 pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, set_staleness_headers};
 pub use catalog::{ClientAgentCatalog, RemoteCatalog};
 pub use dns::DNS_CACHE_FALLBACK_DELAY;
 pub use leader::SLOW_SERVER_TIME;
+pub use migration::ImportGate;
 
 /// The backoff after all servers have failed. Its maximum is short, so that a recovered server is found even before
 /// gossip reports it.
@@ -77,7 +80,7 @@ pub struct Servers {
     access: Arc<AccessControl>,
     rates: OnceLock<Arc<RateLimiter>>,
     /// Whether this agent has replaced a Consul client, and the servers may still lack Consul's data.
-    expects_import: watch::Sender<bool>,
+    import_wait: watch::Sender<ImportWait>,
 }
 
 /// One counter for each kind of event that affects the server list.
@@ -108,7 +111,7 @@ pub struct RetryPolicy {
 
 /// Why a forwarded request got no response.
 ///
-/// The error messages match Consul's, because clients match on their text.
+/// The messages of errors that Consul also has match Consul's, because clients match on their text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
     /// No server is known.
@@ -120,6 +123,9 @@ pub enum ForwardError {
     /// A server may have processed the request.
     #[error("rpc error making call: {0}")]
     Unknown(String),
+    /// This agent replaces a Consul client, and does not use servers that lack Consul's data.
+    #[error("{CLIENT_WAITS_MESSAGE}")]
+    AwaitsImport,
 }
 
 impl ForwardError {
@@ -168,7 +174,7 @@ impl Servers {
             dns_cache,
             access,
             rates: OnceLock::new(),
-            expects_import: watch::Sender::new(false),
+            import_wait: watch::Sender::new(ImportWait::Over),
         })
     }
 
@@ -249,7 +255,7 @@ impl Servers {
     where
         F: Future<Output = Result<T, CallError>>,
     {
-        self.call_leader_first(None, patience, call).await
+        self.call_leader_first(None, patience, ImportGate::Wait, call).await
     }
 
     /// Tries `leader` once, if there is one, and then continues as [`Servers::call_with_retries`]. A repeatable request
@@ -258,6 +264,7 @@ impl Servers {
         &self,
         mut leader: Option<SocketAddr>,
         patience: RetryPolicy,
+        gate: ImportGate,
         call: impl Fn(SocketAddr) -> F,
     ) -> Result<T, ForwardError>
     where
@@ -267,11 +274,13 @@ impl Servers {
         let mut backoff = ALL_SERVERS_FAILED_BACKOFF;
         loop {
             let seen = self.happened.changed.get();
-            let failure = match self.try_each_server(leader.take(), patience, &call).await {
+            let failure = match self.try_each_server(leader.take(), patience, gate, &call).await {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
-            if Instant::now() >= patience.until || matches!(failure, ForwardError::Unknown(_)) {
+            if Instant::now() >= patience.until
+                || matches!(failure, ForwardError::Unknown(_) | ForwardError::AwaitsImport)
+            {
                 self.metrics.increment(Counter::RpcFailed);
                 self.happened.unanswered.increment();
                 return Err(failure);
@@ -289,6 +298,7 @@ impl Servers {
         &self,
         leader: Option<SocketAddr>,
         patience: RetryPolicy,
+        gate: ImportGate,
         call: impl Fn(SocketAddr) -> F,
     ) -> Result<T, ForwardError>
     where
@@ -301,7 +311,12 @@ impl Servers {
         let late = std::iter::once_with(|| order.iter().find(|address| self.pool.has_recent_handshake(**address)));
         let usual = order.iter().chain(late.flatten()).map(|address| (*address, patience.per_server_timeout));
         for (address, limit) in shortcut.into_iter().chain(usual) {
-            match self.call_server(address, limit, call(address)).await {
+            let result = match self.must_wait_for_import(address, gate).await {
+                Ok(true) => return Err(ForwardError::AwaitsImport),
+                Ok(false) => self.await_response(address, limit, call(address)).await,
+                Err(error) => Err(error),
+            };
+            match result {
                 Ok(answer) => {
                     if leader == Some(address) {
                         self.update_server_list(Input::Responded(address));
@@ -321,17 +336,26 @@ impl Servers {
         Err(failure)
     }
 
-    /// Waits for one server's response, until the call has been silent for `limit`, or the server is no longer alive.
+    /// Runs `call` as [`Servers::await_response`] does, unless this agent must wait for an import.
     async fn call_server<T>(
         &self,
         address: SocketAddr,
         limit: Option<Duration>,
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, CallError> {
-        if *self.expects_import.borrow() {
-            let announced = Box::pin(silence::timeout(silence::UNMEASURED_PAUSE, self.announce_import(address))).await;
-            announced.map_err(|_| CallError::NotSent("timed out waiting for the server".to_owned()))??;
+        if self.must_wait_for_import(address, ImportGate::Wait).await? {
+            return Err(CallError::NotSent(CLIENT_WAITS_MESSAGE.to_owned()));
         }
+        self.await_response(address, limit, call).await
+    }
+
+    /// Waits for one server's response, until the call has been silent for `limit`, or the server is no longer alive.
+    async fn await_response<T>(
+        &self,
+        address: SocketAddr,
+        limit: Option<Duration>,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
         let call = silence::timeout(limit.unwrap_or(Duration::MAX), call);
         tokio::select! {
             biased;

@@ -175,7 +175,7 @@ async fn only_a_repeatable_request_moves_on_from_a_silent_leader() {
             Ok(to)
         };
 
-        let answered = servers.call_leader_first(Some(leader), retry_policy(repeatable), ask).await;
+        let answered = servers.call_leader_first(Some(leader), retry_policy(repeatable), ImportGate::Wait, ask).await;
 
         assert_eq!((answered, started.elapsed().as_secs()), (Ok(if repeatable { usual } else { leader }), seconds));
     }

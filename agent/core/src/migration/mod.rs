@@ -2,6 +2,9 @@
 //!
 //! Until Consul's data has been imported, the state of the new servers is empty or partial. An answer from it would
 //! look as if services and keys had been deleted, so the servers return errors instead.
+//!
+//! The servers wait like this only if they run on Consul's data directories, or if the operator has announced the
+//! import. Otherwise they may be a working cluster, so a former Consul client that joins them waits on its own.
 
 pub mod liveness;
 pub mod progress;
@@ -19,12 +22,16 @@ const SETTING_ID: &str = "consul-import";
 /// The query parameter of the requests that carry out an import. They are served while the import is pending.
 pub const IMPORT_PARAMETER: &str = "consul-import";
 
-/// The route with which a former Consul client makes unused servers wait for the import.
+/// The route with which a former Consul client asks whether it must wait for the import.
 pub const EXPECT_IMPORT_PATH: &str = "/v1/operator/import/expect";
 
 /// The error of all other requests.
 pub const IMPORT_PENDING_MESSAGE: &str =
     "the servers are waiting for the data of the Consul cluster that they replace: run `lictor import-consul SNAPSHOT`";
+
+/// The error of a former Consul client that waits while its servers answer.
+pub const CLIENT_WAITS_MESSAGE: &str = "this agent replaces a Consul client, and its servers lack Consul's data: run \
+    `lictor import-consul SNAPSHOT`, or `lictor import-consul -finish` to go on without that data";
 
 /// The notes of an imported `serfHealth` check. They keep the node in the catalog, although gossip does not know it.
 /// Stored checks are recognized by this text, so it must not change.
@@ -55,11 +62,33 @@ pub fn import_status(state: &State) -> Option<ImportStatus> {
     serde_json::from_str(&state.document(Collection::Setting, SETTING_ID).value?.text).ok()
 }
 
-/// Returns the command with which the replacement of a Consul agent makes all servers wait for the import. If that
-/// agent has joined a cluster that is already in use, the command records that there is nothing to wait for.
-pub fn command_to_await_import(state: &State, is_client: bool) -> Option<Command> {
-    let pending = is_unused(state, is_client) || progress::is_first_import_interrupted(state);
+/// Returns the command with which the replacement of a Consul server makes all servers wait for the import. If that
+/// server has joined a cluster that is already in use, the command records that there is nothing to wait for.
+pub fn command_to_await_import(state: &State) -> Option<Command> {
+    let pending = is_unused(state, false) || progress::is_first_import_interrupted(state);
     import_status(state).is_none().then(|| write_status(pending, Some(0)))
+}
+
+/// Whether a former Consul client must wait on its own: the servers answer, but seem to lack Consul's data.
+pub fn must_client_wait(state: &State) -> bool {
+    import_status(state).is_none() && (is_unused(state, true) || progress::is_first_import_interrupted(state))
+}
+
+/// The servers cannot wait for an import, because that would interrupt their users.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the servers are in use, or have finished an import: they can import a snapshot without waiting for it")]
+pub struct ServersInUse;
+
+/// Returns the command with which the operator makes new servers wait for the import, unless they wait already.
+///
+/// # Errors
+/// The servers are in use.
+pub fn command_to_announce_import(state: &State) -> Result<Option<Command>, ServersInUse> {
+    match import_status(state) {
+        Some(status) if status.pending => Ok(None),
+        None if must_client_wait(state) => Ok(Some(write_status(true, Some(0)))),
+        Some(_) | None => Err(ServersInUse),
+    }
 }
 
 /// Servers on new machines may have registered services of their own, such as a metrics exporter.

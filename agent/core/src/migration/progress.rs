@@ -237,7 +237,7 @@ pub fn record_step(state: &State, step: ImportStep) -> Result<(Command, ImportPl
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::migration::command_to_await_import;
+    use crate::migration::{ServersInUse, command_to_announce_import, command_to_finish_import, must_client_wait};
     use crate::state::command::{KvOp, KvWrite};
     use crate::state::{Proposal, apply};
 
@@ -260,10 +260,25 @@ mod tests {
             Command::Kv(KvOp::Set(KvWrite { key: "imported".into(), value: Default::default(), flags: 0 })),
         );
 
-        let command = command_to_await_import(&state, true).unwrap();
+        assert!(must_client_wait(&state));
+        let command = command_to_announce_import(&state).unwrap().unwrap();
         write(&mut state, command);
 
         assert!(import_status(&state).unwrap().pending);
         assert!(start(&mut state).keep_after.is_some());
+    }
+
+    #[test]
+    fn nothing_waits_once_the_servers_have_keys_or_the_import_is_finished() {
+        let key = Command::Kv(KvOp::Set(KvWrite { key: "own".into(), value: Default::default(), flags: 0 }));
+        for command in [key, command_to_finish_import(&State::default()).unwrap()] {
+            let mut state = State::default();
+            assert!(must_client_wait(&state));
+
+            write(&mut state, command);
+
+            assert!(!must_client_wait(&state));
+            assert_eq!(command_to_announce_import(&state).err(), Some(ServersInUse));
+        }
     }
 }

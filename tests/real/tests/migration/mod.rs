@@ -138,7 +138,7 @@ fn a_restored_backup_ends_the_wait_for_an_import() {
 }
 
 #[test]
-fn a_migrated_client_makes_a_server_on_a_new_machine_wait() {
+fn a_migrated_client_waits_for_the_import_while_a_server_on_a_new_machine_answers() {
     let mut lab = Lab::new();
     let old = start_single_consul(&mut lab);
     let client = lab.start_binary(Binary::Consul, "c1", &[&format!("-retry-join={}", old.address)]);
@@ -154,9 +154,25 @@ fn a_migrated_client_makes_a_server_on_a_new_machine_wait() {
     lab.start("c1", &[&format!("-retry-join={}", new.address)]);
 
     eventually("answer", || client.call_for_status("GET kv/k?stale") != 500);
-    assert_eq!([&client, &new].map(|api| api.call_for_status("GET kv/k?stale")), [503, 503]);
+    assert_eq!([&client, &new].map(|api| api.call_for_status("GET kv/k?stale")), [503, 404]);
+    assert_eq!(new.list("health/service/exporter").len(), 1);
+    lab.agent("c1").wait_for_line("import-consul -finish");
     lab.run(&client, "import-consul consul.snap");
     assert_eq!(client.call("GET kv/k?raw").text(), "v");
     lab.run(&client, "force-leave s1");
     assert_eq!(new.list("catalog/nodes").len(), 2);
+}
+
+#[test]
+fn new_servers_wait_for_an_announced_import_unless_they_are_in_use() {
+    let mut lab = Lab::new();
+    let new = lab.bootstrap("s1", &[]);
+
+    lab.run(&new, "import-consul -expect");
+
+    assert_eq!(new.call_for_status("GET kv/k"), 503);
+    lab.run(&new, "import-consul -expect");
+    lab.run(&new, "import-consul -finish");
+    assert!(lab.try_run(&new, "import-consul -expect").unwrap_err().contains("in use"));
+    assert_eq!(new.call_for_status("GET kv/k"), 404);
 }
