@@ -116,11 +116,21 @@ fn a_challenge_is_reused_until_its_nonce_is_stale() {
 
 #[test]
 fn the_credentials_in_a_url_reach_a_server_that_sends_no_challenge() {
-    for refusal in ["200 Log in", "302 Go\r\nLocation: /login", "401 No", "403 No"] {
+    for refusal in ["302 Go\r\nLocation: /login", "401 No", "403 No", "404 No"] {
         let (server, _requests) = start_recorder(move |head| {
             if head.contains("Authorization: Basic") { "202 OK" } else { refusal }.to_owned()
         });
         assert_script(&[server], &format!("passing('got', http.get('http://a:b@{server}').status)"), "got 202");
+    }
+}
+
+#[test]
+fn a_request_that_succeeds_without_the_password_in_its_url_is_sent_once() {
+    for response in ["200 OK", "302 Go\r\nLocation: /done"] {
+        let (server, requests) = start_recorder(move |_| response.to_owned());
+        let source = format!("passing('got', http.get('http://a:b@{server}', {{follow_redirects: false}}).status)");
+        assert_script(&[server], &source, &format!("got {}", &response[..3]));
+        assert_eq!(requests.try_iter().count(), 1, "{response}");
     }
 }
 

@@ -22,8 +22,8 @@ const UNSUPPORTED_DIGEST: &str = "the server's Digest challenge is malformed or 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AuthScheme {
-    /// Waits for the server's challenge, and prefers Digest to Basic. Without a challenge, the credentials in a URL
-    /// are sent as Basic.
+    /// Waits for the server's challenge, and prefers Digest to Basic. If the server refuses a request without a challenge,
+    /// the credentials in a URL are sent as Basic.
     #[default]
     Auto,
     /// Sends the password with the first request, for servers that send no challenge.

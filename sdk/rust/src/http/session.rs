@@ -5,11 +5,15 @@ use std::cell::RefCell;
 
 use super::auth::{AuthScheme, Challenge, ChallengeCache, Credentials};
 use super::cookies::CookieJar;
+use super::redirect::without_query;
 use super::{Request, Response, transport};
 use crate::Result;
 
 const UNAUTHORIZED: u16 = 401;
 const FORBIDDEN: u16 = 403;
+
+/// A redirect to a URL with one of these words asks for credentials.
+const LOGIN_PAGE_WORDS: [&str; 4] = ["login", "logon", "signin", "auth"];
 
 thread_local! {
     static SESSION: RefCell<Session> = RefCell::default();
@@ -30,14 +34,23 @@ pub(super) fn send(request: &Request) -> Result<Response> {
 }
 
 /// Whether to repeat an anonymous request with Basic authentication. curl sends a URL's credentials unasked, and some
-/// servers rely on that. A request that the server may have acted on is not repeated.
+/// servers rely on that. A request that has succeeded, or a write that the server may have acted on, is not repeated.
 fn needs_unasked_credentials(request: &Request, response: &Response) -> bool {
+    let is_read = matches!(request.method.as_str(), "GET" | "HEAD") && request.needs_body;
     let is_repeatable = match response.status {
         UNAUTHORIZED => response.header_values("www-authenticate").next().is_none(),
         FORBIDDEN => true,
-        _ => matches!(request.method.as_str(), "GET" | "HEAD") && request.needs_body,
+        // Devices also act on a GET, and may then redirect to the result.
+        ..=399 => is_read && leads_to_login(response),
+        _ => is_read,
     };
     is_repeatable && request.has_credentials_from_url && request.auth_scheme == AuthScheme::Auto
+}
+
+fn leads_to_login(response: &Response) -> bool {
+    let location = String::from_utf8_lossy(response.redirect_location().unwrap_or_default()).to_ascii_lowercase();
+    let page = without_query(&location).replace(['-', '_'], "");
+    LOGIN_PAGE_WORDS.iter().any(|word| page.contains(word))
 }
 
 impl Session {
