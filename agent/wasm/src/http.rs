@@ -61,6 +61,22 @@ pub(crate) struct HttpClient {
 type ConnectionFuture = Box<dyn Future<Output = Result<(), Error>> + Send>;
 type SendResult = Result<(Response<WasiBody>, ConnectionFuture), Error>;
 
+/// Stands for a URL whose host and path may be parts of a password.
+pub(crate) const DOUBTFUL_URL: &str = "a URL with @ after its host";
+
+/// Whether `target`, the text after a URL's `host`, may contain the end of a password with an unescaped `/` or `?`.
+pub(crate) fn may_end_password(host: &str, target: &str) -> bool {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    // A query may have an e-mail address, and an IP address is no user name.
+    let query = if is_literal_host(host) { query.split('=').next().unwrap_or_default() } else { query };
+    path.contains('@') || query.contains('@')
+}
+
+/// Whether `host` is an IP address or `localhost`.
+pub(crate) fn is_literal_host(host: &str) -> bool {
+    host.starts_with('[') || host == "localhost" || host.parse::<IpAddr>().is_ok()
+}
+
 /// Whether a plugin must not set this header.
 pub(crate) fn is_reserved_header(name: &HeaderName) -> bool {
     *name != HOST && DEFAULT_FORBIDDEN_HEADERS.contains(name)
@@ -149,8 +165,9 @@ impl HttpClient {
         let https = uri.scheme() == Some(&Scheme::HTTPS);
         let port = port_of(authority, if https { 443 } else { 80 }).ok_or(Error::HttpRequestUriInvalid)?;
         let host = authority.host();
+        let is_doubtful = may_end_password(host, uri.path_and_query().map_or("", |target| target.as_str()));
         if !https && self.grants.requires_tls() {
-            let shown = sanitize_line(host);
+            let shown = if is_doubtful { DOUBTFUL_URL.to_owned() } else { sanitize_line(host) };
             let clause = format!("was not allowed to connect to {shown} {PLAINTEXT_DENIAL_SUFFIX}: use an https URL");
             self.denials.add(|| clause.clone());
             // Return `InternalError`, because it is the only error code that carries a message. `HttpRequestDenied`
@@ -163,9 +180,8 @@ impl HttpClient {
         }
         if !self.grants.allows_url(scheme, host, port, uri.path()) {
             let url = sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
-            let before_values = uri.query().and_then(|query| query.split('=').next()).unwrap_or_default();
-            let (shown, hint) = if uri.path().contains('@') || before_values.contains('@') {
-                ("a URL with @ after its host", " (in a password, write / as %2F and ? as %3F)")
+            let (shown, hint) = if is_doubtful {
+                (DOUBTFUL_URL, " (in a password, write / as %2F and ? as %3F)")
             } else if uri.path().to_ascii_uppercase().contains("%2F") {
                 (&*url, " (a grant's path must include each %2F)")
             } else {

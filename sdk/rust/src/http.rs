@@ -96,6 +96,7 @@ pub struct Request {
     keeps_compressed: bool,
     credentials: Option<Credentials>,
     has_credentials_from_url: bool,
+    has_password_with_hash: bool,
     auth_scheme: AuthScheme,
 }
 
@@ -111,6 +112,7 @@ impl Request {
     /// Creates a request for an `http` or `https` URL. The URL can contain percent-encoded credentials.
     pub fn new(method: &str, url: &str) -> Request {
         let (method, shown_url) = (method.to_ascii_uppercase(), userinfo::url_for_errors(url));
+        let has_password_with_hash = userinfo::has_password_with_hash(url);
         let (url, credentials) = userinfo::extract(url);
         Request {
             method,
@@ -123,6 +125,7 @@ impl Request {
             needs_body: true,
             keeps_compressed: false,
             has_credentials_from_url: credentials.is_some(),
+            has_password_with_hash,
             credentials,
             auth_scheme: AuthScheme::Auto,
         }

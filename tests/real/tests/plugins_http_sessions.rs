@@ -145,7 +145,7 @@ fn a_host_header_selects_a_virtual_host_and_a_sloppy_charset_is_understood() {
 
 #[test]
 fn a_password_with_a_slash_is_not_shown() {
-    for password in ["123/hunter2", "p@hunter2/x", "hunter2/x"] {
+    for password in ["123/hunter2", "p@hunter2/x", "hunter2/x", "1/hunter2?a=b", "1/hunter2#x", "p@hunter2/x#y"] {
         let source = format!("http.get('http://monitor:{password}@127.0.0.1/')");
         assert_run("script", &[], &json!({"source": source}), "critical", "could not request");
     }

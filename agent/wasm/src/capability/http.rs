@@ -13,6 +13,7 @@ use hyper::{Method, Request, Uri};
 use wasmtime_wasi_http::{Error, WasiBody, WasiHttpView};
 
 use crate::bindings::http::{Host, Response};
+use crate::http::{DOUBTFUL_URL, is_literal_host, may_end_password};
 use crate::run_log::sanitize_line;
 use crate::state::RunState;
 
@@ -35,9 +36,28 @@ impl Host for RunState {
             }
             Err(reason) => Err(reason),
         };
-        let shown = if url.contains('@') { url_without_credentials(&url) } else { url };
-        Ok(response.map_err(|reason| format!("could not request {}: {reason}", sanitize_line(&shown))))
+        Ok(response.map_err(|reason| format!("could not request {}: {reason}", sanitize_line(&url_for_errors(&url)))))
     }
+}
+
+fn url_for_errors(url: &str) -> String {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let (authority, target) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    if authority.contains(':') && may_end_password(authority.split(':').next().unwrap_or_default(), target) {
+        DOUBTFUL_URL.to_owned()
+    } else if url.contains('@') {
+        url_without_credentials(url)
+    } else {
+        url.to_owned()
+    }
+}
+
+/// Whether the fragment of `url` starts within a password. `uri` lacks the fragment, so a denial would show the start of
+/// the password as a port and a path.
+fn has_password_with_hash(url: &str, uri: &Uri) -> bool {
+    url.split_once('#').is_some_and(|(_, fragment)| fragment.contains('@'))
+        && uri.authority().is_some_and(|authority| authority.as_str().contains(':'))
+        && uri.host().is_some_and(|host| !host.contains('.') && !is_literal_host(host))
 }
 
 fn build_request(
@@ -51,6 +71,9 @@ fn build_request(
     let uri = uri.and_then(|uri| uri.to_string().parse::<Uri>().ok());
     let host = uri.as_ref().and_then(|uri| HeaderValue::from_str(uri.authority()?.as_str()).ok());
     let (uri, host) = uri.zip(host).ok_or("the URL is malformed, or does not start with http:// or https://")?;
+    if has_password_with_hash(url, &uri) {
+        return Err("the URL has a user or password: send them in an Authorization header instead".to_owned());
+    }
     let method = Method::from_bytes(method.as_bytes()).map_err(|_| "the method is malformed")?;
     if headers.len() > HEADERS_MAX {
         return Err(format!("a request can have at most {HEADERS_MAX} headers"));
@@ -130,6 +153,15 @@ mod tests {
     fn a_url_with_a_query_but_no_path_gets_the_root_path() {
         let request = build_request("GET", "http://ups?a", Vec::new(), Vec::new()).unwrap();
         assert_eq!(request.uri().path_and_query().unwrap().as_str(), "/?a");
+    }
+
+    #[test]
+    fn an_error_has_no_part_of_a_password_with_a_slash() {
+        for password in ["1/secret", "1/secret?a=b", "1/secret#x", "p@secret/x?a=b"] {
+            assert_eq!(url_for_errors(&format!("http://user:{password}@ups/")), DOUBTFUL_URL);
+        }
+        assert_eq!(url_for_errors("http://10.0.0.1:81/send?to=a@b"), "http://10.0.0.1:81/send");
+        assert!(build_request("GET", "http://user:1/secret#x@ups/", Vec::new(), Vec::new()).is_err());
     }
 
     #[test]

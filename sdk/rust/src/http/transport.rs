@@ -15,6 +15,8 @@ use crate::{Result, anyhow, bail, ensure};
 /// The maximum number of request body bytes per stream write.
 const WRITE_BYTES_MAX: usize = 4096;
 
+const MALFORMED_PASSWORD: &str = "the URL is malformed: percent-encode the special characters of its password";
+
 pub(super) fn exchange(request: &Request, headers: &[(String, Vec<u8>)]) -> Result<Response> {
     let outgoing = prepare(request, headers)?;
     let body = outgoing.body().map_err(|()| anyhow!("could not open the request body"))?;
@@ -38,6 +40,7 @@ pub(super) fn exchange(request: &Request, headers: &[(String, Vec<u8>)]) -> Resu
 }
 
 fn prepare(request: &Request, headers: &[(String, Vec<u8>)]) -> Result<OutgoingRequest> {
+    ensure!(!request.has_password_with_hash, MALFORMED_PASSWORD);
     let (scheme, authority, path) = split(&request.url)?;
     let fields = Fields::from_list(headers).map_err(|error| {
         let is_host = headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host"));
@@ -63,7 +66,7 @@ pub(super) fn split(url: &str) -> Result<(Scheme, &str, String)> {
     let (authority, path) = rest.split_at(end);
     ensure!(
         !(url.contains('@') && userinfo::has_invalid_port(authority)),
-        "the URL is malformed: percent-encode the special characters of its password"
+        MALFORMED_PASSWORD
     );
     let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
     Ok((scheme, authority, path))

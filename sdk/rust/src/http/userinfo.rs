@@ -1,5 +1,7 @@
 //! The credentials in a URL: separates them from the URL, and keeps them out of messages.
 
+use std::net::Ipv4Addr;
+
 use percent_encoding::percent_decode_str;
 
 use super::auth::Credentials;
@@ -23,9 +25,12 @@ pub fn display_url(url: &str) -> String {
 pub(super) fn url_for_errors(url: &str) -> String {
     let (scheme, userinfo, address, rest) = split(url);
     let before_values = rest.split('=').next().unwrap_or_default();
-    match (without_query(rest).contains('@') || before_values.contains('@'))
-        && (userinfo.contains(':') || address.contains(':'))
-    {
+    // A query may have an e-mail address, and an IP address is no user name.
+    let has_late_at = match is_literal_host(address) {
+        true => without_query(rest).contains('@') || before_values.contains('@'),
+        false => rest.contains('@'),
+    };
+    match has_late_at && (userinfo.contains(':') || address.contains(':')) {
         true => format!("{scheme}..."),
         false => display_url(url),
     }
@@ -38,6 +43,21 @@ pub(super) fn extract(url: &str) -> (String, Option<Credentials>) {
     let decode = |text: &str| percent_decode_str(text).decode_utf8().unwrap_or(text.into()).into_owned();
     let credentials = Credentials { username: decode(username), password: decode(password) };
     (format!("{scheme}{address}{rest}"), (!userinfo.is_empty()).then_some(credentials))
+}
+
+/// Whether a URL's fragment starts within its password. The agent never sees a fragment, so its denial would show the
+/// start of the password as a host and a path.
+pub(super) fn has_password_with_hash(url: &str) -> bool {
+    let (_, userinfo, address, rest) = split(url);
+    rest.split_once('#').is_some_and(|(_, fragment)| fragment.contains('@'))
+        && (userinfo.contains(':') || address.contains(':'))
+        && !address.contains('.')
+        && !is_literal_host(address)
+}
+
+fn is_literal_host(address: &str) -> bool {
+    let host = address.split(':').next().unwrap_or_default();
+    host.starts_with('[') || host == "localhost" || host.parse::<Ipv4Addr>().is_ok()
 }
 
 pub(super) fn has_invalid_port(address: &str) -> bool {
@@ -66,10 +86,11 @@ mod tests {
 
     #[test]
     fn an_error_has_no_part_of_a_password_with_a_slash() {
-        for url in ["http://a:123/abc@h/", "http://a:p@ss/word@h/", "http://a:12/3?abc@h/"] {
+        for url in ["http://a:123/abc@h/", "http://a:p@ss/word@h/", "http://a:12/3?abc@h/", "http://a:1/b?c=d@h/"] {
             assert_eq!(url_for_errors(url), "http://...");
         }
-        assert_eq!(url_for_errors("http://h:81/send?to=a@b"), "http://h:81/send");
+        assert_eq!(url_for_errors("http://10.0.0.1:81/send?to=a@b"), "http://10.0.0.1:81/send");
+        assert_eq!(url_for_errors("http://h/send?to=a@b"), "http://h/send");
     }
 
     #[test]
