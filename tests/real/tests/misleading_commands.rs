@@ -43,6 +43,8 @@ fn deregistering_fails_for_a_name_or_at_the_wrong_agent_and_can_be_repeated() {
     assert_fails(&client, "operator raft transfer-leader s1", "-id=SERVER_ID");
     client.run_cli_ok(&["maint", "-disable", "c1"]);
     client.run_cli_ok(&["kv", "put", "options", "-token-file=/x -v"]);
+    assert!(run(&client, "kv put options --release").2.contains("stored as the value"));
+    assert_eq!(run(&client, "kv get options").1, "--release\n");
     for id in ["web", "web-1"] {
         assert_fails(&server, &format!("services deregister -id={id}"), r#"as "web-1" on node c1"#);
     }

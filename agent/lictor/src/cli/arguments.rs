@@ -56,11 +56,23 @@ pub(super) fn parse(command: &Command, args: &[String]) -> Result<ParsedFlags, F
         FlagError::Help => Failure::new(usage()),
         error => invalid(format!("{error}\n{}{}", usage(), typos::flag_hint(&error, &table))),
     })?;
-    if !command.takes_flags_anywhere() {
+    if !command.takes_flags_anywhere() && kv_value(command, &parsed).is_none() {
         let (flags, words) = args.split_at(args.len() - parsed.positional.len());
         reject_misplaced_words(command, &table, flags.last().map_or("", String::as_str), words).map_err(invalid)?;
     }
     Ok(parsed)
+}
+
+/// Returns the value of `kv put KEY VALUE`. Any word can be a value, except a lock operation that `-session` lacks.
+fn kv_value<'a>(command: &Command, parsed: &'a ParsedFlags) -> Option<&'a str> {
+    let [_, value] = &parsed.positional[..] else { return None };
+    let completes_session = || {
+        matches!(flag_name(value), Some("acquire" | "release"))
+            && parsed.is_set("session")
+            && !parsed.bool("acquire")
+            && !parsed.bool("release")
+    };
+    (command.name == "kv put" && !completes_session()).then_some(value.as_str())
 }
 
 /// Checks the `words` that follow `previous`, the last word of the flags. The errors quote no value, which may be secret.
@@ -84,14 +96,7 @@ fn reject_misplaced_words(
         Some(position) => position + 1,
         None => words.len(),
     };
-    let is_quoted_data = |position, word: &str| command.name == "kv put" && position == 1 && word.contains(' ');
-    let mut names = words
-        .iter()
-        .take(own_count)
-        .enumerate()
-        .filter(|(at, word)| !is_quoted_data(*at, word))
-        .map(|(_, word)| word)
-        .filter_map(|word| flag_name(word));
+    let mut names = words.iter().take(own_count).filter_map(|word| flag_name(word));
     let Some(name) = names.find(|name| !takes_arguments && previous != "--" || spec(name).is_some()) else {
         return Ok(());
     };
@@ -123,6 +128,12 @@ pub(super) fn warnings(command: &Command, args: &[String], parsed: &ParsedFlags)
     if !command.takes_arguments() && (1..args.len()).contains(&parsed.positional.len()) {
         warnings.push("the words after the flags are ignored. Quote a value that has spaces.".to_owned());
     }
+    if let Some(name) = kv_value(command, parsed).filter(|value| !value.contains(' ')).and_then(flag_name)
+        && help::flags(command).iter().any(|flag| flag.name == name)
+        && args.iter().rev().nth(parsed.positional.len()).is_none_or(|previous| previous != "--")
+    {
+        warnings.push(format!("-{name} follows the key, so it is stored as the value. Put a flag before the key."));
+    }
     let stray = parsed.positional.iter().filter(|word| command.flags.iter().any(|flag| flag.name == *word));
     warnings
         .extend(stray.filter(|_| !command.takes_arguments()).map(|word| format!("{word} is ignored. Write -{word}.")));
@@ -147,7 +158,8 @@ mod tests {
         for command in commands::all().into_iter().filter(|command| command.run.is_some()) {
             for flag in help::flags(command) {
                 let word = format!("-{}={}", flag.name, if flag.takes == FlagArgument::Pair { "a=b" } else { "1" });
-                let line = format!("{} stray {word}", command.name);
+                let stray = if command.name == "kv put" { "key stray" } else { "stray" };
+                let line = format!("{} {stray} {word}", command.name);
                 match parse_line(&line) {
                     Ok((parsed, _)) if command.name == "watch" => assert_eq!(parsed.positional, ["stray", &word]),
                     Ok((parsed, _)) => assert!(parsed.is_set(flag.name), "{line}"),
@@ -178,6 +190,7 @@ mod tests {
     fn a_misspelled_late_flag_and_a_separate_false_are_rejected() {
         for (line, expected) in [
             ("acl token create -description a hunter2 --expires-tl=hunter2", "Flag -expires-tl follows"),
+            ("kv put -session=1 lock -release", "Flag -release follows"),
             ("acl token create -- -local", "Flag -local follows"),
             ("operator autopilot set-config -cleanup-dead-servers false", "write -cleanup-dead-servers=false"),
         ] {
@@ -191,6 +204,10 @@ mod tests {
         for (line, expected) in [
             ("kv put -modify-index=3 a b", "-modify-index is ignored without -cas."),
             ("kv put -cas -modify-index=3 a b", ""),
+            (
+                "kv put a --release",
+                "-release follows the key, so it is stored as the value. Put a flag before the key.",
+            ),
             ("members wan", "wan is ignored. Write -wan."),
             ("intention create -deny -file a.json", "-deny is ignored with -file."),
             ("services register -port=80 web.hcl", "-port is ignored with a file."),
