@@ -7,7 +7,7 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::json;
 
 use super::client::Call;
-use super::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -58,16 +58,29 @@ fn maint(run: &mut Invocation) -> Result<(), Failure> {
     set_maintenance_mode(run, enable, &service, reason)
 }
 
-/// Whether a stray word suggests that the user does not mean this whole node. Words after a reason may belong to it.
+/// Whether a stray word names a service or another node, so that the user does not mean this whole node. Words after a
+/// reason may belong to it.
 fn names_other_target(run: &mut Invocation, has_reason: bool) -> Result<bool, Failure> {
-    let words: Vec<_> = run.args().iter().filter(|word| parse_bool(word).is_none()).cloned().collect();
-    let [word] = &words[..] else { return Ok(!words.is_empty() && !has_reason) };
+    let words: Vec<_> =
+        run.args().iter().filter(|word| !word.is_empty() && parse_bool(word).is_none()).cloned().collect();
+    let Some(word) = words.first().filter(|_| words.len() == 1 || !has_reason) else { return Ok(false) };
     let client = run.client()?;
-    let read = |path| client.fetch_json(Call::get(path)).unwrap_or_default();
-    Ok(match has_reason {
-        true => read("/v1/agent/services")[word].is_object(),
-        false => read("/v1/agent/self")["Config"]["NodeName"] != *word,
-    })
+    let read = |call| client.fetch_json(call).unwrap_or_default();
+    let local = read(Call::get("/v1/agent/services"));
+    let is_member =
+        || json_array_items(&read(Call::get("/v1/agent/members"))).iter().any(|member| member["Name"] == *word);
+    let is_service_name = || {
+        local.as_object().is_some_and(|services| services.values().any(|service| service["Service"] == *word))
+            || !word.contains(' ') && read(Call::get("/v1/catalog/services").with("stale", ""))[word].is_array()
+    };
+    let is_other = match has_reason {
+        true => local[word].is_object(),
+        false if read(Call::get("/v1/agent/self"))["Config"]["NodeName"] == *word => false,
+        false => local[word].is_object() || is_member() || is_service_name(),
+    };
+    // These reads are no part of the command's result.
+    client.observations().take_filtered();
+    Ok(is_other)
 }
 
 fn set_maintenance_mode(run: &mut Invocation, enable: bool, service: &str, reason: String) -> Result<(), Failure> {

@@ -38,7 +38,9 @@ fn deregistering_fails_for_a_name_or_at_the_wrong_agent_and_can_be_repeated() {
 
     assert_fails(&client, "services deregister -id=web", r#"Use -id="web-1""#);
     assert_fails(&client, "services deregister -datacenter=dc2 -id=web-1", "the agent is in datacenter dc1");
-    assert_fails(&client, "maint -enable web-1", "-service=ID");
+    for (agent, word) in [(&client, "web-1"), (&client, "web"), (&client, "s1"), (&server, "web")] {
+        assert_fails(agent, &format!("maint -enable {word}"), "-service=ID");
+    }
     assert_fails(&client, "maint -enable -reason=disk web-1", "-service=ID");
     assert_fails(&client, "operator raft transfer-leader s1", "-id=SERVER_ID");
     client.run_cli_ok(&["maint", "-disable", "c1"]);
@@ -54,6 +56,21 @@ fn deregistering_fails_for_a_name_or_at_the_wrong_agent_and_can_be_repeated() {
     for id in ["web-1", "web-1", "never\"seen"] {
         let expected = (0, format!("Deregistered service: {id}\n"), String::new());
         assert_eq!(run(&server, &format!("services deregister -datacenter=dc1 -id={id}")), expected);
+    }
+}
+
+#[test]
+fn maintenance_ignores_a_word_that_names_no_service_or_node() {
+    let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
+    agent.wait_for_leadership();
+    for word in ["", "all"] {
+        agent.run_cli_ok(&["maint", "-enable", "kernel upgrade"]);
+        assert!(run(&agent, "maint").1.starts_with("Node:"));
+
+        let (code, _, warning) = run(&agent, &format!("maint -disable {word}"));
+
+        assert!(code == 0 && warning.contains("ignored"), "{word}: {code} {warning}");
+        assert_eq!(run(&agent, "maint").1, "");
     }
 }
 
