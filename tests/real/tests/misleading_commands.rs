@@ -75,6 +75,26 @@ fn maintenance_ignores_a_word_that_names_no_service_or_node() {
 }
 
 #[test]
+fn validation_skips_a_backup_file_that_a_wildcard_names() {
+    let folder = tempfile::tempdir().unwrap();
+    let validate = |names: &[&str]| {
+        let text = r#"data_dir = "data" bind_addr = "127.0.0.1" client_addr = "127.0.0.1""#;
+        names.iter().for_each(|name| std::fs::write(folder.path().join(name), text).unwrap());
+        let done =
+            Command::new(Binary::Lictor.path()).arg("validate").args(names).current_dir(&folder).output().unwrap();
+        (done.status.success(), String::from_utf8(done.stderr).unwrap())
+    };
+    for backup in ["a.hcl.dpkg-old", "b.hcl.rpmsave", "a.hcl~", "a.hcl.2026-01-02"] {
+        let (is_valid, warnings) = validate(&["a.hcl", backup]);
+        assert!(is_valid && warnings.contains(&format!("skipping file {backup}")), "{warnings}");
+    }
+    for names in [&["a.hcl", "b.conf"][..], &["a.hcl.dpkg-old"]] {
+        let (is_valid, error) = validate(names);
+        assert!(!is_valid && error.contains("may restrict access"), "{error}");
+    }
+}
+
+#[test]
 fn hidden_results_and_denials_are_explained_on_standard_error() {
     let agent = Agent::start(Binary::Lictor, &["-dev", ACLS]);
     wait_for_output(&agent, "kv put -token=root app/a 1", "Success");

@@ -11,6 +11,12 @@ use super::{ConfigError, Decoder, Format};
 /// The maximum number of files in a config directory.
 const DIRECTORY_FILES_MAX: usize = 10_000;
 
+/// The extensions of files that are not meant to be loaded start with one of these.
+const BACKUP_EXTENSION_PREFIXES: [&str; 15] = [
+    "apk-new", "backup", "bak", "disabled", "dist", "dpkg-", "example", "old", "orig", "pacnew", "pacsave", "rpm",
+    "sample", "save", "ucf-",
+];
+
 /// The variable that holds a container's inline configuration.
 pub const LOCAL_CONFIG_VARIABLE: &str = "CONSUL_LOCAL_CONFIG";
 
@@ -33,7 +39,7 @@ pub(super) fn merge_config_files(
     for path in paths {
         for file in files_at(path, inline_path.as_deref())? {
             let Some(format) = format.or_else(|| format_of(&file)) else {
-                if file == *path {
+                if file == *path && !is_backup_beside_config(&file, paths) {
                     reject_skipped_restrictions(&file)?;
                 }
                 // Do not warn about `.token` files, because `lictor init` stores the operator's tokens beside the
@@ -61,6 +67,17 @@ pub(super) fn readable_texts(path: &Path) -> Vec<String> {
         .filter(|file| file == path || format_of(file).is_some())
         .filter_map(|file| read_config_text(&file).ok())
         .collect()
+}
+
+/// Whether `file` is the copy that a package manager, editor or operator has left beside another of the `paths`. A
+/// shell's wildcard names such files too.
+fn is_backup_beside_config(file: &Path, paths: &[PathBuf]) -> bool {
+    let extension = file.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    let is_backup = BACKUP_EXTENSION_PREFIXES.iter().any(|prefix| extension.starts_with(prefix))
+        || extension.ends_with(['~', '#'])
+        || extension.ends_with("-opkg")
+        || extension.starts_with(|first: char| first.is_ascii_digit());
+    is_backup && paths.iter().any(|other| other.parent() == file.parent() && format_of(other).is_some())
 }
 
 /// Fails if a file that the operator has named, and that is skipped for its extension, may restrict access.
