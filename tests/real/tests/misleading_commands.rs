@@ -29,7 +29,7 @@ fn assert_fails(agent: &Agent, line: &str, error: &str) {
 }
 
 #[test]
-fn deregistering_fails_for_a_name_or_at_the_wrong_agent_and_can_be_repeated() {
+fn deregistering_fails_for_a_name_warns_at_the_wrong_agent_and_can_be_repeated() {
     let folder = tempfile::tempdir().unwrap();
     let server = Agent::start_member(folder.path(), "s1", unique_address(), &[], &["-server", "-bootstrap"]);
     let client = Agent::start_member(folder.path(), "c1", unique_address(), &[server.address], &[]);
@@ -48,10 +48,11 @@ fn deregistering_fails_for_a_name_or_at_the_wrong_agent_and_can_be_repeated() {
     assert!(run(&client, "kv put options --release").2.contains("stored as the value"));
     assert_eq!(run(&client, "kv get options").1, "--release\n");
     for id in ["web", "web-1"] {
-        assert_fails(&server, &format!("services deregister -id={id}"), r#"as "web-1" on node c1"#);
+        let (code, _, warning) = run(&server, &format!("services deregister -id={id}"));
+        assert!(code == 0 && warning.contains(r#"as "web-1" on node c1"#), "{code} {warning}");
     }
 
-    // Another node's instance with the same ID does not make the repetition fail.
+    // Another node's instance with the same ID causes no warning on a repetition.
     server.run_cli_ok(&["services", "register", "-name=web", "-id=web-1"]);
     for id in ["web-1", "web-1", "never\"seen"] {
         let expected = (0, format!("Deregistered service: {id}\n"), String::new());

@@ -31,8 +31,8 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Deregister services from an agent",
         arguments: "[options] [FILE...]",
         about: "Deregisters the service given by -id, or all services defined in the given files.\n\
-            Fails if the agent does not know the ID, but the service has another ID or is on another\n\
-            node. Succeeds if the service is already gone.",
+            Fails if the agent has a service of that name under another ID. Succeeds if the agent does\n\
+            not have the service, and warns if another node has it.",
         examples: &["services deregister -id=web", "services deregister web.hcl"],
         http: RequestScope::Servers,
         namespaced: true,
@@ -145,7 +145,10 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
                 run.eprint_line(&format!("Warning: could not look for service {} on other nodes: {cause}", quote(&id)));
             }
             Removal::Elsewhere(place) => {
-                errors.push(format!("Error deregistering service {}: {place}", quote(&id)));
+                run.eprint_line(&format!("Warning: service {} was not removed: {place}", quote(&id)));
+            }
+            Removal::Missed(remedy) => {
+                errors.push(format!("Error deregistering service {}: {remedy}", quote(&id)));
                 continue;
             }
         }

@@ -1,7 +1,8 @@
 //! Deregisters a service, and explains why nothing was removed.
 //!
 //! The API reports success for an unknown ID. That is right if the service is gone, but not if the user gave its name
-//! instead of its ID, or asked the wrong agent.
+//! instead of its ID. An instance on another node gets only a warning: the user may have asked the wrong agent, or may
+//! be deploying one more replica.
 
 use agent_cli::client::{Call, Client};
 use agent_cli::command::json_field_text;
@@ -15,7 +16,9 @@ const LISTED_INSTANCES_MAX: usize = 5;
 pub(super) enum Removal {
     /// The service has been removed, now or earlier.
     Gone,
-    /// The agent has no such ID. The message says where the service is.
+    /// The agent has no such ID, but may have the service. The message says how to remove it.
+    Missed(String),
+    /// The agent has no such service. The message says which other nodes have it.
     Elsewhere(String),
     /// The agent has no such ID, and the catalog could not be searched for this reason.
     Unverified(String),
@@ -39,7 +42,7 @@ fn locate(client: &Client, wanted: &str, local: &Value) -> Result<Removal, Strin
     let named = fields(local).filter(|(_, service)| service["Service"] == wanted);
     let flags: Vec<_> = named.map(|(id, _)| format!("-id={}", quote(id))).collect();
     if !flags.is_empty() {
-        return Ok(Removal::Elsewhere(format!("that is its name, not its ID. Use {}.", format_list(flags, " or "))));
+        return Ok(Removal::Missed(format!("that is its name, not its ID. Use {}.", format_list(flags, " or "))));
     }
     // The catalog may still list a service that this agent has just removed.
     let own_node = client.block_on(client.api().agent().info()).map(|own| own.node_name).unwrap_or_default();
@@ -61,7 +64,7 @@ fn locate(client: &Client, wanted: &str, local: &Value) -> Result<Removal, Strin
         let is_blind = !client.observations().has_token() && fields(local).next().is_none();
         return Ok(match client.observations().take_filtered() {
             false => Removal::Gone,
-            true if is_blind => Removal::Elsewhere(format!("{hidden}. Set CONSUL_HTTP_TOKEN.")),
+            true if is_blind => Removal::Missed(format!("{hidden}. Set CONSUL_HTTP_TOKEN.")),
             true => Removal::Unverified(format!("nothing was removed: {hidden}")),
         });
     }
