@@ -17,7 +17,7 @@ use std::{fs, io};
 
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
 use agent_core::local::damaged_checks::{damaged_file_of, file_name};
-use agent_core::local::{PersistedRecord, PersistedState, TtlCheckUpdate};
+use agent_core::local::{PersistedRecord, PersistedState, SyncToken, TtlCheckUpdate};
 use agent_core::state::tables::{CheckId, UnixMs};
 use agent_raft::disk::open::has_log;
 use agent_runtime::durable_file::{
@@ -38,6 +38,10 @@ const EARLIEST_PLAUSIBLE_TIME_MS: UnixMs = 1_577_836_800_000;
 /// The prefix of a record's last field. That field holds the CRC-32 of all the bytes before it. lictor 0.6 and earlier
 /// ignore the field.
 const CHECKSUM_FIELD: &str = ",\"crc32\":";
+
+/// The field of a stored definition for the fallback of a [`SyncToken::Default`]. lictor 0.10 ignores the field, and
+/// finds an empty `token`.
+const FALLBACK_TOKEN_FIELD: &str = "fallback_token";
 
 /// The agent's records in its data directory. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -128,9 +132,7 @@ impl RecordStore {
     /// An I/O error, with the file name. The previous record with the same ID remains.
     pub fn store(&self, record: &PersistedRecord, now_ms: UnixMs) -> io::Result<()> {
         match record {
-            PersistedRecord::Service(spec) => {
-                write(&self.services_directory(), &spec.service.id, &**spec, Durability::Synced)
-            }
+            PersistedRecord::Service(spec) => write_definition(&self.services_directory(), &**spec, &spec.token),
             PersistedRecord::Check(spec) => self.store_check(spec),
             PersistedRecord::Ttl { id, state, ttl_ms } => {
                 let stored = StoredTtlCheckState {
@@ -234,6 +236,17 @@ fn is_record_file_name(name: &str) -> bool {
     name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Writes a service or check that has this `token`.
+fn write_definition<T: KeyedRecord + Serialize>(folder: &Path, spec: &T, token: &str) -> io::Result<()> {
+    let SyncToken::Default { fallback: Some(fallback) } = SyncToken::parse(token) else {
+        return write(folder, spec.id(), spec, Durability::Synced);
+    };
+    let mut record = serde_json::to_value(spec)?;
+    record["token"] = "".into();
+    record[FALLBACK_TOKEN_FIELD] = fallback.into();
+    write(folder, spec.id(), &record, Durability::Synced)
+}
+
 fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durability) -> io::Result<()> {
     let path = folder.join(file_name(id));
     let mut bytes =
@@ -296,12 +309,15 @@ fn read_all_with<T: KeyedRecord>(folder: &Path, mut on_damage: impl FnMut(&Path,
 
 /// Reads a record. Rejects a damaged record, and also an intact record that the disk wrote to the wrong file.
 fn read_record<T: KeyedRecord>(path: &Path) -> io::Result<StoredRecord<T>> {
-    let StoredRecord { version, record, crc32 } = read::<serde_json::Value>(path)?;
+    let StoredRecord { version, mut record, crc32 } = read::<serde_json::Value>(path)?;
     if crc32.is_some() && record.get(T::DISTINCTIVE_FIELD).is_none() {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the file contains the wrong type of record for its directory, such as a check in the services directory",
         ));
+    }
+    if let Some(fallback) = record[FALLBACK_TOKEN_FIELD].as_str() {
+        record["token"] = SyncToken::Default { fallback: Some(fallback) }.encode().into();
     }
     let stored = StoredRecord { version, record: serde_json::from_value::<T>(record)?, crc32 };
     if stored.crc32.is_some() && !path.ends_with(file_name(stored.record.id())) {
@@ -374,6 +390,25 @@ mod tests {
         assert_eq!(loaded.services, vec![service("web-1")]);
         assert_eq!(loaded.checks, vec![check]);
         assert_eq!(loaded.ttl["disk/../é"].output, "fine");
+    }
+
+    #[test]
+    fn a_fallback_token_is_loaded_and_is_no_token_for_version_0_10() {
+        let directory = tempfile::tempdir().unwrap();
+        let persist = RecordStore::new(directory.path());
+        let token = SyncToken::Default { fallback: Some("secret") }.encode();
+        let check =
+            CheckSpec { token: token.clone(), ..CheckSpec::new("web", agent_core::health::spec::CheckKind::Fixed) };
+        let service = ServiceSpec { token, ..service("web") };
+
+        persist.store(&PersistedRecord::Service(Box::new(service.clone())), 0).unwrap();
+        persist.store(&PersistedRecord::Check(Box::new(check.clone())), 0).unwrap();
+
+        let loaded = persist.load(0);
+        assert_eq!((loaded.services, loaded.checks), (vec![service], vec![check]));
+        let file = |folder: PathBuf| folder.join(file_name("web"));
+        assert_eq!(read::<ServiceSpec>(&file(persist.services_directory())).unwrap().record.token, "");
+        assert_eq!(read::<CheckSpec>(&file(persist.checks_directory())).unwrap().record.token, "");
     }
 
     #[test]

@@ -173,3 +173,30 @@ fn a_service_that_was_registered_without_a_token_follows_the_default_token() {
 
     eventually("passing service", || root.list("health/service/web?passing").len() == 1);
 }
+
+#[test]
+fn a_service_stays_in_the_catalog_after_a_restart_has_lost_the_default_token() {
+    let (server, root) = start_default_deny_server(Binary::Lictor, &[]);
+    let web = root.create_token_with_policy("web", r#"service "web" { policy = "write" }"#);
+    let (directory, address) = (tempfile::tempdir().unwrap(), unique_address());
+    let acl = default_deny_acl_flag(&format!("tokens {{ agent = {ROOT_TOKEN:?} }}"));
+    let start = || {
+        let mut agent = Agent::start_member(directory.path(), "c1", address, &[server.address], &[&acl]);
+        agent.wait_for_line("Adding server");
+        agent
+    };
+    let has_status = |status: &str| root.list("health/checks/web").iter().any(|check| check["Status"] == status);
+    let client = start();
+    root.for_agent(&client).set_agent_token("default", &web);
+    Api::of(&client, "").call_ok(r#"PUT agent/service/register {"Name": "web", "Check": {"TTL": "1h"}}"#);
+    Api::of(&client, "").call_ok("PUT agent/check/pass/service:web");
+    eventually("passing service", || has_status("passing"));
+    drop(client);
+
+    let client = start();
+
+    for (update, status) in [("fail", "critical"), ("pass", "passing")] {
+        root.for_agent(&client).call_ok(&format!("PUT agent/check/{update}/service:web"));
+        eventually(status, || has_status(status));
+    }
+}

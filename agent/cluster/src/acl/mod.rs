@@ -23,6 +23,7 @@ use agent_core::acl::rules::{Grant, ResourceKind, Rule};
 use agent_core::acl::token_cache::TokenCache;
 use agent_core::acl::{DefaultPolicy as ByDefault, ResolvedToken};
 use agent_core::digest::Digest;
+use agent_core::local::SyncToken;
 use agent_core::state::Command;
 use agent_core::state::command::Register;
 use agent_core::store::Store;
@@ -244,22 +245,26 @@ impl AccessControl {
         set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
     }
 
-    /// Returns the tokens that anti-entropy tries for a command, in order. `given` is the token of the service or
-    /// check, and is empty if there is none.
+    /// Returns the tokens that anti-entropy tries for a command, in order. `given` is the [`SyncToken`] of the
+    /// service or check.
     ///
     /// A deregistration tries the agent token first, because a service's token may be deleted before the service is
     /// deregistered.
     pub fn candidate_tokens_for_command(&self, command: &Command, given: &str) -> Vec<String> {
         let agent = self.token(TokenPurpose::Agent);
-        let own = if given.is_empty() { self.token(TokenPurpose::Default) } else { given.to_owned() };
+        let (own, fallback) = match SyncToken::parse(given) {
+            SyncToken::Own(token) => (token.to_owned(), None),
+            SyncToken::Default { fallback } => (self.token(TokenPurpose::Default), fallback),
+        };
         let is_of_node = |register: &Register| {
             register.service.is_none() && register.checks.iter().all(|check| check.service_id.is_empty())
         };
         let mut tokens = match command {
             Command::Deregister { .. } => vec![agent, own],
-            Command::Register(register) if given.is_empty() && is_of_node(register) => vec![agent, own],
+            Command::Register(register) if !SyncToken::is_own(given) && is_of_node(register) => vec![agent, own],
             _ => vec![own],
         };
+        tokens.extend(fallback.map(str::to_owned));
         tokens.dedup();
         tokens
     }

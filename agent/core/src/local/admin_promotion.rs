@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use super::ExternalServiceSource;
 use super::machine::LocalState;
 use super::resume::first_probe_window;
+use super::sync_token::SyncToken;
 use super::view::{DefinitionSource, LocalService, LocalView};
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
@@ -41,7 +42,7 @@ impl LocalView {
         let tokens = self.promotable_services().map(|local| local.token.as_str());
         tokens
             .chain(self.promotable_checks().map(|spec| self.registration_token(spec)))
-            .filter(|token| !token.is_empty())
+            .filter(|token| SyncToken::is_own(token))
             .collect()
     }
 

@@ -7,6 +7,7 @@ use super::cadence::SyncAction;
 use super::denials::AclFallbackWrite;
 use super::input::{LogLine, LogSeverity, Output, SyncId, SyncResult};
 use super::machine::LocalState;
+use super::sync_token::SyncToken;
 use super::timers::TimerId;
 use super::view::{DefinitionSource, LocalCheck};
 use crate::Instant;
@@ -88,8 +89,10 @@ impl LocalState {
     /// Returns the ACL token for syncing a check. A check without its own token uses its service's token, so that both
     /// are registered with the same token.
     pub(super) fn token_of_check<'a>(&'a self, check: &'a LocalCheck) -> &'a str {
-        let of_service = || self.view.services.get(&check.check.service_id).map_or("", |service| &service.token);
-        if check.spec.token.is_empty() { of_service() } else { &check.spec.token }
+        let of_check = check.spec.token.as_str();
+        let of_service = self.view.services.get(&check.check.service_id).map_or("", |service| &service.token);
+        let prefers_service = !SyncToken::is_own(of_check) && SyncToken::is_own(of_service);
+        if of_check.is_empty() || prefers_service { of_service } else { of_check }
     }
 
     pub(super) fn handle_servers_changed(&mut self, now: Instant) {

@@ -24,6 +24,7 @@ mod register;
 mod results;
 mod resume;
 pub mod sidecar;
+mod sync_token;
 mod tag_checks;
 #[cfg(test)]
 mod tests;
@@ -39,6 +40,7 @@ pub use input::{
 };
 pub use machine::{LocalState, Settings};
 pub use origin_authorization::ProxyAddresses;
+pub use sync_token::SyncToken;
 pub use view::{DefinitionSource, DeniedUpdate, LocalCheck, LocalService, LocalView};
 
 /// The maximum number of services per agent.

@@ -43,7 +43,7 @@ pub struct LocalService {
     pub service: Service,
     /// The tags of the definition. Checks with `sets_tag` change those of `service`.
     pub defined_tags: Vec<String>,
-    /// The ACL token to sync with. If empty, the agent's token is used.
+    /// The ACL token to sync with: see [`super::SyncToken`].
     pub token: String,
     /// Where the definition comes from: the API, a configuration file or a hub.
     pub source: DefinitionSource,

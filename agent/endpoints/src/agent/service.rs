@@ -7,7 +7,7 @@ use agent_compat::go::parse_bool;
 use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::filter::{Filter, RecordKind};
 use agent_core::health::spec::ServiceSpec;
-use agent_core::local::{DefinitionSource, Input, LocalService, LocalView, Refusal};
+use agent_core::local::{DefinitionSource, Input, LocalService, LocalView, Refusal, SyncToken};
 use agent_core::origin::Origin;
 use agent_core::state::tables::Service;
 use agent_http::message::authorize::{Access, Resource};
@@ -47,9 +47,13 @@ pub(super) fn registration_origin(api: &Api, request: &Request) -> Origin {
 }
 
 /// Returns the token for syncing a definition: the definition's own token, or else the request's token. The default
-/// token is not stored, because it may be replaced.
+/// token is only a fallback, because it may be replaced.
 pub(super) fn token_for_catalog_sync(own: String, request: &Request) -> String {
-    if own.is_empty() { request.authorizer.explicit_token().to_owned() } else { own }
+    let token = match if own.is_empty() { request.authorizer.explicit_token() } else { &own } {
+        "" => SyncToken::Default { fallback: Some(request.authorizer.token()) },
+        token => SyncToken::Own(token),
+    };
+    token.encode()
 }
 
 /// Compiles the `filter` parameter of a request.

@@ -17,11 +17,12 @@ use std::path::Path;
 
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::damaged_checks::DamagedCheck;
-use agent_runtime::durable_file::{Durability, remove, remove_durably};
+use agent_runtime::durable_file::{remove, remove_durably};
 use tracing::warn;
 
 use super::{
-    RecordStore, file_name, is_record_file_name, quarantine_file, read_all, read_all_with, read_bounded, write,
+    RecordStore, file_name, is_record_file_name, quarantine_file, read_all, read_all_with, read_bounded,
+    write_definition,
 };
 
 const PLACEHOLDER_CHECK_NOTES: &str = "This check does not run, because this agent cannot read its TLS settings. Upgrade \
@@ -61,11 +62,11 @@ impl RecordStore {
     /// first and removed last.
     pub(super) fn store_check(&self, spec: &CheckSpec) -> io::Result<()> {
         if spec.plugin_tls.is_none() {
-            write(&self.checks_directory(), &spec.id, spec, Durability::Synced)?;
+            write_definition(&self.checks_directory(), spec, &spec.token)?;
             return self.remove_tls_check_file(&spec.id);
         }
-        write(&self.tls_checks_directory(), &spec.id, spec, Durability::Synced)?;
-        write(&self.checks_directory(), &spec.id, &build_placeholder_check(spec), Durability::Synced)
+        write_definition(&self.tls_checks_directory(), spec, &spec.token)?;
+        write_definition(&self.checks_directory(), &build_placeholder_check(spec), &spec.token)
     }
 
     pub(super) fn remove_tls_check_file(&self, id: &str) -> io::Result<()> {
