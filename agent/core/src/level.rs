@@ -139,11 +139,15 @@ struct StoredFeatureLevel {
 impl State {
     /// Returns the datacenter's feature level.
     pub fn level(&self) -> Level {
-        let document = self.document(Collection::Setting, DOCUMENT_ID).value;
-        // The document is first written when the level rises above 0. If it exists, the level is therefore at least 1,
-        // even if the document cannot be parsed.
-        document.map_or(0, |document| parse_stored_feature_level(&document).known.level.max(1))
+        self.document(Collection::Setting, DOCUMENT_ID).value.map_or(0, |document| level_in_document(&document))
     }
+}
+
+/// Returns the level in the setting [`DOCUMENT_ID`].
+pub fn level_in_document(document: &Document) -> Level {
+    // The document is first written when the level rises above 0. If it exists, the level is therefore at least 1,
+    // even if the document cannot be parsed.
+    parse_stored_feature_level(document).known.level.max(1)
 }
 
 /// Returns the command that raises the datacenter's feature level to `level`. The leader gets `level` from

@@ -5,6 +5,7 @@ use std::io::Read;
 use agent_api::snapshot::archive;
 use agent_cluster::ca::creation::datacenter_of_ca;
 use agent_core::ca::enrollment::SIGNING_CA_DOCUMENT_ID;
+use agent_core::level::{self, Level, level_in_document};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Document};
 use agent_http::message::response::Content;
@@ -14,17 +15,29 @@ use hyper::StatusCode;
 use crate::routes::remote_datacenter;
 use crate::{AgentApi, ServerApi};
 
-/// Verifies an archive. Returns the number of records, and the name of its datacenter if that is part of a fleet.
-pub(super) fn verify_and_find_origin(from: impl Read) -> Result<(u64, Option<String>), String> {
-    let (mut name, mut is_in_fleet) = (None, false);
+/// What a restore must know before it sends the first part.
+pub(super) struct ArchiveSummary {
+    pub records: u64,
+    /// The feature level that the restoring datacenter needs.
+    pub level: Level,
+    /// The name of the archive's datacenter, if that is part of a fleet.
+    pub origin: Option<String>,
+}
+
+pub(super) fn verify_and_summarize(from: impl Read) -> Result<ArchiveSummary, String> {
+    let (mut name, mut is_in_fleet, mut level) = (None, false, 0);
     let records = archive::verify_and_inspect(from, |record| match record.document() {
         Some(Document { collection: Collection::Site, .. }) => is_in_fleet = true,
         Some(Document { collection: Collection::Authority, id, text, .. }) if id == SIGNING_CA_DOCUMENT_ID => {
             name = serde_json::from_str(text).ok().as_ref().and_then(datacenter_of_ca);
         }
+        Some(document @ Document { collection: Collection::Setting, id, .. }) if id == level::DOCUMENT_ID => {
+            level = level_in_document(document);
+        }
         _ => {}
     })?;
-    Ok((records, name.filter(|name| is_in_fleet && agent_core::fleet::is_valid_name(name))))
+    let origin = name.filter(|name| is_in_fleet && agent_core::fleet::is_valid_name(name));
+    Ok(ArchiveSummary { records, level, origin })
 }
 
 /// Fails if the backup of `origin` would cut this hub or site off from its own fleet, unless the request has `?force`.

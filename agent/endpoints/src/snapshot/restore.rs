@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use agent_api::snapshot::archive::StateReader;
 use agent_api::snapshot::compress::compress;
+use agent_core::level::Level;
 use agent_core::state::restore::SAVED_STATE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
@@ -20,7 +21,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::file::ArchiveSpool;
-use super::origin::{protect_own_fleet, verify_and_find_origin, warn_of_other_origin};
+use super::origin::{ArchiveSummary, protect_own_fleet, verify_and_summarize, warn_of_other_origin};
 use super::restore_parts::{self, RESTORE_PART_BYTES, RestorePartPosition};
 use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
@@ -36,10 +37,10 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Restores an archive from memory. An archive is in memory if it is small, or if an agent of version 0.6 forwarded it.
 pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = request.body.clone();
-    let opened = run_blocking(move || Ok((verify_and_find_origin(&body[..])?, StateReader::open(Cursor::new(body))?)));
-    let ((records, origin), mut state) = opened.await?;
+    let opened = run_blocking(move || Ok((verify_and_summarize(&body[..])?, StateReader::open(Cursor::new(body))?)));
+    let (ArchiveSummary { records, level, origin }, mut state) = opened.await?;
     protect_own_fleet(api, request, origin.as_deref())?;
-    let mut position = first_part_position(api, &state, records);
+    let mut position = first_part_position(api, &state, records, level);
     let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
         let part;
@@ -56,10 +57,10 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     let spool = spool_upload(api, body).await?;
     let opened = run_blocking(move || {
         let mut spool = spool.flush_and_rewind()?;
-        Ok((verify_and_find_origin(&mut spool)?, StateReader::open(spool.flush_and_rewind()?)?))
+        Ok((verify_and_summarize(&mut spool)?, StateReader::open(spool.flush_and_rewind()?)?))
     });
-    let ((records, origin), mut state) = opened.await?;
-    let mut position = first_part_position(api, &state, records);
+    let (ArchiveSummary { records, level, origin }, mut state) = opened.await?;
+    let mut position = first_part_position(api, &state, records, level);
     let origin_parameter = origin.as_ref().map(|name| format!("origin={name}&")).unwrap_or_default();
     let query = &(origin_parameter + request.raw_query.as_deref().unwrap_or_default());
     let cancellation =
@@ -87,8 +88,13 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     Ok(warn_of_other_origin(api, request, origin.as_deref(), response))
 }
 
-fn first_part_position(api: &AgentApi, state: &StateReader<impl Read>, records: u64) -> RestorePartPosition {
-    RestorePartPosition { id: api.env.random.u64(), size: state.remaining(), records, offset: 0 }
+fn first_part_position(
+    api: &AgentApi,
+    state: &StateReader<impl Read>,
+    records: u64,
+    level: Level,
+) -> RestorePartPosition {
+    RestorePartPosition { id: api.env.random.u64(), size: state.remaining(), records, level, offset: 0 }
 }
 
 async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<ArchiveSpool, ApiError> {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use agent_cluster::leader::levels::OutdatedAgents;
 use agent_core::level::{
-    FLEET_LEVEL, GATEWAYS_LEVEL, LARGE_PLUGINS_LEVEL, MESH_LEVEL, RAFT_RECOVERY_LEVEL, ROLLOUTS_LEVEL,
-    SAFE_ROLLOUTS_LEVEL,
+    FLEET_LEVEL, GATEWAYS_LEVEL, HIGHEST_SUPPORTED_LEVEL, LARGE_PLUGINS_LEVEL, Level, MESH_LEVEL, RAFT_RECOVERY_LEVEL,
+    ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL,
 };
 use agent_core::migration::command_to_finish_import;
 use agent_core::state::restore::{
@@ -50,6 +50,8 @@ pub(super) struct RestorePartPosition {
     pub size: u64,
     /// The number of records in the whole state.
     pub records: u64,
+    /// The feature level of the state.
+    pub level: Level,
     /// The number of bytes before this part.
     pub offset: u64,
 }
@@ -58,8 +60,8 @@ impl RestorePartPosition {
     /// Returns the URL path and query string of the request for this part. `query` is the caller's query string, which
     /// may name a datacenter.
     pub fn to_request_target(self, query: &str) -> String {
-        let RestorePartPosition { id, size, records, offset } = self;
-        format!("/v1/snapshot/part?id={id}&size={size}&records={records}&offset={offset}&{query}")
+        let RestorePartPosition { id, size, records, level, offset } = self;
+        format!("/v1/snapshot/part?id={id}&size={size}&records={records}&level={level}&offset={offset}&{query}")
     }
 
     fn from_request(request: &Request) -> Result<RestorePartPosition, ApiError> {
@@ -71,6 +73,8 @@ impl RestorePartPosition {
             id: number("id")?,
             size: number("size")?,
             records: number("records")?,
+            // Agents of version 0.10 and earlier do not send the level. This is the highest that they support.
+            level: request.parameter("level").and_then(|text| text.parse().ok()).unwrap_or(LARGE_PLUGINS_LEVEL),
             offset: number("offset")?,
         })
     }
@@ -122,11 +126,11 @@ pub(super) async fn propose_restore_part(
     position: RestorePartPosition,
     part: &[u8],
 ) -> Result<Response, ApiError> {
-    let RestorePartPosition { id, size, mut offset, .. } = position;
+    let RestorePartPosition { id, size, level, mut offset, .. } = position;
     if offset == 0 {
         check_snapshot_fits(api, position).await?;
     }
-    let older = raise_feature_level(api).await?;
+    let older = raise_feature_level(api, level).await?;
     if let Some(older) = older.as_ref().filter(|_| size > RESTORE_COMMAND_BYTES_MAX) {
         return Err(ApiError::internal(format!("cannot restore more than 1 GiB of snapshot data: {older}")));
     }
@@ -163,14 +167,17 @@ pub(super) async fn propose_restore_part(
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// Raises the cluster's feature level as far as its agents allow. A backup may need a higher level than a new cluster
-/// starts with.
+/// Raises the cluster's feature level to `saved`, the level of the backup, as far as its agents allow. A higher level
+/// would raise the disk format, and keep the servers from returning to the previous version. The minimum is
+/// [`SAFE_ROLLOUTS_LEVEL`], whose rules keep a restore from delivering old revisions or losing a CA rotation.
 ///
 /// The result tells the caller whether the level is now at least [`RAFT_RECOVERY_LEVEL`]. It is `None` if so. Otherwise
 /// it lists the agents that are too old for that level.
-async fn raise_feature_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
+async fn raise_feature_level(api: &ServerApi, saved: Level) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
-        api.levels.try_reach_level(LARGE_PLUGINS_LEVEL).await.err()?;
+        for level in (LARGE_PLUGINS_LEVEL..=saved.min(HIGHEST_SUPPORTED_LEVEL)).rev() {
+            api.levels.try_reach_level(level).await.err()?;
+        }
         api.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL).await.err()?;
         api.levels.try_reach_level(GATEWAYS_LEVEL).await.err()?;
         api.levels.try_reach_level(ROLLOUTS_LEVEL).await.err()?;

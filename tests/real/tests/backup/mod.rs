@@ -2,6 +2,7 @@
 //! backups.
 
 mod disaster;
+mod disk_format;
 mod import;
 pub mod named_hosts;
 mod schedule;
