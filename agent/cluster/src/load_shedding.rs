@@ -4,6 +4,7 @@
 //! there is no overhead. Rejecting a request also closes its connection, because connections hold most of the
 //! reclaimable memory.
 
+mod data;
 pub mod rate;
 mod responses;
 mod stalled_readers;
@@ -18,6 +19,7 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
+pub use self::data::{DataBudget, InsufficientMemory};
 pub(crate) use self::responses::STREAM_WINDOW_BYTES;
 pub use self::responses::{Charge, FORWARDED_WAIT, ResponseBudget};
 pub(crate) use self::stalled_readers::WAN_PATIENCE;
@@ -56,6 +58,8 @@ const UNVERIFIED_BODY_WAIT_MAX: Duration = Duration::from_secs(5);
 pub struct LoadShedding {
     /// The memory for responses that have not been sent yet.
     pub responses: ResponseBudget,
+    /// The memory for new replicated data.
+    pub data: DataBudget,
     limited: Option<MemoryLimitState>,
     /// Limits the total size of unverified request bodies to [`UNVERIFIED_BODY_BYTES_MAX`], with one permit per byte.
     unverified: Semaphore,
@@ -65,6 +69,7 @@ impl Default for LoadShedding {
     fn default() -> Self {
         LoadShedding {
             responses: ResponseBudget::default(),
+            data: DataBudget::default(),
             limited: None,
             unverified: Semaphore::new(UNVERIFIED_BODY_BYTES_MAX as usize),
         }

@@ -40,6 +40,7 @@ use tokio::time::Instant;
 
 use crate::acl::{AccessControl, TokenPurpose};
 use crate::leader::{Leader, LeaderScope};
+use crate::load_shedding::DataBudget;
 use crate::wan::Wan;
 
 /// The wait time of blocking queries.
@@ -71,6 +72,8 @@ pub struct Deps {
     pub wan: Arc<Wan>,
     /// The keys in `plugin_trust`.
     pub plugin_trust: Vec<PublicKey>,
+    /// The memory for plugin files.
+    pub memory: DataBudget,
 }
 
 /// The replication tasks and their progress.

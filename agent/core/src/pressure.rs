@@ -162,6 +162,31 @@ const LEVEL_THRESHOLDS: [(Level, u64); 3] = [(Level::Caches, 75), (Level::Blocki
 /// How far memory use must fall below a level's threshold for that level to end, in percent of the limit.
 const HYSTERESIS_PERCENT: u64 = 5;
 
+/// The agent's measured memory use, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryUse {
+    /// The memory limit.
+    pub limit_bytes: u64,
+    /// The latest measurement.
+    pub used_bytes: u64,
+    /// The lowest measurement since the agent started.
+    pub lowest_bytes: u64,
+}
+
+impl MemoryUse {
+    /// Returns how much data a server can add before it rejects new data, if its memory use stays as it is.
+    pub fn free_bytes(self) -> u64 {
+        let (_, percent) = LEVEL_THRESHOLDS[0];
+        (self.limit_bytes / 100 * percent).saturating_sub(self.used_bytes)
+    }
+
+    /// Like [`MemoryUse::free_bytes`], once caches and connections have given their memory back. `state_bytes` is the
+    /// memory of the replicated state.
+    pub fn free_bytes_at_best(self, state_bytes: u64) -> u64 {
+        MemoryUse { used_bytes: self.used_bytes.min(self.lowest_bytes + state_bytes), ..self }.free_bytes()
+    }
+}
+
 /// Tracks the load shedding level for a memory limit.
 #[derive(Clone, Copy, Debug)]
 pub struct MemoryPressure {
@@ -201,6 +226,13 @@ impl MemoryPressure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn caches_take_no_room_from_new_data_but_the_state_does() {
+        let memory = MemoryUse { limit_bytes: 1000, used_bytes: 700, lowest_bytes: 200 };
+        assert_eq!(memory.free_bytes(), 50);
+        assert_eq!([0, 300, 900].map(|state_bytes| memory.free_bytes_at_best(state_bytes)), [550, 250, 50]);
+    }
 
     #[test]
     fn the_commit_budget_stops_growth_in_time_and_counts_freed_memory() {

@@ -54,6 +54,7 @@ pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl 
         // Responses have their own budget. Readers that stay within it must not make the agent reject writes.
         let responses = api.shedding.responses.used_bytes() as u64;
         let used_bytes = used_bytes.saturating_sub(responses.min(limit_bytes / 4));
+        api.shedding.data.record_memory_use(used_bytes, limit_bytes);
         if let Some(level) = pressure.record_memory_use(used_bytes) {
             api.shedding.set_shedding_level(level);
             report_memory_shortage(api, level, limit_bytes);

@@ -110,6 +110,20 @@ fn a_server_at_its_memory_limit_accepts_writes_again_after_data_is_deleted() {
 }
 
 #[test]
+fn a_plugin_file_that_exceeds_the_free_memory_is_refused_before_its_first_chunk() {
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl=limits { memory = \"64MiB\" }"]);
+    agent.wait_for_leadership();
+    let (path, chunk) = (format!("/v1/plugin/chunk/sha256:{}", "0".repeat(64)), vec![0; 256 << 10]);
+    let begin = |size: u64| real::http::request(agent.address, "PUT", &format!("{path}?offset=0&size={size}"), &chunk);
+
+    let refused = begin(47 << 20);
+
+    assert!(refused.status == 413 && refused.text().contains("limits.memory"), "{}", refused.text());
+    assert_eq!(get(agent.address, &format!("{path}?have"))["Have"], 0);
+    assert_eq!(begin(1 << 20).status, 200);
+}
+
+#[test]
 fn sigusr1_dumps_the_metrics_and_sigusr2_is_ignored() {
     let mut command = Command::new("sh");
     command.args(["-c", r#"exec "$0" "$@" 2>&1"#]).arg(Binary::Lictor.path());

@@ -111,6 +111,8 @@ async fn replicate_plugin_version(
         return Ok(());
     }
     let have = deps.store.read(|state| state.plugin_files.get(&digest).map_or(0, |file| file.uploaded_bytes()));
+    let fits = deps.memory.check(&deps.store, size.saturating_sub(have)).await;
+    fits.map_err(|error| PluginReplicationError::Rejected(error.to_string()))?;
     for offset in (have..size.min(RELEASE_FILE_BYTES_MAX)).step_by(CHUNK_BYTES as usize) {
         let call = Call::get(format!("/v1/plugin/chunk/{digest}")).with("offset", offset.to_string());
         let response = get_from_source(deps, &rule.datacenter, &call).await.map_err(PluginReplicationError::Failed)?;

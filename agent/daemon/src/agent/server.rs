@@ -301,6 +301,7 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
         access: Arc::clone(access),
         wan: Arc::clone(&api.wan),
         plugin_trust: api.limits.plugin_trust.clone(),
+        memory: api.shedding.data.clone(),
     };
     running.spawn_until_stopped(Arc::clone(&api.fleet.receiver).apply_desired_state());
     running.spawn_until_stopped(Arc::clone(&api.fleet.releases).maintain_release_files());

@@ -15,7 +15,7 @@ use agent_compat::go::parse_uint;
 use agent_compat::json;
 use agent_core::digest::Digest;
 use agent_core::plugin::signature;
-use agent_core::state::plugin::{self, CHUNK_BYTES};
+use agent_core::state::plugin::{self, CHUNK_BYTES, RELEASE_FILE_BYTES_MAX};
 use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
@@ -106,6 +106,12 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     if request.body.len() as u64 > CHUNK_BYTES {
         let (bytes, text) = (request.body.len(), format!("but the limit is {CHUNK_BYTES}"));
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the chunk has {bytes} bytes, {text}")));
+    }
+    // Not a server error, after which a client would try again. An invalid size gets its own error.
+    if offset == 0 && size <= RELEASE_FILE_BYTES_MAX {
+        let missing = size.saturating_sub(api.store.read(|state| upload_progress(state, &digest).have));
+        let fits = api.shedding.data.check(&api.store, missing).await;
+        fits.map_err(|error| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;
     }
     let bytes = request.body[..].into();
     write(api, Command::PluginChunk { digest, size, offset, bytes }).await?;
