@@ -139,6 +139,10 @@ impl Consensus {
     pub fn set_memory_shortage(&self, is_short: bool) {
         self.inner.admission.is_memory_short.store(is_short, Ordering::Relaxed);
     }
+
+    pub(crate) fn is_memory_short(&self) -> bool {
+        self.inner.admission.is_memory_short.load(Ordering::Relaxed)
+    }
 }
 
 impl Inner {

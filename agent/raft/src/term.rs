@@ -47,6 +47,11 @@ impl LeaderTerm {
             && self.consensus.inner.term_as_leader() == Some(self.raft_term())
     }
 
+    /// Whether this leader rejects new data for lack of memory.
+    pub fn is_memory_short(&self) -> bool {
+        self.consensus.is_memory_short()
+    }
+
     /// Whether a quorum has responded so recently that [`LeaderTerm::barrier`] would probably succeed.
     pub fn is_serving(&self) -> bool {
         let inner = &self.consensus.inner;

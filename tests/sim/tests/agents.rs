@@ -2,8 +2,8 @@
 //! verify that the simulator detects it.
 
 use sim::agents::{
-    InjectedBugs, Plan, access, alerts, long_faults, mesh, migration, outages, plugin_reports, run, snapshot, upgrade,
-    views,
+    InjectedBugs, Plan, access, alerts, long_faults, mesh, migration, outages, plugin_reports, plugin_uploads, run,
+    snapshot, upgrade, views,
 };
 use sim::first_sync::{self, ServiceTokenKind};
 use sim::seeds::{Seeds, expect_simulation_failure};
@@ -136,6 +136,11 @@ fn the_simulator_detects_when_a_blocking_query_misses_a_change() {
         simulate_datacenter(seed, InjectedBugs { late_subscriptions: true, ..InjectedBugs::default() })
     });
     assert!(found.starts_with("wake: "), "{found}");
+}
+
+#[test]
+fn abandoned_plugin_uploads_are_discarded_when_memory_is_short() {
+    Seeds { ci: 1, all: 20 }.assert_all_pass(plugin_uploads::run);
 }
 
 #[test]

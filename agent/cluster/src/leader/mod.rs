@@ -1,4 +1,4 @@
-//! The leader's duties: registering members, expiring sessions and documents, and reaping tombstones.
+//! The leader's duties: registering members, expiring sessions, documents and uploads, and reaping tombstones.
 //!
 //! The rules are state machines in `agent_core`. One loop for each duty feeds them events and proposes their commands.
 //! Like all leader-only work, the loops run in a [`LeaderScope`].
@@ -20,6 +20,7 @@ use agent_core::leader::document_timer::DocumentExpiryTimer;
 use agent_core::leader::failures::PendingFailures;
 use agent_core::leader::reconcile;
 use agent_core::leader::tombstone_timer::{self, TombstoneTimer};
+use agent_core::leader::upload_timer::UploadTimer;
 use agent_core::state::Command;
 use agent_core::state::tables::Collection;
 use agent_core::store::Store;
@@ -117,9 +118,10 @@ async fn reconcile_catalog(deps: &Deps, leader: &Leader) {
     }
 }
 
-/// Removes expired documents, and the tombstones of deleted keys.
+/// Removes expired documents, idle plugin uploads, and the tombstones of deleted keys.
 async fn remove_expired_records(deps: &Deps, leader: &Leader, documents: &mut DocumentExpiryTimer) {
     let (mut tombstones, mut expiries_changed) = (TombstoneTimer::default(), deps.store.watch(&[Topic::EXPIRIES]));
+    let mut uploads = UploadTimer::default();
     loop {
         let deleted = deps.store.read(|state| (!state.tombstones.is_empty()).then_some(state.indexes.kv));
         let input = deleted.map_or(tombstone_timer::Input::Tick, tombstone_timer::Input::Deleted);
@@ -130,6 +132,9 @@ async fn remove_expired_records(deps: &Deps, leader: &Leader, documents: &mut Do
         if let Some(command) = deps.store.read(|state| documents.step(deps.env.now(), deps.env.clock.wall_ms(), state))
         {
             write_or_warn(leader, command, "remove expired records").await;
+        }
+        for command in deps.store.read(|state| uploads.step(deps.env.now(), leader.term.is_memory_short(), state)) {
+            write_or_warn(leader, command, "discard an idle plugin upload").await;
         }
         let deadline = tombstones.deadline().into_iter().chain(documents.deadline()).map(|(at, _)| at).min();
         tokio::select! {

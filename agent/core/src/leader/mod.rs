@@ -7,3 +7,4 @@ pub mod lock_delays;
 pub mod reconcile;
 pub mod session_timer;
 pub mod tombstone_timer;
+pub mod upload_timer;

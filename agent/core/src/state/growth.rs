@@ -31,6 +31,12 @@ impl Command {
             | Command::PluginRemove { .. } => StateGrowth::Shrinks,
             // An empty chunk cancels a restore.
             Command::Restore(chunk) | Command::Recover(chunk) if chunk.bytes.is_empty() => StateGrowth::Shrinks,
+            // A file of 1 byte takes the place of an unfinished upload with the same digest.
+            Command::PluginChunk { digest, size: 1, bytes, .. }
+                if bytes.len() == 1 && state.plugin_files.contains_key(digest) =>
+            {
+                StateGrowth::Shrinks
+            }
             Command::Autopilot { .. } => StateGrowth::Steady,
             Command::SessionCreate(_) | Command::PluginSet { .. } => StateGrowth::Control,
             Command::PluginChunk { .. } | Command::Restore(_) | Command::Recover(_) => StateGrowth::Data,

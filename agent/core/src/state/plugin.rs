@@ -7,7 +7,8 @@
 //!
 //! Each plugin retains its last 3 files. An unpublished file counts as an upload in progress, and the store holds at
 //! most 4 such uploads. When the store is full, it evicts the oldest uploads first, then the oldest files that are
-//! neither the selected nor the newest version of a plugin.
+//! neither the selected nor the newest version of a plugin. The leader discards idle uploads: see
+//! [`crate::leader::upload_timer`].
 
 mod files;
 

@@ -22,6 +22,7 @@ pub mod net;
 pub mod observe;
 pub mod outages;
 pub mod plugin_reports;
+pub mod plugin_uploads;
 mod quic;
 pub mod shared_client_state;
 pub mod slow_links;

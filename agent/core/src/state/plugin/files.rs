@@ -42,6 +42,12 @@ impl State {
         self.plugins.values().flat_map(|plugin| &plugin.versions).map(|version| version.digest).collect()
     }
 
+    /// Returns the files that are not published, whether or not they are complete.
+    pub(crate) fn plugin_uploads(&self) -> impl Iterator<Item = (&Digest, &Arc<PluginFile>)> {
+        let published = self.referenced_plugin_files();
+        self.plugin_files.iter().filter(move |(digest, _)| !published.contains(digest))
+    }
+
     /// Returns the files that are never evicted: each plugin's selected and newest versions.
     fn pinned_plugin_files(&self) -> BTreeSet<Digest> {
         let kept = |plugin: &Arc<Plugin>| {
