@@ -70,8 +70,8 @@ impl Repair {
 
     async fn store_order(&self, hub: &str, fault: &Fault, order: RepairOrder) -> io::Result<()> {
         let starts_cluster = self.examine(fault).await.accept(&order).map_err(io::Error::other)?.starts_cluster;
-        let data_dir = self.files.data_dir.clone();
-        blocking(move || super::disk_reserve::release(&data_dir)).await?;
+        let (data_dir, action) = (self.files.data_dir.clone(), order.action);
+        blocking(move || super::disk_reserve::release(&data_dir, action)).await?;
         if let Some(audit) = self.audit_log(fault).await? {
             audit.record_repair(hub, &order, self.env.clock.wall_ms());
             timeout(DELIVERY_TIMEOUT, audit.flush()).await?;

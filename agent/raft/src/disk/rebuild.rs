@@ -40,13 +40,27 @@ pub(super) enum RebuildPhase {
 pub(super) struct DirectoryRebuild {
     pub storage: Storage,
     dir: Dir,
+    files: UncommittedFiles,
+}
+
+/// Removes the `new.*` files of a rebuild that has failed, because they may have filled the disk.
+struct UncommittedFiles(Option<Dir>);
+
+impl Drop for UncommittedFiles {
+    fn drop(&mut self) {
+        if let Some(dir) = &self.0 {
+            // If this fails too, the next rebuild or start removes the files.
+            let _ = remove_rebuild_files(dir);
+        }
+    }
 }
 
 impl DirectoryRebuild {
     pub fn begin(dir: &Dir) -> Result<DirectoryRebuild, OpenError> {
+        let files = UncommittedFiles(Some(dir.clone()));
         let storage =
             remove_rebuild_files(dir).and_then(|()| Storage::create(prefixed_directory(dir, NEW_FILE_PREFIX)));
-        Ok(DirectoryRebuild { storage: storage.at(dir.path(""))?, dir: dir.clone() })
+        Ok(DirectoryRebuild { storage: storage.at(dir.path(""))?, dir: dir.clone(), files })
     }
 
     pub(crate) fn copy_snapshot(
@@ -87,10 +101,12 @@ impl DirectoryRebuild {
     /// `set_aside` is the ID and truncation history of the log in the `damaged.*` files. It is stored in the manifest,
     /// so that a later salvage can read those files.
     pub fn commit(self, first: RebuildPhase, set_aside: Option<LogHistory>) -> Result<Manifest, OpenError> {
-        let DirectoryRebuild { storage, dir } = self;
+        let DirectoryRebuild { storage, dir, mut files } = self;
         let contents = storage.close().at(dir.path(""))?;
         let is_superseded = |name: &str| first == RebuildPhase::SetAside && name.starts_with(DAMAGED_FILE_PREFIX);
         dir.remove_where(&is_superseded).and_then(|()| dir.sync()).at(dir.path(""))?;
+        // Even a write of the manifest that fails may commit the rebuild.
+        files.0 = None;
         let manifest = Manifest::store(&dir, ManifestContents { phase: Some(first), set_aside, ..contents })?;
         finish_rebuild(&dir, &manifest).at(dir.path(""))?;
         Ok(manifest)

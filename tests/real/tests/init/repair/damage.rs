@@ -161,6 +161,27 @@ fn a_server_with_a_full_disk_can_be_repaired() {
 }
 
 #[test]
+fn a_reset_works_on_a_full_disk_after_a_salvage_has_failed() {
+    let shop = Shop::open("-allow-repair");
+    shop.server.run_ok("for n in $(seq 12); do head -c 400000 /dev/urandom | lictor kv put large/$n -; done");
+    write_receipts(&shop);
+    until(&shop.server, &format!("[ $(cat {DATA}/repair/reserve* | wc -c) = 6291456 ]"));
+    let shrink = "cp -a . /run/data; mount -t tmpfs -o size=48m tmpfs $PWD; cp -a /run/data/. $PWD";
+    let fill = "cat /dev/zero >>$PWD/filler || true";
+    reboot(&shop.server, &format!("{FLIP_BIT}; {shrink}; {fill}"));
+    until(&shop.hub, "lictor site repair shop | grep 'Loses all later writes'");
+    shop.refuses("site repair -action=salvage -yes shop", "No space left");
+    until(&shop.server, &format!("[ -z \"$(find {DATA}/raft -name 'new.*')\" ]"));
+    // The program that has filled the disk also takes the space that the salvage has released.
+    reboot(&shop.server, fill);
+    until(&shop.hub, "lictor site repair shop | grep -- -action=reset");
+
+    shop.hub.run_ok("lictor site repair -action=reset -yes shop");
+
+    until(&shop.hub, WORKS);
+}
+
+#[test]
 fn a_server_reports_an_invalid_configuration_and_permits_nothing() {
     let shop = Shop::open("-allow-repair");
     let manager =
