@@ -5,6 +5,5 @@
 #   lictor init -start -join=INVITATION    # any other host; `lictor invite` prints an invitation
 # They write init.hcl and init-secrets.hcl. Add your own settings here, or in further files.
 
-# To use another directory, change this before you run `lictor init`. After a change to these files, `lictor grant`
-# permits the systemd service what they need.
+# To use another directory, change this before you run `lictor init`.
 data_dir = "/var/lib/lictor"
