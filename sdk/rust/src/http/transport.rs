@@ -64,10 +64,7 @@ pub(super) fn split(url: &str) -> Result<(Scheme, &str, String)> {
     let rest = rest.split('#').next().unwrap_or_default();
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
     let (authority, path) = rest.split_at(end);
-    ensure!(
-        !(url.contains('@') && userinfo::has_invalid_port(authority)),
-        MALFORMED_PASSWORD
-    );
+    ensure!(!(url.contains('@') && userinfo::has_invalid_port(authority)), MALFORMED_PASSWORD);
     let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
     Ok((scheme, authority, path))
 }
