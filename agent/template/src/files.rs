@@ -99,7 +99,9 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
     file.write_all(text).map_err(said)?;
     let owner = user.or(before.as_ref().map(MetadataExt::uid));
     let owning_group = group.or(before.as_ref().map(MetadataExt::gid));
-    if let Err(error) = fchown(&file, owner, owning_group) {
+    // A member of the group can set that, although only root can preserve another owner.
+    let keep_group = |error| if user.is_none() { fchown(&file, None, owning_group) } else { Err(error) };
+    if let Err(error) = fchown(&file, owner, owning_group).or_else(keep_group) {
         // A failure to preserve the previous owner is an error only if an owner or group is configured.
         if user.is_some() || group.is_some() {
             return Err(said(error));
@@ -182,10 +184,11 @@ pub fn backup_path(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// Hard-links the current file as `.bak`. Any previous backup is replaced atomically.
+/// Keeps the current file as `.bak`. Any previous backup is replaced atomically.
 fn back_up(path: &Path) -> io::Result<()> {
     let beside = temporary_sibling_path(path);
-    fs::hard_link(path, &beside)?;
+    // Linux lets a user link another's file only if that user can write it.
+    fs::hard_link(path, &beside).or_else(|_| fs::copy(path, &beside).and_then(|_| File::open(&beside)?.sync_all()))?;
     fs::rename(&beside, backup_path(path))
 }
 
