@@ -29,6 +29,8 @@ pub enum MountOrigin {
     Host,
     /// The sandbox has mounted a directory on itself, to make it read-only or writable. The content is the host's.
     SandboxPermission,
+    /// The sandbox has put a directory of the same file system in place of the host's, as `PrivateTmp` does.
+    SandboxPrivate,
     /// The sandbox has put something else in place of the host's file or directory.
     SandboxSubstitute,
 }
@@ -64,13 +66,15 @@ impl MountTable {
 
     pub(crate) fn parse(mountinfo: &str) -> Option<MountTable> {
         let lines: Vec<Line<'_>> = mountinfo.lines().map(Line::parse).collect::<Option<_>>()?;
-        let is_sandboxed =
-            lines.iter().any(|line| line.is_named_substitute() || line.root.contains("/systemd/propagate/"));
+        let is_sandboxed = lines
+            .iter()
+            .any(|line| line.is_inaccessible() || line.is_private() || line.root.contains("/systemd/propagate/"));
         let by_id: BTreeMap<&str, &Line<'_>> = lines.iter().map(|line| (line.id, line)).collect();
         let receives_mounts = lines.iter().any(|line| line.mount.path == Path::new("/") && line.is_propagated);
         let origin = |line: &Line<'_>| match by_id.get(line.parent) {
             _ if !is_sandboxed => MountOrigin::Host,
-            _ if line.is_named_substitute() || receives_mounts && line.is_own_tmpfs() => MountOrigin::SandboxSubstitute,
+            _ if line.is_private() => MountOrigin::SandboxPrivate,
+            _ if line.is_inaccessible() || receives_mounts && line.is_own_tmpfs() => MountOrigin::SandboxSubstitute,
             Some(parent) if line.id != parent.id && line.shows_same_files_as(parent) => MountOrigin::SandboxPermission,
             _ => MountOrigin::Host,
         };
@@ -95,9 +99,12 @@ impl MountTable {
         above.max_by_key(|mount| mount.path.as_os_str().len())
     }
 
-    /// The topmost mount at each mount point, without those that only permit or forbid writes. Sorted by path.
+    /// The topmost mount at each mount point, without those that stay on the same file system. Sorted by path.
     pub fn topmost(&self) -> Vec<&Mount> {
-        let mounts = self.mounts.iter().filter(|mount| mount.origin != MountOrigin::SandboxPermission);
+        let mounts = self
+            .mounts
+            .iter()
+            .filter(|mount| matches!(mount.origin, MountOrigin::Host | MountOrigin::SandboxSubstitute));
         BTreeMap::from_iter(mounts.map(|mount| (&mount.path, mount))).into_values().collect()
     }
 }
@@ -121,9 +128,13 @@ impl<'a> Line<'a> {
         Some(Line { id, parent, device, root: unescape(root), is_propagated, mount })
     }
 
-    fn is_named_substitute(&self) -> bool {
-        // In a container, systemd takes its inaccessible nodes from `/run/host`.
-        ["/systemd/inaccessible/", "/host/inaccessible/", "/systemd-private-"].iter().any(|it| self.root.contains(it))
+    fn is_inaccessible(&self) -> bool {
+        // In a container, systemd takes these nodes from `/run/host`.
+        self.root.contains("/systemd/inaccessible/") || self.root.contains("/host/inaccessible/")
+    }
+
+    fn is_private(&self) -> bool {
+        self.root.contains("/systemd-private-")
     }
 
     fn is_own_tmpfs(&self) -> bool {
@@ -180,7 +191,7 @@ mod tests {
         let table = table.unwrap();
         for (path, expected) in [
             ("/root/.ssh", MountOrigin::SandboxSubstitute),
-            ("/tmp/alarm", MountOrigin::SandboxSubstitute),
+            ("/tmp/alarm", MountOrigin::SandboxPrivate),
             ("/home/other", MountOrigin::SandboxSubstitute),
             ("/home/op/file", MountOrigin::Host),
             ("/var/lib/lictor/raft", MountOrigin::SandboxPermission),

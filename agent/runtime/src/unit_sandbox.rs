@@ -44,10 +44,15 @@ pub fn is_active() -> bool {
     MOUNTS_AT_START.is_sandboxed()
 }
 
-/// The directories of `ProtectHome` and `PrivateTmp` that this process sees a substitute for.
-pub fn hidden_directories() -> impl Iterator<Item = &'static str> {
-    let all = HOME_DIRECTORIES.into_iter().chain(TEMPORARY_DIRECTORIES);
-    all.filter(|directory| hiding(&MOUNTS_AT_START, Path::new(directory)).is_some())
+/// Returns why the file system at `path` may not be the one that the host has there. Resolves no links.
+pub fn hiding_of_file_system(path: &Path) -> Option<Obstacle> {
+    let is_private = MOUNTS_AT_START.containing(path)?.origin == MountOrigin::SandboxPrivate;
+    hiding(&MOUNTS_AT_START, path).filter(|obstacle| !is_private || *obstacle != Obstacle::Hidden(path.to_owned()))
+}
+
+/// Like [`hiding_of_file_system`], for a path with links.
+pub fn obstacle_to_measuring(path: &Path) -> Option<Obstacle> {
+    is_active().then(|| hiding_of_file_system(&resolve_existing_part(path)))?
 }
 
 /// Returns why `path` is not the host's. The path need not exist.
@@ -87,7 +92,9 @@ pub fn explain_failed_read(message: impl fmt::Display, path: &Path) -> String {
 }
 
 fn hiding(table: &MountTable, real: &Path) -> Option<Obstacle> {
-    let substitute = table.containing(real).filter(|mount| mount.origin == MountOrigin::SandboxSubstitute)?;
+    let substitute = table
+        .containing(real)
+        .filter(|mount| matches!(mount.origin, MountOrigin::SandboxSubstitute | MountOrigin::SandboxPrivate))?;
     Some(Obstacle::Hidden(substitute.path.clone()))
 }
 

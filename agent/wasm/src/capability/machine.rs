@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use agent_runtime::mount_table::{MountOrigin, MountTable};
 use agent_runtime::task::spawn_blocking;
-use agent_runtime::unit_sandbox::{Obstacle, REMEDY, hidden_directories};
+use agent_runtime::unit_sandbox::{HOME_DIRECTORIES, REMEDY, TEMPORARY_DIRECTORIES, hiding_of_file_system};
 use rustix::io::Errno;
 
 use super::device_queues::Locks;
@@ -78,11 +78,11 @@ fn list_mounts() -> io::Result<Vec<Mount>> {
 /// Returns a clause like those of denied operations, if a check's `output` names a directory at which the plugin could
 /// not see whether anything is mounted. The list of mounts has no way to say so.
 pub fn explain_hidden_mounts(grants: &Grants, output: &str) -> Option<String> {
-    let is_named =
-        |hidden: &&str| output.split([' ', '\n', ':', ',', '"']).any(|word| Path::new(word).starts_with(hidden));
-    let hidden = grants.system.then(|| hidden_directories().find(is_named))??;
-    let obstacle = Obstacle::Hidden(hidden.into());
-    Some(format!("cannot see the mounts in {hidden}, because {obstacle}: list it in allow.disks, and {REMEDY}"))
+    let can_be_hidden =
+        |path: &&Path| HOME_DIRECTORIES.iter().chain(&TEMPORARY_DIRECTORIES).any(|it| path.starts_with(it));
+    let mut paths = output.split([' ', '\n', ':', ',', '"']).map(Path::new).filter(can_be_hidden);
+    let obstacle = grants.system.then(|| paths.find_map(hiding_of_file_system))??;
+    Some(format!("cannot see all mounts, because {obstacle}: list the path in allow.disks, and {REMEDY}"))
 }
 
 /// Whether a file system has stopped after an error. XFS, and ext4 in Linux 6.12 to 6.14, show no mount option for that.

@@ -7,7 +7,7 @@ use std::io;
 use std::path::PathBuf;
 
 use agent_runtime::task::spawn_blocking;
-use agent_runtime::unit_sandbox::{REMEDY, obstacle_to_reading};
+use agent_runtime::unit_sandbox::{REMEDY, obstacle_to_measuring};
 
 use super::device_queues::Locks;
 use super::{Reply, os_failure};
@@ -35,7 +35,7 @@ impl system::Host for RunState {
         let guard = STATVFS_LOCKS.lock(granted.clone()).await;
         let measured = spawn_blocking(move || {
             let _guard = guard;
-            match obstacle_to_reading(&granted) {
+            match obstacle_to_measuring(&granted) {
                 Some(obstacle) => Err(io::Error::other(format!("{obstacle}: {REMEDY}"))),
                 None => Ok(rustix::fs::statvfs(granted)?),
             }
