@@ -113,8 +113,15 @@ fn the_package_installs_and_its_removal_takes_back_the_grants() {
     host.run_ok(&block);
     host.run_ok(&check_and_template_blocks()[2]);
     assert_healthy_after_reboot(&mut host);
-    host.run_ok("sudo dpkg --purge lictor; ! ls -d /etc/systemd/system/lictor*");
+    host.run_ok("sudo dpkg --purge lictor");
+    host.run_failing("ls -d /etc/systemd/system/lictor*");
     assert_eq!(host.run_ok("ls -ld /etc/nginx/conf.d | cut -c 1-11"), "drwxr-xr-x");
+
+    host.run_ok(&format!(
+        "sudo test ! -e /etc/lictor.d/management.token; sudo dpkg -i dist/{file}
+         sudo sed -i 's|/var/lib/lictor|/srv/data|' /etc/lictor.d/lictor.hcl; sudo lictor init -start
+         sudo dpkg --purge lictor; sudo test -s /etc/lictor.d/management.token"
+    ));
 }
 
 #[test]
