@@ -283,7 +283,9 @@ async fn start_agent(
     let (disks, mut settings) =
         (system_disks(config), Settings::from_config(config, node_id, definitions.clone(), env.random.u64()));
     (settings.expects_import, settings.crashes) = (expects_import, crash_guard::crash_series());
-    settings.access.keeps_dns_token = config.access.keeps_dns_token && is_from_init;
+    // A saved token would override the configured one.
+    let has_dns_token = config.access.tokens.get(agent_cluster::acl::TokenPurpose::Dns).is_some();
+    settings.access.keeps_dns_token = config.access.keeps_dns_token && is_from_init && !has_dns_token;
     settings.config.limits.memory_bytes_max = prepared.memory_limit;
     settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
     let unreadable = |error| StartFailure::of_data(format!("could not read the CA of the new cluster: {error}"));

@@ -75,7 +75,7 @@ pub(super) fn read_acl_settings(reader: &mut SettingsReader<'_>, warnings: &mut 
         key_list_policy: bool(&["acl_enable_key_list_policy", "acl.enable_key_list_policy"]).unwrap_or(false),
         keeps_tokens: bool(&["acl.enable_token_persistence"]).unwrap_or(false),
         // The agent also requires that `lictor init` has set up the host. That of 0.9 did not enable persistence.
-        keeps_dns_token: bool(&["acl.enable_token_persistence"]).is_none() && tokens.get(TokenPurpose::Dns).is_none(),
+        keeps_dns_token: bool(&["acl.enable_token_persistence"]).is_none(),
         creates_dns_token: bool(&["acl.enable_dns_token"]).unwrap_or(false),
         primary: if primary.eq_ignore_ascii_case(datacenter) { String::new() } else { primary.to_ascii_lowercase() },
         copies: bool(&["enable_acl_replication", "acl.enable_token_replication"]).unwrap_or(false),

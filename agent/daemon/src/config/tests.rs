@@ -337,7 +337,7 @@ fn tokens_and_the_gossip_key_can_come_from_secret_files() {
     std::fs::write(&file, " \n").unwrap();
     assert!(error("${secret:k}").ends_with("the file is empty"));
     std::fs::write(&file, format!("\u{feff}{key}\r\n")).unwrap();
-    assert_eq!(load("${secret:k}").unwrap(), load(&key).unwrap());
+    assert_eq!(load("${secret:k}").unwrap().config, load(&key).unwrap().config);
     assert!(error("${secret:other}").contains("not declared") && error("a${secret:k}").contains("whole value"));
 }
 
