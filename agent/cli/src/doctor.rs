@@ -109,7 +109,7 @@ fn fetch_report(run: &Invocation) -> Result<ReportWithNotes, Failure> {
             Some(404) => "the agent does not support this command. Upgrade it to lictor 0.7 or later.".to_owned(),
             Some(403) => {
                 format!(
-                    "{error}\nUse a token with agent:read, such as the acl.tokens.agent_recovery token. After `lictor init`, run the command as root."
+                    "{error}\nUse a token with agent:read, such as the acl.tokens.agent_recovery token. After `lictor init`, run the command as root, or with -token-file=/etc/lictor.d/agent.token."
                 )
             }
             _ => error.to_string(),

@@ -129,8 +129,8 @@ pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
     for (ComponentFailure { subject, cause }, fault) in &facts.template_data_errors {
         let remedy = match fault {
             TemplateReadFailure::Denied => {
-                "Set token in the template block to a token that can read that data. A template without one uses \
-                 acl.tokens.default, and a hub's template uses the node's token."
+                "Set token in the template block to a token that can read that data, and reload the agent. A template \
+                 without one uses acl.tokens.default, and a hub's template uses the node's token."
             }
             TemplateReadFailure::Unavailable => {
                 "Check that the datacenter that has the data is reachable and has a leader."

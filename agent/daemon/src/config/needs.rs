@@ -13,6 +13,7 @@ use agent_core::health::spec::CheckKind;
 use agent_local::plugin::settings::{Grants, PluginOrigin};
 use agent_runtime::env::ListenAddress;
 use agent_runtime::telemetry::audit_sink::AuditOutput;
+use agent_runtime::unit_sandbox::TEMPORARY_DIRECTORIES;
 use agent_template::split_base_directory;
 
 use super::{Config, LoadedConfig};
@@ -37,6 +38,8 @@ pub enum Need {
     WriteDirectory(PathBuf),
     /// To replace this file, or to create files in it if it is a directory.
     WriteFile(PathBuf),
+    /// The same, for a file whose mode and owners are those of the file that it replaces, if the agent can set them.
+    ReplaceFile(PathBuf),
     /// To read this file, without which the agent does not start.
     Load(PathBuf),
     /// To read this file or directory.
@@ -59,6 +62,10 @@ pub enum Need {
     FileOwner(String),
     /// To run programs, which expect a writable `/tmp`.
     Programs,
+    /// To see all files and processes of the host, because a script check must not judge the sandbox's.
+    WholeHost,
+    /// To run this command, which works only for root.
+    Root(String),
     /// To reload or restart units.
     Unit(UnitAction),
     /// The same, with a command that no grant can permit, because it bypasses `PATH` or uses `sudo`.
@@ -125,6 +132,7 @@ impl LoadedConfig {
         for check in of_services.chain(&self.definitions.checks) {
             if let CheckKind::Script { args } = &check.kind {
                 needs.add_command(args, "a script check");
+                needs.add(Need::WholeHost, "a script check");
             } else if matches!(check.kind, CheckKind::Docker { .. }) && config.containers.socket.is_none() {
                 needs.add(Need::Socket(DOCKER_SOCKET.into()), "a Docker check");
             }
@@ -141,7 +149,10 @@ impl Needs {
     pub(super) fn paths(&self) -> Vec<ConfiguredPath> {
         let path = |(need, setting): &(Need, String)| {
             let (path, is_written) = match need {
-                Need::DataDirectory(path) | Need::WriteDirectory(path) | Need::WriteFile(path) => (path, true),
+                Need::DataDirectory(path)
+                | Need::WriteDirectory(path)
+                | Need::WriteFile(path)
+                | Need::ReplaceFile(path) => (path, true),
                 Need::Load(path) | Need::Read(path) | Need::See(path) | Need::Socket(path) | Need::SerialPort(path) => {
                     (path, false)
                 }
@@ -213,6 +224,13 @@ impl Needs {
             match split_base_directory(&template.destination).filter(|_| !template.for_each.is_empty()) {
                 Some((directory, _)) => self.add(Need::WriteDirectory(directory.into()), SETTING),
                 None if template.destination.is_empty() => {}
+                None if template.perms.is_none()
+                    && template.renderer.is_empty()
+                    && template.user.is_empty()
+                    && template.owning_group.is_empty() =>
+                {
+                    self.add(Need::ReplaceFile(template.destination.clone().into()), SETTING);
+                }
                 None => self.add_file_or_directory(template.destination.as_ref(), SETTING),
             }
             if !template.for_each.is_empty() || !template.renderer.is_empty() {
@@ -234,8 +252,10 @@ impl Needs {
     fn add_plugin_grants(&mut self, grants: &Grants, setting: &str) {
         let directories = grants.directories.iter().map(|directory| &directory.host);
         let files = directories.chain(&grants.files).chain(&grants.tls_files).cloned().map(Need::Read);
+        // A private temporary directory is on the same file system as the host's.
+        let disks = grants.disks.iter().filter(|path| !TEMPORARY_DIRECTORIES.map(Path::new).contains(&path.as_path()));
         let needs = files
-            .chain(grants.disks.iter().cloned().map(Need::See))
+            .chain(disks.cloned().map(Need::See))
             .chain(grants.unix.iter().cloned().map(Need::Socket))
             .chain(grants.serial.iter().cloned().map(Need::SerialPort))
             .chain((!grants.icmp.is_empty()).then_some(Need::Ping))
@@ -254,6 +274,12 @@ impl Needs {
             paths.for_each(|path| self.add(Need::See(path.into()), setting));
             for (place, word) in words.iter().enumerate() {
                 let (action, bypasses_path) = match (word.rsplit('/').next(), &words[place + 1..]) {
+                    (Some(name @ "nginx"), &[first @ ("-s" | "-t"), ..])
+                    | (Some(name @ "systemctl"), &[first @ "kill", ..])
+                    | (Some(name @ ("pkill" | "killall")), &[first @ ("-HUP" | "-1"), ..]) => {
+                        self.add(Need::Root(format!("{name} {first}")), setting);
+                        continue;
+                    }
                     (Some("systemctl"), arguments) => (UnitAction::parse(arguments), word.contains('/')),
                     (Some("service"), &[unit, verb]) => (UnitAction::parse(&[verb, unit]), false),
                     _ => continue,
@@ -274,7 +300,11 @@ mod tests {
     fn only_a_plain_reload_or_restart_in_a_command_is_a_need() {
         for (line, expected) in [
             ("systemctl reload nginx", "reload nginx.service"),
-            ("nginx -t && systemctl --quiet reload 'php8.2-fpm' >/dev/null 2>&1", "reload php8.2-fpm.service"),
+            (
+                "nginx -t && systemctl --quiet reload 'php8.2-fpm' >/dev/null 2>&1",
+                "root nginx -t, reload php8.2-fpm.service",
+            ),
+            ("systemctl kill -s HUP nginx", "root systemctl kill"),
             ("/usr/sbin/service haproxy restart || true", "restart haproxy.service"),
             (
                 "sh -c \"systemctl restart a.socket b; systemctl reload c\"",
@@ -290,6 +320,7 @@ mod tests {
             let mut needs = Needs::default();
             needs.add_command(&[line.to_owned()], "");
             let actions = needs.0.iter().filter_map(|(need, _)| match need {
+                Need::Root(command) => Some(format!("root {command}")),
                 Need::Unit(action) => Some(action.to_string()),
                 Need::UnitWithoutPath(action) => Some(format!("not {action}")),
                 _ => None,

@@ -13,12 +13,12 @@ use super::commands;
 const TOPICS: [(&str, &[&str]); 8] = [
     ("Get started", &["agent", "init", "members", "services", "catalog", "kv", "doctor"]),
     ("Checks, templates and automation", &["plugin", "template", "confd", "watch", "lock", "event", "notify"]),
-    ("One agent", &["validate", "reload", "maint", "monitor", "info", "debug"]),
+    ("One agent", &["validate", "grant", "reload", "maint", "monitor", "info", "debug"]),
     ("Clusters", &["invite", "join", "leave", "force-leave", "operator", "snapshot", "import-consul", "rtt"]),
     ("Security", &["acl", "login", "logout", "tls", "keygen", "keyring", "revoke"]),
     ("Service mesh", &["connect", "intention", "config", "peering"]),
     ("Fleets", &["site", "fleet", "rollout", "release"]),
-    ("Other", &["docs", "version"]),
+    ("Other", &["docs", "systemd-hook", "version"]),
 ];
 
 /// Returns every flag of a command: the shared flags, then the command's own flags.

@@ -53,7 +53,6 @@ pub fn main() -> ExitCode {
         }
     }
     match &*program {
-        grant::systemctl::NAME => return grant::systemctl::run(&args),
         CONSUL_TEMPLATE_NAME => args.insert(0, "template".to_owned()),
         CONFD_NAME => args.insert(0, "confd".to_owned()),
         _ => {}
@@ -188,8 +187,12 @@ fn execute_command(
 fn request_hints(program: &str, observations: &Observations, has_failed: bool) -> Vec<String> {
     let mut lines = Vec::new();
     if has_failed && observations.is_unreachable() {
+        let remedy = match init::service::is_systemd_running() && init::service::has_systemd_unit() {
+            true => "Run `systemctl status lictor`, start a temporary one",
+            false => "Start one",
+        };
         lines.push(format!(
-            "Hint: is an agent running at that address? Start one with `{program} agent -dev`, or specify another \
+            "Hint: is an agent running at that address? {remedy} with `{program} agent -dev`, or specify another \
              address with -http-addr."
         ));
     }

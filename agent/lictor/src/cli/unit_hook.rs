@@ -3,6 +3,7 @@
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 
 use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -14,6 +15,9 @@ use super::init::service::poll_until;
 
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
+/// A drop-in can order the agent after a unit that waits for `nss-lookup.target`, and so for this command.
+const START_WAIT_MAX: Duration = Duration::from_secs(3);
+
 /// The unit lists 1 in `SuccessExitStatus`, which also applies to `ExecReload`.
 const RELOAD_FAILED: u8 = 2;
 
@@ -24,29 +28,38 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(80);
 pub const COMMANDS: &[Command] = &[Command {
     name: "systemd-hook",
     synopsis: "Run a step of the packaged systemd units",
-    arguments: "reload|wait-for-dns",
+    arguments: "reload|wait-for-dns|systemctl",
     about: "The packaged units run this command. reload makes `systemctl reload lictor` fail if the agent\n\
         rejects its files. wait-for-dns holds back nss-lookup.target until the agent's DNS has answers,\n\
-        for at most 30 seconds.",
+        for at most 30 seconds. systemctl has root run a reload that `lictor grant` has permitted.",
     http: RequestScope::NoRequests,
     run: Some(run),
     ..COMMAND_DEFAULTS
 }];
 
 fn run(invocation: &mut Invocation) -> Result<(), Failure> {
-    let socket = (invocation.variable)(SOCKET_VARIABLE).ok_or_else(|| {
-        Failure::new(format!("{SOCKET_VARIABLE} is not set: only the systemd units run this command"))
-    })?;
+    let socket = (invocation.variable)(SOCKET_VARIABLE)
+        .ok_or_else(|| Failure::new(format!("{SOCKET_VARIABLE} is not set: only the systemd units run this command")));
     match invocation.args() {
-        [step] if step == RELOAD => reload(&socket, (invocation.variable)("MAINPID"))
+        [step] if step == RELOAD => reload(&socket?, (invocation.variable)("MAINPID"))
             .map_err(|error| Failure { message: format!("Error reloading: {error}"), code: RELOAD_FAILED }),
         [step] if step == WAIT_FOR_DNS => {
-            if !poll_until(DNS_WAIT_MAX, || send(&socket, WAIT_FOR_DNS, DNS_WAIT_MAX).is_ok()) {
-                invocation.eprint_line("Warning: the agent has not reached a leader, so DNS may lack answers.");
-            }
+            wait_for_dns(&socket?).unwrap_or_else(|warning| invocation.eprint_line(warning));
             Ok(())
         }
+        [step] if step == "systemctl" => super::grant::systemctl::pass_to_root(invocation),
         _ => Err(Failure::new(invocation.help)),
+    }
+}
+
+fn wait_for_dns(socket: &str) -> Result<(), &'static str> {
+    // The directory exists while systemd runs the agent.
+    let is_running = || poll_until(START_WAIT_MAX, || Path::new(socket).parent().is_some_and(Path::exists));
+    let has_answers = || send(socket, WAIT_FOR_DNS, DNS_WAIT_MAX).is_ok();
+    match poll_until(DNS_WAIT_MAX, || !is_running() || has_answers()) {
+        true if Path::new(socket).exists() => Ok(()),
+        true => Err("Not waiting for DNS, because lictor.service has failed, or waits for other units."),
+        false => Err("Warning: the agent has not reached a leader, so DNS may lack answers."),
     }
 }
 

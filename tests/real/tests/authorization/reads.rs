@@ -97,7 +97,8 @@ fn templates_and_watches_update_when_the_default_token_or_its_policy_changes() {
     root.call_ok("PUT kv/app/first 1");
     root.call_ok("PUT kv/app/second 1");
     let both_have = |key: &str| files.iter().all(|file| fs::read_to_string(file).is_ok_and(|text| text.contains(key)));
-    eventually("first output", || both_have(""));
+    eventually("first output of the watch", || files[1].exists());
+    assert!(!files[0].exists(), "the template's list is denied");
     root.set_agent_token("default", &reader);
     eventually("key of the new token", || both_have("first"));
     root.set_rules("reader", READ_ALL_RULES);

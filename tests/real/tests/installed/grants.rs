@@ -5,10 +5,11 @@ use real::systemd_host::SystemdHost;
 use super::{DOCTOR, check_result, installed_host};
 
 const CHECKS_OF_THE_HOST: &str = r#"
-plugin "host" { bundled = true limits { cpu = "10s" wall = "60s" } allow { system = true disks = ["/home/full"] } }
+plugin "host" { bundled = true limits { cpu = "10s" wall = "60s" } allow { system = true disks = ["/home/full", "/var/tmp"] } }
 plugin "script" { bundled = true limits { cpu = "10s" wall = "60s" } allow { directories = ["/tmp", "/var"] } }
 checks = [
   { name = "disk" plugin = "host" interval = "1s" timeout = "60s" config = { disks = [{ path = "/home/full" }] } },
+  { name = "private" plugin = "host" interval = "1s" timeout = "60s" config = { disks = [{ path = "/var/tmp" }] } },
   { name = "home" plugin = "host" interval = "1s" timeout = "60s" config = { mounts = [{ path = "/home" }] } },
   { name = "data" plugin = "host" interval = "1s" timeout = "60s" config = { mounts = [{ path = "/var/lib/lictor" }] } },
   { name = "full" plugin = "host" interval = "1s" timeout = "60s" config = { mounts = [{ path = "/home/full" }] } },
@@ -56,6 +57,7 @@ fn a_check_sees_the_host_or_names_the_sandbox() {
         let result = host.wait_for_output(&check_result(check), &format!("systemd sandbox hides {hidden}"));
         assert_contains_all(&result, &["critical: ", "lictor grant"]);
     }
+    host.wait_for_output(&check_result("private"), "% used");
     assert_contains_all(&host.run_failing(DOCTOR), &["WARNING sandbox: The agent cannot read /home/full"]);
 
     host.run_ok("sudo lictor grant");
@@ -72,6 +74,15 @@ fn a_check_sees_the_host_or_names_the_sandbox() {
     assert_contains_all(&as_service(&host, "touch /tmp/new"), &["Read-only file system"]);
     host.run_ok("sudo umount /home/full");
     host.wait_for_output(&check_result("full"), "critical: /home/full is not mounted");
+
+    host.write("/srv/test-alarm", "test ! -e /tmp/alarm || exit 2");
+    host.write(
+        "/etc/lictor.d/checks.hcl",
+        r#"enable_local_script_checks = true
+           check { name = "script" args = ["sh", "/srv/test-alarm"] interval = "1s" status = "passing" }"#,
+    );
+    host.run_ok("sudo lictor grant -revoke; sudo lictor grant");
+    host.wait_for_output(&check_result("script"), "critical");
 }
 
 #[test]
@@ -107,7 +118,11 @@ fn the_configuration_decides_what_the_unit_permits() {
     assert_contains_all(&as_service(&host, "systemctl restart nginx"), &["Access denied"]);
     assert_eq!(as_service(&host, "systemctl is-active nginx"), "active");
 
-    host.run_ok("sudo rm /etc/lictor.d/outputs.hcl");
+    assert_rollback_keeps_systemctl(&host);
+    host.write("/etc/systemd/system/lictor.service.d/path.conf", "[Service]\nEnvironment=PATH=/usr/bin");
+    assert_contains_all(&host.run_failing("sudo lictor grant"), &["a drop-in sets PATH"]);
+
+    host.run_ok("sudo rm /etc/lictor.d/outputs.hcl /etc/systemd/system/lictor.service.d/path.conf");
     assert_contains_all(
         &host.run_ok("sudo lictor grant"),
         &["- write in /etc/nginx/snippets", "- run `systemctl reload"],
@@ -116,8 +131,43 @@ fn the_configuration_decides_what_the_unit_permits() {
     assert_contains_all(&as_service(&host, "systemctl reload nginx"), &["Access denied"]);
     assert_contains_all(&as_service(&host, "touch /srv/backups/new"), &["Read-only file system"]);
 
+    assert_files_of_other_programs_keep_working(&host);
     assert_service_cannot_widen_its_grants(&host);
-    host.run_ok("sudo sh dist/install.sh --uninstall; ! ls -d /etc/systemd/system/lictor*");
+    host.run_ok("sudo sh dist/install.sh --uninstall");
+    host.run_failing("ls -d /etc/systemd/system/lictor*");
+}
+
+/// Version 0.10 exits with 127 for a command that it lacks.
+fn assert_rollback_keeps_systemctl(host: &SystemdHost) {
+    host.write("/usr/local/bin/lictor", "#!/bin/sh\necho Usage >&2; exit 127");
+    host.run_ok("sudo chmod +x /usr/local/bin/lictor");
+    assert_eq!(as_service(host, "systemctl is-active nginx"), "active");
+    assert_contains_all(&as_service(host, "systemctl reload nginx"), &["Access denied"]);
+    host.run_ok("sudo rm /usr/local/bin/lictor");
+}
+
+fn assert_files_of_other_programs_keep_working(host: &SystemdHost) {
+    let configure = |text: &str| host.write("/etc/lictor.d/other.hcl", text);
+    configure(r#"log_file = "/var/log/nginx/lictor.log""#);
+    assert_contains_all(&host.run_failing("sudo lictor grant"), &["holds the logs of another program"]);
+
+    let template = |more: &str| format!(r#"template {{ contents = "new" destination = "/srv/app/key" {more} }}"#);
+    host.run_ok("echo old | sudo install -D -g www-data -m 640 /dev/stdin /srv/app/key");
+    configure(&template(""));
+    assert_contains_all(&host.run_failing("sudo lictor grant"), &[r#"Set group = "www-data""#]);
+    configure(&template(r#"group = "www-data" backup = true"#));
+    host.run_ok("sudo lictor grant");
+    host.wait_for_output("sudo -u www-data cat /srv/app/key; sudo cat /srv/app/key.bak", "newold");
+
+    host.run_ok("sudo mv /srv/app /srv/app.old; sudo mkdir /srv/app; sudo lictor grant");
+    host.wait_for_output("cat /srv/app/key", "new");
+
+    configure(r#"log_file = "/var/log/lictor.log""#);
+    host.write("/etc/systemd/system/lictor.service.d/own.conf", "[Service]\nReadWritePaths=/var/log");
+    host.run_ok(
+        "sudo systemctl daemon-reload; sudo lictor grant -dry-run
+         sudo rm /etc/lictor.d/other.hcl /etc/systemd/system/lictor.service.d/own.conf",
+    );
 }
 
 fn assert_service_cannot_widen_its_grants(host: &SystemdHost) {

@@ -18,8 +18,7 @@ fn a_broken_file_is_reported_at_the_reload_and_after_the_next_boot() {
     host.wait_for_output(DOCTOR, "No problems found");
     assert_eq!(host.run_ok("systemctl show --value -p StatusText lictor"), "");
 
-    // Without the mask, the boot would wait for DNS.
-    host.run_ok("sudo mv wrong.hcl /etc/lictor.d; sudo systemctl mask lictor-dns");
+    host.run_ok("sudo mv wrong.hcl /etc/lictor.d");
     host.reboot();
     assert!(host.run_ok("systemctl is-failed lictor; systemctl show -p StatusText lictor").contains("cannot start: "));
 
@@ -59,7 +58,15 @@ fn the_drop_ins_of_0_10_keep_working() {
         host.run_ok("systemctl is-system-running; sudo journalctl -b | grep -c 'ordering cycle' || true"),
         "running\n0"
     );
+    assert!(host.run_ok("sudo journalctl -b -u lictor-dns").contains("Not waiting for DNS"));
     host.wait_for_output("cat /etc/nginx/own/n", "1");
     host.run_ok("sudo systemctl reload lictor; sudo lictor grant");
     host.wait_for_output(DOCTOR, "No problems found");
+}
+
+/// If both the package and the operator have changed a conffile, dpkg asks, and an unattended upgrade fails.
+#[test]
+fn the_packaged_configuration_file_is_that_of_0_10() {
+    let digest = agent_core::digest::Digest::of(include_bytes!("../../../../cross/deb/lictor.hcl"));
+    assert_eq!(digest.hex(), "5b26df1155b66e581904900ad5259ee1797bb445d59186d8c26432bbdc9b570a");
 }

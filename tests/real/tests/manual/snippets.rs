@@ -28,11 +28,15 @@ fn code_blocks_have_a_known_language_and_valid_shell_syntax() {
 fn configuration_snippets_are_valid() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("base.hcl"), "data_dir = \"data\"\nbind_addr = \"127.0.0.1\"").unwrap();
+    // A token's secret is read when the configuration is loaded.
+    let token = directory.path().join("app.token");
+    fs::write(&token, "token").unwrap();
     let plugin_pages = markdown_files().into_iter().filter(|page| page.starts_with("plugins/"));
     let mut errors = Vec::new();
     for page in user_guide_pages().into_iter().chain(plugin_pages) {
         for block in blocks(&read_page(&page)).iter().filter(|block| block.language == "hcl") {
-            fs::write(directory.path().join("snippet.hcl"), &block.text).unwrap();
+            let text = block.text.replace("/etc/lictor.d/app.token", token.to_str().unwrap());
+            fs::write(directory.path().join("snippet.hcl"), text).unwrap();
             let done = lictor_command(&["validate", "."]).current_dir(&directory).output().unwrap();
             if !done.status.success() {
                 errors.push(format!("{page}:\n{}{}", block.text, String::from_utf8_lossy(&done.stderr)));

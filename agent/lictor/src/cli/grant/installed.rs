@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use agent_compat::go::format_io_error;
@@ -22,9 +22,6 @@ use super::{GrantError, systemctl};
 use crate::cli::init::service::is_systemd_running;
 
 const RECORD_FILE: &str = "/etc/systemd/system/lictor.service.d/grants.json";
-
-/// Where the packages install the binary.
-const INSTALLED_BINARY: &str = "/usr/bin/lictor";
 
 /// What earlier runs have granted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,10 +96,16 @@ pub(super) fn apply(plan: &mut Plan, account: Account) -> Result<(), GrantError>
         }
     }
     install_units(plan)?;
+    if units::controls_units(plan) && systemctl::is_search_path_replaced() {
+        plan.refusals.insert(format!(
+            "the service cannot reload units, because a drop-in sets PATH. Run `systemctl edit lictor`, and start that \
+             PATH with {COMMAND_DIRECTORY}"
+        ));
+    }
     record.grants = plan.grants.keys().map(Grant::to_string).collect();
     record.store()?;
-    // This fails if the directory has other files.
-    let _ = fs::remove_dir(DROP_IN_DIRECTORY);
+    // This fails if a directory has other files.
+    let _ = [COMMAND_DIRECTORY, DROP_IN_DIRECTORY].map(fs::remove_dir);
     Ok(())
 }
 
@@ -135,11 +138,9 @@ fn holds_only_agent_data(path: &Path) -> io::Result<bool> {
 
 fn install_units(plan: &Plan) -> Result<(), GrantError> {
     let (controls_units, mut is_changed) = (units::controls_units(plan), false);
-    let link = Path::new(COMMAND_DIRECTORY).join(systemctl::NAME);
     if !controls_units && is_systemd_running() && Path::new(UNIT_DIRECTORY).join(SOCKET_UNIT).exists() {
         systemctl::call(&["stop", SOCKET_UNIT])?;
     }
-    set_link(&link, controls_units).map_err(|error| GrantError::Change(link, error))?;
     for (path, text) in units::files(plan, &systemctl::search_path_of_services()) {
         is_changed |= set_file(Path::new(&path), text.as_deref())?;
     }
@@ -152,19 +153,6 @@ fn install_units(plan: &Plan) -> Result<(), GrantError> {
     Ok(())
 }
 
-fn set_link(link: &Path, is_wanted: bool) -> io::Result<()> {
-    match (is_wanted, link.is_symlink()) {
-        (true, false) => {
-            let directory = create_own_directory(Path::new(COMMAND_DIRECTORY))?;
-            let installed = Some(PathBuf::from(INSTALLED_BINARY)).filter(|path| path.exists());
-            symlink(installed.map_or_else(std::env::current_exe, Ok)?, link)?;
-            directory.sync_all()
-        }
-        (false, true) => fs::remove_file(link).and_then(|()| fs::remove_dir(COMMAND_DIRECTORY)),
-        (true, true) | (false, false) => Ok(()),
-    }
-}
-
 /// Writes or removes a file, unless it is already so. Returns whether it has changed.
 fn set_file(path: &Path, text: Option<&str>) -> Result<bool, GrantError> {
     if fs::read_to_string(path).ok().as_deref() == text {
@@ -173,7 +161,7 @@ fn set_file(path: &Path, text: Option<&str>) -> Result<bool, GrantError> {
     let write = |text: &str| {
         create_own_directory(path.parent().unwrap_or(path))?;
         replace_secret(path, text.as_bytes())?;
-        fs::set_permissions(path, Permissions::from_mode(0o644))
+        fs::set_permissions(path, Permissions::from_mode(if text.starts_with("#!") { 0o755 } else { 0o644 }))
     };
     text.map_or_else(|| remove_durably(path), write).map_err(|error| GrantError::Change(path.to_owned(), error))?;
     Ok(true)

@@ -103,7 +103,7 @@ fn grant_and_restart(invocation: &mut Invocation) -> Result<(), GrantError> {
         return Err(GrantError::WouldNotStart);
     }
     if !is_dry && is_systemd_running() {
-        let message = systemctl::put_into_effect(&units::sandbox_mark(&plan), !invocation.flags.bool("revoke"))?;
+        let message = systemctl::put_into_effect(&plan, !invocation.flags.bool("revoke"))?;
         message.into_iter().for_each(|message| invocation.print_line(message));
     }
     if plan.refusals.is_empty() { Ok(()) } else { Err(GrantError::Refused(plan.refusals.len())) }
@@ -121,7 +121,7 @@ pub(super) fn grant_for_init(invocation: &mut Invocation, needs: &Needs) -> Resu
     }
     installed::apply(&mut plan, account)?;
     plan.problems().for_each(|problem| invocation.eprint_line(&format!("Warning: {problem}")));
-    if systemctl::running_agent_lacks(&units::sandbox_mark(&plan)) {
+    if systemctl::running_agent_lacks(&plan) {
         invocation.eprint_line(
             "Warning: the running agent gets these grants at its restart. To restart it now, run: lictor grant",
         );

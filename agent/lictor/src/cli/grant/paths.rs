@@ -19,26 +19,15 @@ pub(super) const SEARCH: u16 = 0o1;
 const LINKS_MAX: usize = 40;
 
 /// A service that can write in or above these directories can change its own grants, or the programs of root.
-const SYSTEM_DIRECTORIES: [&str; 15] = [
-    SERVICE_CONFIG_DIR,
-    "/etc/systemd/system",
-    "/run/systemd",
-    "/usr/lib/systemd",
-    "/usr/lib/lictor",
-    "/bin",
-    "/sbin",
-    "/usr/bin",
-    "/usr/sbin",
-    "/usr/local/bin",
-    "/usr/local/sbin",
-    "/boot",
-    "/dev",
-    "/proc",
-    "/sys",
-];
+const SYSTEM_DIRECTORIES: &str = "/etc/lictor.d /etc/systemd/system /run/systemd /usr/lib/systemd /usr/lib/lictor \
+    /bin /sbin /usr/bin /usr/sbin /usr/local/bin /usr/local/sbin /boot /dev /proc /sys \
+    /etc/apt /etc/cron.d /etc/cron.hourly /etc/cron.daily /etc/cron.weekly /etc/cron.monthly /var/spool/cron \
+    /etc/init.d /etc/ld.so.conf.d /etc/logrotate.d /etc/modprobe.d /etc/pam.d /etc/polkit-1 /etc/profile.d \
+    /etc/security /etc/ssh /etc/sudoers.d /etc/sysctl.d /etc/tmpfiles.d /etc/udev /etc/update-motd.d";
 
 /// These directories hold the files of many programs. The service may get a directory below them.
-const SHARED_DIRECTORIES: [&str; 5] = ["/home", "/root", "/var/lib", "/var/log", "/var/spool"];
+const SHARED_DIRECTORIES: &str = "/home /root /opt /var/lib /var/log /var/spool /usr/share /usr/local/lib \
+    /etc/default /etc/sysconfig /etc/ssl/certs /etc/ssl/private";
 
 /// The user and group of the service.
 #[derive(Clone, Copy, Debug)]
@@ -99,8 +88,9 @@ pub(super) fn resolve(path: &Path, account: Account) -> Result<PathBuf, Untruste
 pub(super) fn is_protected(directory: &Path) -> bool {
     let real = |name: &str| fs::canonicalize(name).unwrap_or_else(|_| name.into());
     let is_above = |name: &str| Path::new(name).starts_with(directory) || real(name).starts_with(directory);
-    SYSTEM_DIRECTORIES.into_iter().any(|name| is_above(name) || directory.starts_with(real(name)))
-        || SHARED_DIRECTORIES.into_iter().any(is_above)
+    SYSTEM_DIRECTORIES.split(' ').any(|name| is_above(name) || directory.starts_with(real(name)))
+        || SHARED_DIRECTORIES.split(' ').any(is_above)
+        || directory.ends_with(".ssh")
 }
 
 /// Opens a resolved directory, and fails if it has come to contain a symbolic link. Creates missing directories if
@@ -153,6 +143,9 @@ mod tests {
     #[test]
     fn a_directory_is_protected_if_it_holds_the_service_or_many_programs() {
         for path in ["/", "/etc", "/etc/lictor.d/sub", "/etc/systemd", "/usr", "/usr/bin", "/var", "/var/log", "/run"] {
+            assert!(is_protected(Path::new(path)), "{path}");
+        }
+        for path in ["/etc/profile.d", "/etc/cron.d", "/etc/sudoers.d", "/etc/default", "/opt", "/home/op/.ssh"] {
             assert!(is_protected(Path::new(path)), "{path}");
         }
         for path in ["/etc/nginx", "/etc/lictor", "/etc/systemd/network", "/var/log/lictor", "/srv", "/home/op/out"] {

@@ -11,6 +11,7 @@ use agent_runtime::accounts::{look_up_group_id, look_up_group_name, look_up_user
 use agent_runtime::unit_sandbox::{HOME_DIRECTORIES, TEMPORARY_DIRECTORIES};
 
 use super::paths::{self, Account, READ, SEARCH, UntrustedLink, WRITE};
+use super::systemctl;
 
 /// The directories in which the packaged unit can already write.
 const WRITABLE_DIRECTORIES: [&str; 3] = ["/var/lib/lictor", "/var/lib/lictor-files", "/dev/shm"];
@@ -117,6 +118,14 @@ impl Planner<'_> {
                     |real: PathBuf| if real.is_dir() { Some(real) } else { real.parent().map(Path::to_owned) };
                 self.resolve(path).and_then(directory).map(|real| self.write_in(real, Grant::Write));
             }
+            Need::ReplaceFile(path) => match self.reader_that_would_lose(path) {
+                Some((field, name)) => self.refuse(format!(
+                    "the {field} {name} could no longer read {} after the service has replaced it. Set {field} = \
+                     {name:?} in the template block",
+                    path.display()
+                )),
+                None => self.meet(&Need::WriteFile(path.clone())),
+            },
             Need::Load(path) => self.plan.keeps_agent_from_starting |= !self.reach(path, READ),
             Need::Read(path) => _ = self.reach(path, READ),
             Need::See(path) => _ = self.see(path),
@@ -135,6 +144,12 @@ impl Planner<'_> {
                 }
             }
             Need::Programs => {}
+            Need::WholeHost => {
+                [Grant::SeeHome, Grant::SeeTemporary, Grant::SeeProcesses].into_iter().for_each(|it| self.grant(it));
+            }
+            Need::Root(command) => self.warn(format!(
+                "`{command}` needs root, but runs as the user lictor. Write the command as `systemctl reload UNIT`"
+            )),
             Need::Unit(action) => self.grant(Grant::Unit(action.clone())),
             Need::UnitWithoutPath(action) => self.warn(format!(
                 "to let the service run `systemctl {action}`, write the command without sudo and without a directory"
@@ -165,6 +180,17 @@ impl Planner<'_> {
         paths::resolve(path, account).map_err(refuse).ok()
     }
 
+    /// The owner or group of an existing file that not everybody can read. A new file belongs to the service.
+    fn reader_that_would_lose(&self, path: &Path) -> Option<(&'static str, String)> {
+        let found = fs::metadata(path).ok().filter(|found| found.is_file() && found.mode() & 0o004 == 0)?;
+        if ![0, self.account.user].contains(&found.uid()) {
+            return Some(("user", found.uid().to_string()));
+        }
+        let is_other_group = ![0, self.account.group].contains(&found.gid()) && found.mode() & 0o040 != 0;
+        let group = look_up_group_name(found.gid()).unwrap_or_else(|| found.gid().to_string());
+        (is_other_group && found.uid() == 0).then_some(("group", group))
+    }
+
     /// Shows the host's file system at `path`. Returns the resolved path, unless it has a link that root cannot trust.
     fn see(&mut self, path: &Path) -> Option<PathBuf> {
         let real = paths::resolve(path, self.account).ok();
@@ -191,6 +217,10 @@ impl Planner<'_> {
             () if is_below(&WRITABLE_DIRECTORIES) => return true,
             () if paths::is_protected(&directory) => "it holds the files of the system or of other programs",
             () if is_volatile && !is_own && !is_writable => "another program creates it anew at each boot",
+            // An access control list looks like the group's permission to write, which makes logrotate skip the directory.
+            () if directory.starts_with("/var/log") && !is_writable && has_entries(&directory) => {
+                "it holds the logs of another program"
+            }
             () if directory
                 .to_str()
                 .is_none_or(|it| it.contains(|c: char| c.is_control() || "\"'\\$:".contains(c))) =>
@@ -200,6 +230,10 @@ impl Planner<'_> {
             () => "",
         };
         if !obstacle.is_empty() {
+            // The operator's own drop-in can permit more.
+            if systemctl::unit_can_write_in(&directory) {
+                return true;
+            }
             self.refuse(format!(
                 "the service must not write in {shown}, because {obstacle}. Use a directory of its own, and if \
                  necessary link to the file there"
@@ -278,6 +312,10 @@ impl Planner<'_> {
             Ok(None) | Err(_) => self.refuse(format!("there is no group {name:?}: create it")),
         }
     }
+}
+
+fn has_entries(directory: &Path) -> bool {
+    fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// Whether the group can send pings without a capability.

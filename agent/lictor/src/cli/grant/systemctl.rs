@@ -1,36 +1,35 @@
-//! Both sides of `systemctl`: `grant` calls it as root, and the service has this binary under that name.
+//! Both sides of `systemctl`: `grant` calls it as root, and the service's own script of that name passes calls to root.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::path::Path;
+use std::process::{Command, Stdio};
 
+use agent_cli::command::{Failure, Invocation};
 use agent_daemon::config::needs::UnitAction;
+use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use super::GrantError;
-use super::units::{COMMAND_DIRECTORY, MARK_VARIABLE, NOT_GRANTED, SOCKET, SOCKET_UNIT};
+use super::plan::{Grant, Plan};
+use super::units::{
+    ARGUMENTS_VARIABLE, COMMAND_DIRECTORY, MARK_VARIABLE, NOT_GRANTED, NOT_GRANTED_EXIT_CODE, SOCKET, SOCKET_UNIT,
+    sandbox_mark,
+};
 use crate::cli::init::service::is_systemd_running;
-
-/// The name under which this binary acts as the service's `systemctl`.
-pub const NAME: &str = "systemctl";
 
 const DEFAULT_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
-/// Acts as the service's `systemctl`. Root runs a granted call. Any other goes to the real command, as the service.
-pub fn run(arguments: &[String]) -> ExitCode {
-    let action = UnitAction::parse(&Vec::from_iter(arguments.iter().map(String::as_str)));
-    let error = match action.and_then(|action| request(&action).transpose()) {
-        Some(Ok((output, code))) => {
-            let _ = io::stderr().write_all(output.as_bytes());
-            return ExitCode::from(code);
-        }
-        Some(Err(error)) => error,
-        None => real_command().map_or(io::ErrorKind::NotFound.into(), |real| Command::new(real).args(arguments).exec()),
+/// Has root run a granted call of the service's `systemctl`. That script discards standard error.
+pub(in crate::cli) fn pass_to_root(invocation: &mut Invocation) -> Result<(), Failure> {
+    let arguments = (invocation.variable)(ARGUMENTS_VARIABLE).unwrap_or_default();
+    let action = UnitAction::parse(&Vec::from_iter(arguments.split_whitespace()));
+    let (output, code) = match action.and_then(|action| request(&action).transpose()) {
+        Some(result) => result.unwrap_or_else(|error| (format!("could not run systemctl: {error}"), 1)),
+        None => (String::new(), NOT_GRANTED_EXIT_CODE),
     };
-    let _ = writeln!(io::stderr(), "could not run systemctl: {error}");
-    ExitCode::FAILURE
+    output.lines().for_each(|line| invocation.print_line(line));
+    if code == 0 { Ok(()) } else { Err(Failure { message: String::new(), code }) }
 }
 
 /// Returns the output and the exit code, or `None` if the call is not granted.
@@ -48,16 +47,10 @@ fn request(action: &UnitAction) -> io::Result<Option<(String, u8)>> {
     }
 }
 
-fn real_command() -> Option<PathBuf> {
-    let own = std::env::current_exe().ok();
-    let directories = DEFAULT_SEARCH_PATH.split(':').map(|directory| Path::new(directory).join(NAME));
-    directories.into_iter().find(|path| path.is_file() && path.canonicalize().ok() != own)
-}
-
 /// Runs the real command, and returns its output.
 pub(super) fn call(arguments: &[&str]) -> Result<String, GrantError> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    let cause = match Command::new(NAME).args(arguments).stdin(Stdio::null()).output() {
+    let cause = match Command::new("systemctl").args(arguments).stdin(Stdio::null()).output() {
         Ok(output) if output.status.success() => return Ok(text(&output.stdout)),
         Ok(output) => text(&output.stderr),
         Err(error) => error.to_string(),
@@ -68,8 +61,9 @@ pub(super) fn call(arguments: &[&str]) -> Result<String, GrantError> {
 /// The `PATH` that systemd gives to services.
 pub(super) fn search_path_of_services() -> String {
     let variables = is_systemd_running().then(|| call(&["show-environment"]).ok()).flatten().unwrap_or_default();
-    let is_plain =
-        |path: &&str| path.starts_with('/') && !path.contains(['"', '\\', '%']) && !path.contains(COMMAND_DIRECTORY);
+    let is_plain = |path: &&str| {
+        path.starts_with('/') && !path.contains(['"', '\'', '\\', '%']) && !path.contains(COMMAND_DIRECTORY)
+    };
     variables
         .lines()
         .find_map(|line| line.strip_prefix("PATH="))
@@ -82,21 +76,37 @@ fn property(name: &str) -> Result<String, GrantError> {
     call(&["show", "--value", "-p", name, "lictor"])
 }
 
-/// Whether an agent runs in another sandbox than the one with this mark.
-pub(super) fn running_agent_lacks(mark: &Option<String>) -> bool {
-    let Some(variables) = property("MainPID").ok().and_then(|id| std::fs::read(format!("/proc/{id}/environ")).ok())
-    else {
-        return false;
+/// Whether the unit, with all its drop-ins, makes `directory` writable.
+pub(super) fn unit_can_write_in(directory: &Path) -> bool {
+    let paths = is_systemd_running().then(|| property("ReadWritePaths").ok()).flatten().unwrap_or_default();
+    paths.split_whitespace().any(|path| directory.starts_with(path.trim_start_matches(['-', '+'])))
+}
+
+/// Whether a drop-in has replaced the `PATH` in which the service finds its own `systemctl`.
+pub(super) fn is_search_path_replaced() -> bool {
+    is_systemd_running() && property("Environment").is_ok_and(|all| !all.contains(COMMAND_DIRECTORY))
+}
+
+/// Whether an agent runs in another sandbox than that of `plan`.
+pub(super) fn running_agent_lacks(plan: &Plan) -> bool {
+    let process = format!("/proc/{}", property("MainPID").unwrap_or_default());
+    let Ok(variables) = std::fs::read(format!("{process}/environ")) else { return false };
+    let (variables, prefix) = (String::from_utf8_lossy(&variables), format!("{MARK_VARIABLE}="));
+    let is_writable = |path: &Path| statvfs(path).is_ok_and(|found| !found.f_flag.contains(StatVfsMountFlags::RDONLY));
+    // The sandbox holds on to the directory that had the name at the agent's start.
+    let is_replaced = |grant: &Grant| match grant {
+        Grant::Write(path) => is_writable(path) && !is_writable(format!("{process}/root{}", path.display()).as_ref()),
+        _ => false,
     };
-    let prefix = format!("{MARK_VARIABLE}=");
-    String::from_utf8_lossy(&variables).split('\0').find_map(|entry| entry.strip_prefix(&prefix)) != mark.as_deref()
+    variables.split('\0').find_map(|entry| entry.strip_prefix(&prefix)) != sandbox_mark(plan).as_deref()
+        || plan.grants.keys().any(is_replaced)
 }
 
 /// Makes the agent use its grants, and with `reloads` also its configuration. Leaves a stopped agent stopped. Returns what
 /// it has done.
-pub(super) fn put_into_effect(mark: &Option<String>, reloads: bool) -> Result<Option<&'static str>, GrantError> {
+pub(super) fn put_into_effect(plan: &Plan, reloads: bool) -> Result<Option<&'static str>, GrantError> {
     let (verb, message) = match &*property("ActiveState")? {
-        "active" | "reloading" if running_agent_lacks(mark) => ("restart", "Restarted the agent."),
+        "active" | "reloading" if running_agent_lacks(plan) => ("restart", "Restarted the agent."),
         "active" | "reloading" if reloads => ("reload", "Reloaded the agent."),
         "activating" | "failed" if reloads => ("restart", "Started the agent."),
         _ => return Ok(None),

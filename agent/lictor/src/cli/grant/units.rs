@@ -28,6 +28,13 @@ const SCRIPT: &str = "/etc/systemd/system/lictor.service.d/granted-systemctl";
 /// The script's response to a call that is not granted. Otherwise its last line is the exit code.
 pub(super) const NOT_GRANTED: &str = "not granted";
 
+/// The exit code of `systemd-hook systemctl` for such a call. A lictor that lacks the command exits with it too, so the
+/// service's `systemctl` still works after a rollback.
+pub(super) const NOT_GRANTED_EXIT_CODE: u8 = 127;
+
+/// The variable in which the service's `systemctl` passes its arguments.
+pub(super) const ARGUMENTS_VARIABLE: &str = "LICTOR_SYSTEMCTL";
+
 /// The variable by which a running agent's sandbox is recognized.
 pub(super) const MARK_VARIABLE: &str = "LICTOR_GRANTS";
 
@@ -53,7 +60,12 @@ pub(super) fn files(plan: &Plan, search_path: &str) -> Vec<(String, Option<Strin
     let section = |lines: BTreeSet<String>| String::from_iter(lines.iter().map(|line| format!("{line}\n")));
     let drop_in =
         (!settings.is_empty()).then(|| format!("{HEADER}[Unit]\n{}\n[Service]\n{}", section(unit), section(settings)));
+    let command = format!(
+        "#!/bin/sh\n{HEADER}{ARGUMENTS_VARIABLE}=\"$*\" lictor systemd-hook systemctl >&2 2>/dev/null\nstatus=$?\n\
+         [ \"$status\" = {NOT_GRANTED_EXIT_CODE} ] || exit \"$status\"\nPATH='{search_path}'\nexec systemctl \"$@\"\n"
+    );
     vec![
+        (format!("{COMMAND_DIRECTORY}/systemctl"), script.as_ref().map(|_| command)),
         (format!("{UNIT_DIRECTORY}/{SOCKET_UNIT}"), if_units(socket)),
         (format!("{UNIT_DIRECTORY}/lictor-systemctl@.service"), if_units(service)),
         (SCRIPT.to_owned(), script),
