@@ -70,12 +70,24 @@ check: (_stages "fmt" "lint" "deny")
 
 # Run all tests, as `tests/run --all` does.
 [group("everyday")]
-test-all: && _remaining-tests
-    tests/run
+test-all:
+    tests/run --all
 
 # Run everything that CI runs.
 [group("everyday")]
-ci: check test-all
+ci:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    # Most tests wait for timers, and the checks get only the CPU time that they leave. In their own target directory,
+    # the checks hold no lock that a test needs.
+    checks=${CARGO_TARGET_DIR:-target}/checks
+    mkdir -p "$checks"
+    CARGO_TARGET_DIR=$checks chrt --idle 0 just check &>"$checks/log" &
+    status=0
+    tests/run --all || status=$?
+    wait $! || status=$?
+    cat "$checks/log"
+    exit $status
 
 # Build and check the whole release for x86_64 and aarch64 in dist/ (see cross/README.md). Needs root.
 [group("everyday")]
@@ -102,7 +114,7 @@ binary ARCHITECTURE FLAVOR="full":
 # Build the release binary and print its size.
 [group("release")]
 release:
-    cargo build --release
+    cargo build --release -p lictor
     @ls -l "${CARGO_TARGET_DIR:-target}/release/lictor"
 
 # Build the commit again in another directory, and compare the result with dist/ byte for byte. Needs root.
@@ -118,6 +130,7 @@ notices:
 # Run the slow checks that CI omits: edge lints, the remaining real tests, all simulator seeds, disk faults, fuzzing.
 [group("release")]
 release-check: _api _lint-edge _go plugins (real "--ignore-default-filter" "-E" "not default()") sim-all disk-faults fuzz
+    tests/run
 
 # Check the dependencies for security advisories. Downloads the advisory database; not part of `just ci`.
 [group("release")]
@@ -136,6 +149,7 @@ fmt:
 [group("parts of CI")]
 lint:
     tests/lint/run
+    tests/features/check
     cargo clippy --workspace --all-targets --features fuzz/daemon -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --lib --no-deps
     cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" --workspace --all-targets -- -D warnings
@@ -289,7 +303,7 @@ mutants FILES *ARGS:
 # Run real clusters through short and long faults for MINUTES. CONTROL=consul tests Consul instead. Needs root.
 [group("long tests of real agents")]
 faults MINUTES="30" SEED="1" CLIENTS="2":
-    cargo build --release --quiet
+    cargo build --release --quiet -p lictor
     cargo build --release --quiet -p real --bin faults
     "${CARGO_TARGET_DIR:-target}/release/faults" {{MINUTES}} {{SEED}} {{CLIENTS}}
 

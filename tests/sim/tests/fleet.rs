@@ -80,7 +80,7 @@ fn every_hub_server_receives_check_measurements_despite_wrong_clocks_and_failure
 
 #[test]
 fn every_sample_reaches_the_receiver_once_with_its_time_or_is_counted() {
-    Seeds { ci: 2, all: 30 }.assert_all_pass(sim::fleet::values::ledger::run);
+    Seeds { ci: 1, all: 30 }.assert_all_pass(sim::fleet::values::ledger::run);
 }
 
 #[test]

@@ -133,13 +133,13 @@ fn large_routes(server: &Agent) -> Vec<String> {
     VARIANTS.map(str::to_owned).into_iter().chain(paths.filter(is_large)).collect()
 }
 
-/// Reads each route at `count` of the agents, taking them in turn.
-fn read_every_route(count: usize, records: usize) {
+/// Reads one route in every `step`, each at `count` of the agents, taking them in turn.
+fn read_routes(step: usize, count: usize, records: usize) {
     let agents = Agents::start();
     large_state::fill(&agents.all[0], records);
     let routes = large_routes(&agents.all[0]);
     assert!(routes.len() > 25, "{routes:?}");
-    for (turn, path) in routes.iter().enumerate() {
+    for (turn, path) in routes.iter().step_by(step).enumerate() {
         for place in (turn..turn + count).map(|place| place % agents.all.len()) {
             let served = read_slowly(agents.all[place].address, path);
             agents.assert_peaks_near_limit(&format!("{served} reads of {path} at agent {place}"));
@@ -149,14 +149,14 @@ fn read_every_route(count: usize, records: usize) {
 }
 
 #[test]
-fn slow_readers_of_any_route_keep_the_agents_near_their_memory_limit() {
-    read_every_route(1, 10);
+fn slow_readers_keep_the_agents_near_their_memory_limit() {
+    read_routes(4, 1, 10);
 }
 
 mod variations {
     #[test]
     fn slow_readers_of_every_route_at_every_agent() {
-        super::read_every_route(3, 30);
+        super::read_routes(1, 3, 30);
     }
 }
 

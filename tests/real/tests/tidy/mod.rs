@@ -89,6 +89,7 @@ fn every_test_file_is_part_of_the_suite() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_string_lossy();
         let is_module = path.is_dir() || path.extension().is_some_and(|extension| extension == "rs");
-        assert!(!is_module || name == "main" || declared.contains(&format!("mod {name};")), "add {name} to main.rs");
+        let is_root = name == "main" || name == "basic";
+        assert!(!is_module || is_root || declared.contains(&format!("mod {name};")), "add {name} to main.rs");
     }
 }

@@ -39,18 +39,8 @@ fn damage_each_file(damage: &str) {
 }
 
 #[test]
-fn a_site_returns_after_each_file_is_deleted() {
-    damage_each_file(DELETE_FILE);
-}
-
-#[test]
 fn a_site_returns_after_each_file_is_truncated() {
     damage_each_file(TRUNCATE_FILE);
-}
-
-#[test]
-fn a_site_returns_after_each_file_is_corrupted() {
-    damage_each_file(CORRUPT_FILE);
 }
 
 #[test]
@@ -217,4 +207,18 @@ fn repeated_crashes_are_a_problem_of_the_site() {
         until(&shop.hub, WORKS);
     }
     until(&shop.hub, "lictor site list | grep failing && lictor site read shop | grep 'lictor:crashes.*2 times'");
+}
+
+mod variations {
+    use super::*;
+
+    #[test]
+    fn a_site_returns_after_each_file_is_deleted() {
+        damage_each_file(DELETE_FILE);
+    }
+
+    #[test]
+    fn a_site_returns_after_each_file_is_corrupted() {
+        damage_each_file(CORRUPT_FILE);
+    }
 }

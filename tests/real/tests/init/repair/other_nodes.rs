@@ -46,11 +46,6 @@ fn a_till_returns_after_each_file_is_truncated() {
 }
 
 #[test]
-fn a_server_of_three_returns_after_each_file_is_truncated() {
-    damage_server(TRUNCATE_FILE);
-}
-
-#[test]
 fn a_till_that_advertises_a_reconnect_timeout_leaves_when_it_loses_power() {
     let shop = Shop::open("");
     let flags = format!(r#"-role=client -join={} -hcl='advertise_reconnect_timeout = "1s"'"#, shop.invitation);
@@ -74,6 +69,11 @@ mod variations {
     #[test]
     fn a_till_returns_after_each_file_is_corrupted() {
         damage_till(CORRUPT_FILE);
+    }
+
+    #[test]
+    fn a_server_of_three_returns_after_each_file_is_truncated() {
+        damage_server(TRUNCATE_FILE);
     }
 
     #[test]
