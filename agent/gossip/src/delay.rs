@@ -1,6 +1,7 @@
 //! Measures how much slower than a LAN the link to each member is. Every wait for that member grows with this delay.
 //!
 //! An ack counts as a measurement even if its probe has failed, so one round trip is enough to learn of a slow link.
+//! Beyond the operating range, a member gets only as much delay as most members need, so a sick one cannot raise its own.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,6 +13,9 @@ use super::table::MemberSlot;
 
 /// The round-trip time that the configured timeouts already allow for.
 const LAN_ROUND_TRIP: Duration = Duration::from_millis(200);
+
+/// The delay that any member may have, however fast the others are. It covers the operating range.
+const LONE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The limit of a delay, and so of the extra time until a failure is detected.
 const DELAY_MAX: Duration = Duration::from_secs(8);
@@ -50,11 +54,21 @@ impl Gossip {
     }
 
     pub(super) fn delay_of(&self, slot: MemberSlot) -> Duration {
-        self.table.get(slot).map_or(Duration::ZERO, |entry| entry.delay)
+        self.limit_delay(self.table.get(slot).map_or(Duration::ZERO, |entry| entry.delay))
     }
 
     /// The delay of the slowest live member.
     pub(super) fn longest_delay(&self) -> Duration {
-        self.table.iter().filter(|entry| entry.is_alive_or_suspect()).map(|entry| entry.delay).max().unwrap_or_default()
+        self.limit_delay(self.live_delays().max().unwrap_or_default())
+    }
+
+    /// The delays of the live members, including this one.
+    fn live_delays(&self) -> impl Iterator<Item = Duration> {
+        self.table.iter().filter(|entry| entry.is_alive_or_suspect()).map(|entry| entry.delay)
+    }
+
+    fn limit_delay(&self, delay: Duration) -> Duration {
+        let is_common = || 2 * self.live_delays().filter(|other| *other > delay / 2).count() >= self.table.live_count();
+        if delay <= LONE_DELAY_MAX || is_common() { delay } else { LONE_DELAY_MAX }
     }
 }

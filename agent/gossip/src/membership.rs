@@ -203,7 +203,8 @@ impl Gossip {
     pub(super) fn suspicion_expired(&mut self, now: Instant, slot: MemberSlot) {
         let Some(entry) = self.table.get(slot).filter(|entry| entry.state == MemberState::Suspect) else { return };
         // The delay is added only now, because it may have been measured during the suspicion.
-        let deadline = entry.suspicion.as_ref().map(|known| known.deadline() + entry.delay * ROUND_TRIPS_PER_EXCHANGE);
+        let delay = self.delay_of(slot) * ROUND_TRIPS_PER_EXCHANGE;
+        let deadline = entry.suspicion.as_ref().map(|known| known.deadline() + delay);
         if let Some(later) = deadline.filter(|at| *at > now) {
             return self.timers.set(Timer::Suspect(slot), later);
         }

@@ -32,6 +32,17 @@ fn a_member_behind_a_slow_link_is_marked_as_failed_only_when_it_dies() {
 }
 
 #[test]
+fn one_member_cannot_make_the_others_wait_for_more_than_the_operating_range_needs() {
+    let mut pool = Pool::with_joined_members(3);
+    for seconds in [2, 4, 6, 8] {
+        pool.delays.insert(2, Duration::from_secs(seconds));
+        pool.run(60);
+    }
+    pool.dead.insert(2);
+    assert!(pool.run_until(45, |pool| pool.all_peers_report_status(2, Status::Failed)).is_some());
+}
+
+#[test]
 fn a_recovered_member_is_reconnected_without_a_join() {
     let mut pool = Pool::with_joined_members(4);
     pool.dead.insert(3);
