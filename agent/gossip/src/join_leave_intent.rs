@@ -44,12 +44,19 @@ pub(super) struct JoinOrLeaveIntent {
     pub(super) leaves: bool,
 }
 
+#[derive(Debug)]
+struct PrunedMember {
+    profile: Arc<MemberProfile>,
+    time: LamportTime,
+    since: Instant,
+}
+
 /// Records about members that are not in the member table: their buffered join and leave announcements, and the names
 /// that were pruned or excluded.
 #[derive(Debug, Default)]
 pub(super) struct NonMemberRecords {
     unknown: BTreeMap<Arc<str>, JoinOrLeaveIntent>,
-    pruned: BTreeMap<Arc<str>, (LamportTime, Instant)>,
+    pruned: BTreeMap<Arc<str>, PrunedMember>,
     /// The lowercase names of the members to keep out of the member table. Set with [`super::Input::Exclude`].
     excluded: BTreeSet<String>,
 }
@@ -71,10 +78,10 @@ impl NonMemberRecords {
         false
     }
 
-    fn record_pruned_member(&mut self, now: Instant, name: Arc<str>, time: LamportTime) {
-        self.pruned.retain(|_, (_, at)| now.saturating_since(*at) < PRUNED_NAME_RETENTION);
+    fn record_pruned_member(&mut self, now: Instant, profile: Arc<MemberProfile>, time: LamportTime) {
+        self.pruned.retain(|_, member| now.saturating_since(member.since) < PRUNED_NAME_RETENTION);
         if self.pruned.len() < BUFFERED_INTENTS_MAX {
-            self.pruned.insert(name, (time, now));
+            self.pruned.insert(Arc::clone(&profile.name), PrunedMember { profile, time, since: now });
         }
     }
 }
@@ -178,9 +185,8 @@ impl Gossip {
             (MemberState::Left | MemberState::Failed, _) => {}
         }
         self.broadcast(now, BroadcastSubject::Intent(Arc::clone(name)), &message);
-        let is_gone = self.table.get(slot).is_some_and(|entry| entry.state == MemberState::Left);
-        if leaves && prune && is_gone {
-            self.intents.record_pruned_member(now, Arc::clone(name), time);
+        if let Some(entry) = self.table.get(slot).filter(|entry| leaves && prune && entry.state == MemberState::Left) {
+            self.intents.record_pruned_member(now, Arc::clone(&entry.profile), time);
             self.remove_member(slot);
         }
     }
@@ -229,7 +235,12 @@ impl Gossip {
     /// of the record in question. Returns `false` if that record is newer than the prune.
     pub(super) fn was_pruned(&self, now: Instant, name: &str, time: LamportTime) -> bool {
         let pruned = self.intents.pruned.get(name);
-        pruned.is_some_and(|(at, since)| time <= *at && now.saturating_since(*since) < PRUNED_NAME_RETENTION)
+        pruned.is_some_and(|member| time <= member.time && now.saturating_since(member.since) < PRUNED_NAME_RETENTION)
+    }
+
+    /// Returns the members that a force-leave has pruned recently. They may have joined again since.
+    pub fn pruned_members(&self) -> impl Iterator<Item = &MemberProfile> {
+        self.intents.pruned.values().map(|member| &*member.profile)
     }
 
     /// Removes failed and left members whose retention has expired.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use agent_core::ca::rotation::current_ca_topic;
 use agent_core::leader::autopilot::{self, Autopilot, ClusterView, GossipServer, MembershipChange};
+use agent_core::leader::reconcile::GossipPresence;
 use agent_core::state::{Command, State};
 use agent_core::store::Store;
 use agent_gossip::Tags;
@@ -125,6 +126,7 @@ async fn run_autopilot(deps: &Deps, leader: Leader) {
         let mut ours =
             autopilot::servers_managed_by_leader(deps.consensus.cluster_id(), deps.levels.current_level(), &candidates);
         ours.retain(|server| !deps.store.read(|state| state.is_expelled(&server.name)));
+        ours.extend(pruned_raft_servers(deps, &candidates).await);
         level::warn_about_outdated_servers(deps, &candidates, &mut warned_of_old);
         init_autopilot_config(deps, &leader).await;
         apply_autopilot_steps(deps, &leader, &mut autopilot, &ours, deps.env.now() >= removals_start).await;
@@ -135,6 +137,22 @@ async fn run_autopilot(deps: &Deps, leader: Leader) {
             () = sleep(AUTOPILOT_INTERVAL), if must_retry || has_other_servers(deps, &candidates) => {}
         }
     }
+}
+
+/// Returns the Raft members that `force-leave -prune` has removed from gossip, before autopilot could see them leave.
+async fn pruned_raft_servers(deps: &Deps, candidates: &[autopilot::CandidateServer]) -> Vec<GossipServer> {
+    let mut missing = deps.consensus.servers();
+    missing.retain(|server| candidates.iter().all(|candidate| candidate.server.id != server.id));
+    if missing.is_empty() {
+        return Vec::new();
+    }
+    let pruned = deps.gossip.inspect(move |gossip| {
+        missing.retain(|server| gossip.pruned_members().any(|member| member.id.to_string() == server.id));
+        missing
+    });
+    let gone =
+        |Server { id, node, address, .. }| GossipServer { id, name: node, address, presence: GossipPresence::Gone };
+    pruned.await.unwrap_or_default().into_iter().map(gone).collect()
 }
 
 /// Runs outside autopilot's loop, which waits for commits and so cannot report that they are stuck.
