@@ -11,7 +11,7 @@
 //! | Queries | [`filter`], [`query`], [`dns`], [`overview`], [`history`], [`subscription`] |
 //! | Local agent | [`local`], [`health`], [`container`], [`discovery`], [`plugin`] |
 //! | Small hosts | [`pressure`], [`disk_space`], [`shortage`], [`crash_guard`] |
-//! | Cluster | [`leader`], [`client`], [`level`], [`alert`], [`auto_join`], [`doctor`] |
+//! | Cluster | [`leader`], [`client`], [`forwarding`], [`level`], [`alert`], [`auto_join`], [`doctor`] |
 //! | Security | [`acl`], [`ca`], [`origin`], [`secret`] |
 //! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`], [`fleet`] |
 //! | Migration | [`consul_snapshot`] |
@@ -60,6 +60,7 @@ pub mod doctor;
 pub mod eviction;
 pub mod filter;
 pub mod fleet;
+pub mod forwarding;
 pub mod health;
 pub mod history;
 pub mod host_address;

@@ -32,6 +32,11 @@ pub(crate) fn is_probe_for_last_entry(request: &VoteMessage) -> bool {
     request.vote.leader_id.term == 0
 }
 
+/// The request that [`is_probe_for_last_entry`] recognizes.
+pub(crate) fn probe_from(sender: u64) -> VoteMessage {
+    VoteMessage { vote: Vote::new(0, sender), last_log_id: None, is_transfer: false }
+}
+
 /// Runs the catch-up task until Raft stops.
 pub(crate) async fn run(weak: Weak<Inner>) {
     let watches = weak.upgrade().map(|inner| (inner.raft.server_metrics(), inner.leader_hint.subscribe()));
@@ -181,12 +186,12 @@ impl Inner {
     /// respond, and `Some(None)` if none of them has an entry.
     async fn fetch_newest_log_id_from_voters(&self) -> Option<Option<LogId>> {
         let stored = self.membership();
-        let probe = VoteMessage { vote: Vote::new(0, self.raft_id), last_log_id: None, is_transfer: false };
+        let probe = probe_from(self.raft_id);
         let mut newest = None;
         for id in stored.voter_ids().filter(|id| *id != self.raft_id) {
             let server = self.server(stored.membership(), id)?;
             let response: VoteResponse<TypeConfig> = timeout(
-                self.timing.election_max + self.links.slack(),
+                self.timing.election_max + self.links.slack_of(id),
                 self.send_rpc((id, &server), Rpc::PreVote, &probe),
             )
             .await

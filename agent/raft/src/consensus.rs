@@ -170,6 +170,8 @@ pub(crate) struct Inner {
     pub(crate) store: Arc<Store>,
     /// Whether this server is the only voter, is the leader, and has applied all entries from before its election.
     pub(crate) alone: AtomicBool,
+    /// Whether the state was ready for stale reads when a disk fault left it behind the leader's.
+    pub(crate) has_usable_old_state: AtomicBool,
     /// The in-flight proposals of this server as leader.
     pub(crate) proposals: ProposalTracker,
     /// Whether [`Consensus::remove_self_from_cluster`] was called, after which the log is no longer replicated to this

@@ -61,7 +61,7 @@ pub(crate) async fn run(weak: Weak<Inner>) {
     while let Some(inner) = weak.upgrade() {
         let leads = metrics.borrow_and_update().current_leader == Some(inner.raft_id);
         let wake_at = if leads {
-            inner.mute_without_quorum()
+            inner.mute_unless_committing()
         } else {
             inner.links.is_muted.store(false, Ordering::Relaxed);
             Some(inner.campaign_time(draw))
@@ -82,8 +82,14 @@ pub(crate) async fn run(weak: Weak<Inner>) {
 
 impl Inner {
     pub(crate) fn patience(&self) -> Patience {
-        let heard = *self.heard.lock();
-        Patience { timing: self.timing, slack: self.links.slack(), heard, votes: self.log.vote_writes() }
+        let (heard, is_leader_an_outlier) = (*self.heard.lock(), self.links.is_leader_an_outlier());
+        Patience {
+            timing: self.timing,
+            slack: self.links.election_slack(),
+            is_leader_an_outlier,
+            heard,
+            votes: self.log.vote_writes(),
+        }
     }
 
     /// Answers a candidate's request for this server's vote.
@@ -115,7 +121,8 @@ impl Inner {
     /// Lets one of two simultaneous candidates go first, because a split vote costs seconds on a slow disk. Returns false
     /// if that is this server.
     fn yield_to_candidate(&self, term: u64, candidate_outranks: bool) -> bool {
-        let (turn, mut campaign) = (self.timing.election_min + self.links.slack(), self.elections.campaign.lock());
+        let (turn, mut campaign) =
+            (self.timing.election_min + self.links.election_slack(), self.elections.campaign.lock());
         if !candidate_outranks && campaign.polling_since.is_some_and(|since| since.elapsed() < turn) {
             return false;
         }
@@ -137,7 +144,7 @@ impl Inner {
         let is_member = is_voter(stored.membership(), self.raft_id)
             || *stored.log_id() > self.raft.metrics().borrow_watched().local_committed;
         // Keep the slack of this moment. The pre-votes measure the delay, which must not cancel them.
-        let slack = self.links.slack();
+        let slack = self.links.election_slack();
         let is_due = || {
             let (now, not_before) = (Instant::now(), self.elections.campaign.lock().not_before);
             Patience { slack, ..self.patience() }.campaign_time(now, not_before, draw) <= now
@@ -191,16 +198,32 @@ impl Inner {
         let (vote, sent) = (Vote::new(PRE_VOTE_TERM, self.raft_id), Instant::now());
         let request = VoteMessage { vote, last_log_id: self.log.newest_log_id(), is_transfer: false };
         let response = self.send_rpc::<VoteResponse<TypeConfig>>((id, &server), Rpc::PreVote, &request).await;
-        response.inspect(|_| self.links.record_round_trip(sent.elapsed())).is_ok_and(|response| response.vote_granted)
+        response
+            .inspect(|_| self.links.record_round_trip(id, sent.elapsed()))
+            .is_ok_and(|response| response.vote_granted)
     }
 
-    /// Makes a leader without a quorum pause its messages half of the time. The servers that it still reaches would
+    /// Makes a leader that cannot commit pause its messages half of the time. The servers that it still reaches would
     /// otherwise never vote for another. Returns the time of the next call, or `None` for the only voter.
-    fn mute_without_quorum(&self) -> Option<Instant> {
-        let mutes = self.time_without_leader_contact().is_some_and(|silence| silence >= self.links.contact_timeout())
-            && !self.links.is_muted.load(Ordering::Relaxed);
+    fn mute_unless_committing(&self) -> Option<Instant> {
+        let (stored, timeout) = (self.membership(), self.links.contact_timeout());
+        let has_lost_quorum = self.time_without_leader_contact().is_some_and(|silence| silence >= timeout);
+        let is_stuck = !has_lost_quorum && !self.can_replicate_to_quorum(stored.membership());
+        let mutes = (has_lost_quorum || is_stuck) && !self.links.is_muted.load(Ordering::Relaxed);
         self.links.is_muted.store(mutes, Ordering::Relaxed);
-        let needs_others = !is_sole_voter(self.membership().membership(), self.raft_id);
-        needs_others.then(|| Instant::now() + 2 * (self.timing.election_max + self.links.slack()))
+        if mutes && is_stuck {
+            tracing::warn!(
+                "giving up the leadership, because heartbeats reach a quorum and log entries do not: check the MTU of \
+                 the links between the servers, and their disks"
+            );
+        }
+        // Followers that still had heartbeats need a whole election.
+        let pause = if mutes && is_stuck { timeout } else { timeout / 2 + self.links.slack() };
+        (!is_sole_voter(stored.membership(), self.raft_id)).then(|| Instant::now() + pause)
+    }
+
+    fn can_replicate_to_quorum(&self, membership: &Membership) -> bool {
+        let silence = |id| self.server(membership, id).map(|server| self.transport.transfer_silence(&server));
+        is_quorum(membership, |id| id == self.raft_id || !self.links.is_stuck(id, silence(id).unwrap_or_default()))
     }
 }

@@ -29,7 +29,7 @@
 //! - A [recovered](recover) server belongs to a new cluster and rejects the old members.
 //! - A full, read-only, failing or hung disk suspends writes and never stops Raft. Only damage stops Raft.
 //! - No transfer has a time limit. The [`Transport`] ends a call after silence, and the remaining timeouts grow with
-//!   the measured delay. The lease of reads never grows.
+//!   the delay of the fastest quorum. The lease of reads never grows, and is the one that the followers state.
 //! - An idle server writes nothing. In a cluster of one server, Raft's timer for heartbeats and elections is off too.
 //!
 //! # Storage
@@ -50,8 +50,10 @@ mod admission;
 mod catch_up;
 mod compaction;
 pub mod consensus;
+mod delays;
 pub mod disk;
 mod election;
+mod lease;
 mod links;
 mod locks;
 mod log;
@@ -59,6 +61,7 @@ mod machine;
 pub mod members;
 pub mod network;
 mod patience;
+mod probes;
 mod proposals;
 mod reads;
 mod recheck;

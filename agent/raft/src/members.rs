@@ -327,7 +327,7 @@ impl Inner {
     /// server would raise the quorum without adding a vote. Autopilot's `max_trailing_logs` check is not enough,
     /// because even a server with no entries passes it while the log is short.
     async fn wait_for_replication(&self, id: u64, name: &str) -> ChangeStepResult {
-        let (target, mut hold) = (self.log.newest_log_id(), LeaderWaitBackoff::new(self.links.contact_timeout()));
+        let (target, mut hold) = (self.log.newest_log_id(), LeaderWaitBackoff::new(self.links.contact_timeout_of(id)));
         loop {
             let metrics = self.raft.metrics();
             let matched = metrics.borrow_watched().replication.as_ref().map(|all| all.get(&id).copied().flatten());
@@ -397,7 +397,7 @@ impl Inner {
 
     /// Waits until a server acknowledges a message that was sent after this call.
     async fn wait_for_heartbeat_response(&self, id: u64, name: &str) -> ChangeStepResult {
-        let (started, mut hold) = (Instant::now(), LeaderWaitBackoff::new(self.links.contact_timeout() / 2));
+        let (started, mut hold) = (Instant::now(), LeaderWaitBackoff::new(self.links.contact_timeout_of(id) / 2));
         loop {
             let metrics = self.raft.metrics();
             let heard = metrics.borrow_watched().heartbeat.as_ref().map(|all| all.get(&id).copied().flatten());

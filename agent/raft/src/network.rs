@@ -7,6 +7,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures_util::Stream;
 use openraft::base::BoxStream;
@@ -20,11 +21,14 @@ use tokio::time::{Instant, timeout};
 
 use crate::Server;
 use crate::disk::{BoxFuture, SnapshotData};
+use crate::lease;
 use crate::links::Links;
 use crate::replication::{AppendOutcome, AppendRequest, send_requests};
 use crate::snapshot::{SnapshotStore, read_chunk};
 use crate::types::{ServerNode, Snapshot, TypeConfig, Vote};
-use crate::wire::{self, AppendResponse, Chunk, ChunkResponse, Envelope, Rpc, RpcRejection, VoteMessage};
+use crate::wire::{
+    self, ASKS_FOR_LEASE, AppendResponse, Chunk, ChunkResponse, Envelope, Rpc, RpcRejection, VoteMessage,
+};
 
 /// The reason that a message got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +69,12 @@ pub trait Transport: Send + Sync + 'static {
     /// uses the address in the membership, which is stale if the server has moved.
     fn address_of(&self, _node_id: &str) -> Option<SocketAddr> {
         None
+    }
+
+    /// How long the connection that carries entries and snapshots to `target` has shown no sign of life, beyond what its
+    /// round trip explains. Zero while data moves, however slowly.
+    fn transfer_silence(&self, _target: &Server) -> Duration {
+        Duration::ZERO
     }
 }
 
@@ -147,34 +157,35 @@ impl Peer {
 
     fn reject_if_muted(&self) -> Result<(), TransportError> {
         match self.links.is_muted.load(Ordering::Relaxed) {
-            true => Err(TransportError::Unreachable("the leader has lost its quorum".to_owned())),
+            true => Err(TransportError::Unreachable("the leader cannot commit".to_owned())),
             false => Ok(()),
         }
     }
 
     async fn append(&self, request: AppendRequest) -> AppendOutcome {
         self.reject_if_muted()?;
-        let response = match request.entries.is_empty() {
-            true => self.send_heartbeat(&request).await?,
-            false => self.send_entries(&request).await?,
+        let body = wire::encode_with_envelope(Envelope { from: ASKS_FOR_LEASE, ..self.envelope }, &request);
+        let (to, sent) = ((request.vote.leader_id.term, self.envelope.to), Instant::now());
+        let response = if request.entries.is_empty() {
+            self.send_heartbeat(body).await?
+        } else {
+            let (bytes, transfer) = (body.len() as u64, send_rpc(&*self.transport, &self.server, Rpc::Append, body));
+            self.links.track_transfer(to, bytes, transfer, |_| true).await?
         };
+        if let AppendResponse::SuccessWithLease(ms) = response {
+            self.links.record_lease(to, sent + lease::usable_part(Duration::from_millis(ms.into())));
+        }
         let invalid = || TransportError::Broken("the follower reported a conflict before the first entry".to_owned());
         response.into_result(&request).ok_or_else(|| invalid().into())
     }
 
-    async fn send_entries(&self, request: &AppendRequest) -> Result<AppendResponse, TransportError> {
-        let body = wire::encode_with_envelope(self.envelope, request);
-        let (to, bytes) = ((request.vote.leader_id.term, self.envelope.to), body.len() as u64);
-        self.links.track_transfer(to, bytes, send_rpc(&*self.transport, &self.server, Rpc::Append, body)).await
-    }
-
     /// Sends a heartbeat. It has a time limit, because the next one waits for it, and a follower of version 0.9 whose
     /// disk hangs may never respond.
-    async fn send_heartbeat(&self, request: &AppendRequest) -> Result<AppendResponse, TransportError> {
-        let sent = Instant::now();
-        let response = timeout(self.links.contact_timeout(), self.call(Rpc::Heartbeat, request)).await;
+    async fn send_heartbeat(&self, body: Vec<u8>) -> Result<AppendResponse, TransportError> {
+        let (sent, heartbeat) = (Instant::now(), send_rpc(&*self.transport, &self.server, Rpc::Heartbeat, body));
+        let response = timeout(self.links.contact_timeout_of(self.envelope.to), heartbeat).await;
         let response = response.map_err(|_| TransportError::Broken("timed out".to_owned()))??;
-        self.links.record_heartbeat_response((request.vote.leader_id.term, self.envelope.to), sent.elapsed());
+        self.links.record_round_trip(self.envelope.to, sent.elapsed());
         Ok(response)
     }
 
@@ -186,25 +197,36 @@ impl Peer {
     ) -> Result<SnapshotResponse<TypeConfig>, TransportError> {
         let Snapshot { meta, snapshot } = snapshot;
         let mut chunk = Chunk { vote, meta, size_bytes: snapshot.size_bytes(), offset: 0, bytes: Vec::new() };
+        let (to, bytes) = ((vote.leader_id.term, self.envelope.to), chunk.size_bytes);
         loop {
-            chunk.bytes = read_chunk(&snapshot, chunk.offset).await.map_err(|error| {
-                self.snapshots.report_unreadable(&error);
-                TransportError::Broken(format!("could not read the snapshot: {error}"))
-            })?;
             self.reject_if_muted()?;
-            match self.call(Rpc::Snapshot, &chunk).await? {
-                ChunkResponse::Whole(response) => return Ok(response),
-                ChunkResponse::From(offset) if offset != chunk.offset && offset < chunk.size_bytes => {
-                    chunk.offset = offset
-                }
-                ChunkResponse::From(offset) => {
-                    let why = format!(
-                        "could not send the snapshot: the follower requested invalid offset {offset} (size: {} bytes)",
-                        chunk.size_bytes
-                    );
-                    return Err(TransportError::Broken(why));
-                }
+            let transfer = self.send_chunk(&snapshot, &mut chunk);
+            if let Some(response) = self.links.track_transfer(to, bytes, transfer, Option::is_some).await? {
+                return Ok(response);
             }
+        }
+    }
+
+    /// Sends the chunk at `chunk.offset`, and advances that offset. Returns the response to the last chunk.
+    async fn send_chunk(
+        &self,
+        snapshot: &SnapshotData,
+        chunk: &mut Chunk,
+    ) -> Result<Option<SnapshotResponse<TypeConfig>>, TransportError> {
+        chunk.bytes = read_chunk(snapshot, chunk.offset).await.map_err(|error| {
+            self.snapshots.report_unreadable(&error);
+            TransportError::Broken(format!("could not read the snapshot: {error}"))
+        })?;
+        match self.call(Rpc::Snapshot, &*chunk).await? {
+            ChunkResponse::Whole(response) => Ok(Some(response)),
+            ChunkResponse::From(offset) if offset != chunk.offset && offset < chunk.size_bytes => {
+                chunk.offset = offset;
+                Ok(None)
+            }
+            ChunkResponse::From(offset) => Err(TransportError::Broken(format!(
+                "could not send the snapshot: the follower requested invalid offset {offset} (size: {} bytes)",
+                chunk.size_bytes
+            ))),
         }
     }
 }
@@ -253,8 +275,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (to, bytes) = ((vote.leader_id.term, self.envelope.to), snapshot.snapshot.size_bytes());
-        let transfer = self.links.track_transfer(to, bytes, self.send_snapshot(vote, snapshot));
+        let transfer = self.send_snapshot(vote, snapshot);
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),

@@ -1,7 +1,7 @@
-//! How long a server waits for the others: the configured timing, extended by the delays that it has measured.
+//! How long a server waits for the others: the configured timing, extended by the [measured delay](crate::delays).
 //!
 //! On a fast network with fast disks, nothing is added. Patience decides only when a server gives up. It never extends
-//! the lease of reads, which is [`RaftTiming::election_max`] on every server and in every version.
+//! the lease of reads ([`crate::lease`]).
 //!
 //! This module contains only the rules; [`crate::election`] applies them.
 
@@ -11,31 +11,11 @@ use tokio::time::Instant;
 
 use crate::RaftTiming;
 
-/// TCP needs about this many round trips for a message that is lost twice in a row.
-const ROUND_TRIPS_OF_SLACK: u32 = 6;
-
 /// A longer write of a vote is a stall, which says nothing about the disks of the other servers.
 const VOTE_WRITE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The limit of the factor by which failed elections extend the next one.
 const FAILED_ELECTIONS_MAX: u32 = 4;
-
-/// An estimate of the round-trip time that rises quickly and falls slowly.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RoundTrip(pub Duration);
-
-impl RoundTrip {
-    /// Adds a measurement. A single one counts only up to a limit, because it may be an outage.
-    pub fn record(&mut self, sample: Duration, timing: RaftTiming) {
-        let sample = sample.min(2 * self.0 + timing.election_max);
-        self.0 = if sample > self.0 { (3 * self.0 + sample) / 4 } else { (15 * self.0 + sample) / 16 };
-    }
-
-    /// The time to add to a timeout that was chosen for a fast network.
-    pub fn slack(self) -> Duration {
-        self.0 * ROUND_TRIPS_OF_SLACK
-    }
-}
 
 /// This server's writes of its vote. Each step of an election waits for such a write, here or at another server.
 #[derive(Clone, Copy, Debug, Default)]
@@ -52,6 +32,8 @@ pub(crate) struct VoteWrites {
 pub(crate) struct Patience {
     pub timing: RaftTiming,
     pub slack: Duration,
+    /// Whether the leader gets none of the slack, because it is far slower than the other voters.
+    pub is_leader_an_outlier: bool,
     /// The last contact with a leader.
     pub heard: Option<Instant>,
     pub votes: VoteWrites,
@@ -60,7 +42,8 @@ pub(crate) struct Patience {
 impl Patience {
     /// The time until which the leader may just be slow.
     fn leader_deadline(&self) -> Option<Instant> {
-        self.heard.map(|at| at + self.timing.election_max + self.slack)
+        let slack = if self.is_leader_an_outlier { Duration::ZERO } else { self.slack };
+        self.heard.map(|at| at + self.timing.election_max + slack)
     }
 
     /// The time until which the election in which this server has voted may still find a winner.
@@ -101,7 +84,13 @@ mod tests {
     fn campaign_after(slack: Duration, vote_write: Duration, undecided: u32) -> [u128; 2] {
         let now = Instant::now();
         let votes = VoteWrites { is_pending: false, latest: Some((now, vote_write)), undecided };
-        let patience = Patience { timing: RaftTiming::default(), slack, heard: (undecided == 0).then_some(now), votes };
+        let patience = Patience {
+            timing: RaftTiming::default(),
+            slack,
+            is_leader_an_outlier: false,
+            heard: (undecided == 0).then_some(now),
+            votes,
+        };
         [0, 999].map(|random| (patience.campaign_time(now, now, random) - now).as_millis())
     }
 
@@ -114,17 +103,5 @@ mod tests {
             [1, 2, 99].map(|failed| campaign_after(Duration::ZERO, Duration::ZERO, failed)[0]),
             [300, 600, 1_200]
         );
-    }
-
-    #[test]
-    fn the_estimate_follows_a_slow_link_and_forgets_an_outage() {
-        let mut estimate = RoundTrip::default();
-        let mut after = |count, sample| {
-            (0..count).for_each(|_| estimate.record(sample, RaftTiming::default()));
-            estimate.0
-        };
-        assert_eq!(after(1, 400_000 * MS), 150 * MS);
-        assert!(after(50, MS) < 10 * MS);
-        assert!(after(10, 2_000 * MS) > 1_500 * MS);
     }
 }

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use agent_core::store::StateReadiness;
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::raft::linearizable_read::LinearizerOption;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::consensus::{Inner, LeaderLocation, ReadError, ReadMode, describe_fatal_error};
+use crate::lease::{LEASE_MAX, LEASE_MIN, usable_part};
 use crate::types::LogId;
 use crate::wire::{ReadIndexResponse, Rpc};
 
@@ -31,8 +33,13 @@ impl Inner {
                 }
             }
         });
-        let expires = Instant::now() + self.hold_time();
-        match tokio::time::timeout_at(expires, round).await {
+        let (started, mut round) = (Instant::now(), std::pin::pin!(round));
+        let mut result = timeout(self.hold_time(), &mut round).await;
+        if result.is_err() && self.has_current_contact() {
+            // The hold time limits only the wait for a leader to exist, and may be zero.
+            result = timeout_at(started + self.links.contact_timeout(), round).await;
+        }
+        match result {
             Ok(Some(answer)) => answer,
             Ok(None) => Err(ReadError::Stopped("an internal error interrupted the read".to_owned())),
             Err(_) => Err(ReadError::NoLeader),
@@ -55,7 +62,12 @@ impl Inner {
             LeaderLocation::Remote(id, server) => {
                 let is_quorum = mode == ReadMode::Quorum;
                 let request = self.send_rpc((id, &server), Rpc::ReadIndex, &is_quorum);
-                match tokio::time::timeout(patience + 2 * self.links.slack(), request).await.ok()? {
+                let response = tokio::select! {
+                    biased;
+                    response = timeout(patience + 2 * self.links.slack(), request) => response.ok()?,
+                    () = self.wait_for_another_leader(id) => return None,
+                };
+                match response {
                     Ok(ReadIndexResponse::Entry(entry)) => {
                         self.record_leader_contact();
                         Ok(Some(entry))
@@ -98,21 +110,31 @@ impl Inner {
 
     /// On the leader, returns the read index: the log position that a read starting now must observe.
     pub(crate) async fn read_index(&self, mode: ReadMode) -> Result<Option<LogId>, ReadError> {
-        let lease = self.timing.election_max;
-        let option = match mode {
-            // Use only 75% of the lease that followers grant, to tolerate a 25% difference in clock rates.
-            ReadMode::Lease => LinearizerOption::new(Some(lease * 3 / 4), true),
-            ReadMode::Quorum => LinearizerOption::new(Some(std::time::Duration::ZERO), true),
+        if self.links.is_muted.load(Ordering::Relaxed) {
+            // A response would count as contact, and delay the election.
+            return Ok(None);
+        }
+        // Raft checks that a quorum has acknowledged a message of at most this age, and otherwise waits for a heartbeat.
+        let age_max = match mode {
+            ReadMode::Lease if self.has_stated_lease() => usable_part(LEASE_MAX),
+            ReadMode::Lease => usable_part(LEASE_MIN),
+            ReadMode::Quorum => std::time::Duration::ZERO,
         };
-        match self.raft.get_read_linearizer(option.with_wait_timeout(lease + self.links.slack())).await {
+        let wait = self.timing.election_max + self.links.slack();
+        match self.raft.get_read_linearizer(LinearizerOption::new(Some(age_max), true).with_wait_timeout(wait)).await {
             Ok(linearizer) => Ok(Some(*linearizer.read_log_id().log_id())),
             Err(RaftError::Fatal(fatal)) => Err(ReadError::Stopped(describe_fatal_error(&fatal))),
             Err(RaftError::APIError(_)) => Ok(None),
         }
     }
 
+    fn has_stated_lease(&self) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        self.links.has_stated_lease(metrics.vote.leader_id.term, metrics.membership_config.membership())
+    }
+
     fn check_running(&self) -> Result<(), ReadError> {
-        use openraft::async_runtime::WatchReceiver;
         match &self.raft.metrics().borrow_watched().running_state {
             Err(fatal) => Err(ReadError::Stopped(describe_fatal_error(fatal))),
             Ok(()) => Ok(()),

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_core::state::Proposal;
+use agent_core::store::StateReadiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, VoteResponse};
@@ -16,13 +17,14 @@ use tokio::time::Instant;
 use crate::catch_up::is_probe_for_last_entry;
 use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
 use crate::disk::{BoxFuture, SnapshotData, SnapshotSpool};
+use crate::lease::stated_lease_ms;
 use crate::runtime::spawn;
 use crate::snapshot::{SNAPSHOT_ACTIVATION_RESERVE_BYTES, run_blocking};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
-    AppendResponse, Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection,
-    SNAPSHOT_BYTES_MAX, VoteMessage, decode_message, encode_response, split_envelope,
+    ASKS_FOR_LEASE, AppendResponse, Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc,
+    RpcRejection, SNAPSHOT_BYTES_MAX, VoteMessage, decode_message, encode_response, split_envelope,
 };
 use crate::writes::ProposalOutcome;
 
@@ -105,7 +107,8 @@ impl Inner {
     ///
     /// The rejected messages still show which server is the leader, and what it has committed. If the leader has
     /// committed entries that this server has not applied, the local state is marked as stale and is no longer used.
-    /// Otherwise this server could, for example, keep accepting an ACL token that has been deleted.
+    /// Otherwise this server could, for example, keep accepting an ACL token that has been deleted. See also
+    /// [`Inner::serve_old_state_without_leader`].
     fn reject_during_disk_fault(&self, rpc: Rpc, body: &[u8]) -> Result<(), RpcRejection> {
         let Some(fault) = self.disk_fault() else { return Ok(()) };
         if matches!(rpc, Rpc::Append | Rpc::Heartbeat) {
@@ -113,6 +116,7 @@ impl Inner {
             let falls_behind =
                 !self.store.is_behind_leader() && leader_commit > self.raft.metrics().borrow_watched().last_applied;
             if falls_behind {
+                self.has_usable_old_state.store(self.store.is_ready_for_stale_reads(), Ordering::Relaxed);
                 self.store.mark_behind_leader_and_wake_readers();
             }
             self.record_contact_if_current_leader(&vote);
@@ -127,6 +131,14 @@ impl Inner {
         Err(RpcRejection::Stopped(fault))
     }
 
+    /// Lets a server that a disk fault has left behind serve stale reads again once the leader is gone, as any other
+    /// server without a leader does.
+    pub(crate) fn serve_old_state_without_leader(&self) {
+        if !self.has_current_contact() && self.has_usable_old_state.swap(false, Ordering::Relaxed) {
+            self.store.advance_readiness(StateReadiness::Ready);
+        }
+    }
+
     async fn dispatch_rpc(
         self: &Arc<Self>,
         rpc: Rpc,
@@ -137,7 +149,7 @@ impl Inner {
         match rpc {
             Rpc::Append | Rpc::Heartbeat => {
                 let request: AppendEntriesRequest<TypeConfig> = decode_message(body)?;
-                let (vote, last) = (request.vote, request.last_log_id());
+                let (vote, last, arrived) = (request.vote, request.last_log_id(), Instant::now());
                 let known = request.leader_commit.max(request.prev_log_id);
                 self.record_catch_up_target(known).await.map_err(disk_failure_rejection)?;
                 // Record contact with the leader before the append, so that the contact time is current when watchers
@@ -150,7 +162,11 @@ impl Inner {
                 let answer = raft.append_entries(request).await.map_err(raft_error_to_rejection)?;
                 self.voting_restrictions().has_accepted_append |= answer.is_ok();
                 self.record_contact_if_current_leader(&vote);
-                Ok(encode_response(&AppendResponse::new(answer, last)))
+                if rpc == Rpc::Heartbeat {
+                    self.links.record_own_response_time(arrived.elapsed());
+                }
+                let lease_ms = (envelope.from == ASKS_FOR_LEASE).then(|| stated_lease_ms(self.timing));
+                Ok(encode_response(&AppendResponse::new(answer, last, lease_ms)))
             }
             Rpc::Vote => {
                 let request = self.decode_and_check_vote_request(body)?;
@@ -227,7 +243,7 @@ impl Inner {
 
     /// Measures the link, and keeps the sender's partial snapshot, whose next chunk may take minutes.
     fn record_heartbeat(&self, vote: &Vote) {
-        self.links.record_heartbeat_arrival(vote.leader_id.term);
+        self.links.record_heartbeat_arrival(*vote);
         // The lock is held while a chunk is written to the disk.
         if let Some(mut receiving) = self.receiving.try_lock()
             && let Some(partial) = receiving.as_mut().filter(|partial| partial.vote == *vote)

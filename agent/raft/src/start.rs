@@ -25,6 +25,7 @@ use crate::consensus::{
 use crate::disk::watchdog::Watchdog;
 use crate::disk::{BoxFuture, Disk, LogIntegrity, Op, WriteCompletion};
 use crate::election::Elections;
+use crate::lease::LEASE_MAX;
 use crate::links::Links;
 use crate::log::LogStore;
 use crate::machine::StateMachine;
@@ -58,7 +59,7 @@ pub struct RaftTiming {
     pub heartbeat: Duration,
     /// The minimum election timeout.
     pub election_min: Duration,
-    /// The maximum election timeout, which is also the leader's lease.
+    /// The maximum election timeout, which is also the lease that this server grants a leader. At least 300 ms.
     pub election_max: Duration,
 }
 
@@ -161,7 +162,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let machine = StateMachine::new(store.clone(), snapshots.clone());
     let (reached, lock_delays) = (machine.last_applied_handle(), Arc::clone(&machine.lock_delays));
     let settings = Arc::new(build_openraft_config(timing)?);
-    let links = Arc::new(Links::new(timing));
+    let links = Arc::new(Links::new(id, timing));
     let network = Network { id, links: links.clone(), snapshots, transport: transport.clone() };
     let raft = Raft::build(id, settings, network, log.clone(), machine).await.map_err(|error| match error {
         RaftError::Fatal(fatal) => fatal.into(),
@@ -194,7 +195,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         // This server may have granted a lease to a leader before the restart. The server has forgotten the lease, but
         // the leader may still serve reads under it, so wait for the lease to expire.
         if log.has_vote() {
-            tokio::time::sleep(timing.election_max).await;
+            tokio::time::sleep(timing.election_max.max(LEASE_MAX)).await;
         }
     }
     raft.run();
@@ -240,6 +241,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         lock_delays,
         store,
         alone: AtomicBool::new(alone),
+        has_usable_old_state: AtomicBool::new(false),
         resigned: AtomicBool::new(false),
         shut_down: AtomicBool::new(false),
     });
@@ -247,6 +249,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     spawn(record_leader_contact_on_role_change(Arc::downgrade(&inner), inner.raft.server_metrics()));
     spawn(run_background_tasks(Arc::downgrade(&inner), inner.raft.server_metrics(), meter, watchdog));
     spawn(crate::election::run(Arc::downgrade(&inner)));
+    spawn(crate::probes::run(Arc::downgrade(&inner)));
     spawn(crate::term::run(Arc::downgrade(&inner)));
     if is_waiting_to_lead {
         spawn(elect_self_after_disk_recovers(Arc::clone(&inner)));
@@ -488,6 +491,9 @@ async fn record_leader_contact_on_role_change(
         let leads = metrics.borrow_watched().current_leader == Some(inner.raft_id);
         if leads != led {
             inner.record_leader_contact();
+        }
+        if leads {
+            inner.links.record_own_leadership();
         }
         led = leads;
     }

@@ -132,6 +132,7 @@ impl Consensus {
             }
         }
         inner.end_leader_term();
+        inner.serve_old_state_without_leader();
         if !self.has_leader() {
             inner.leader_lost.notify_waiters();
         }

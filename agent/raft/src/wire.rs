@@ -22,6 +22,10 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The size limit of a received snapshot, in bytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 
+/// Replaces the sender's ID in an append, whose vote names the sender anyway. It says that the sender can decode
+/// [`AppendResponse::SuccessWithLease`]. Version 0.10 ignores it.
+pub(crate) const ASKS_FOR_LEASE: u64 = 0;
+
 /// The type of a Raft message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Rpc {
@@ -74,7 +78,7 @@ pub enum RpcRejection {
 pub(crate) struct Envelope {
     /// The sender's cluster ID; zero while it has none.
     pub(crate) cluster: u128,
-    /// The sender's Raft ID.
+    /// The sender's Raft ID, or [`ASKS_FOR_LEASE`].
     pub(crate) from: u64,
     /// The recipient's Raft ID.
     pub(crate) to: u64,
@@ -166,13 +170,15 @@ pub(crate) enum AppendResponse {
     /// The follower lacks the entry that precedes the request's entries.
     Conflict,
     HigherVote(Vote),
+    /// A success, after which the follower votes for no other candidate for this many milliseconds.
+    SuccessWithLease(u16),
 }
 
 impl AppendResponse {
-    /// Returns the response to a request whose entries end at `last`.
-    pub(crate) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
+    /// Returns the response to a request whose entries end at `last`. Pass a lease only if the leader has asked for it.
+    pub(crate) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>, lease_ms: Option<u16>) -> Self {
         match result {
-            Ok(stored) if stored == last => AppendResponse::Success,
+            Ok(stored) if stored == last => lease_ms.map_or(AppendResponse::Success, AppendResponse::SuccessWithLease),
             Ok(stored) => AppendResponse::PartialSuccess(stored),
             Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
             Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
@@ -182,7 +188,7 @@ impl AppendResponse {
     /// Returns the result of `request`, or `None` if the response cannot belong to that request.
     pub(crate) fn into_result(self, request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendResult<TypeConfig>> {
         Some(match self {
-            AppendResponse::Success => Ok(request.last_log_id()),
+            AppendResponse::Success | AppendResponse::SuccessWithLease(_) => Ok(request.last_log_id()),
             AppendResponse::PartialSuccess(stored) => Ok(stored),
             AppendResponse::Conflict => Err(AppendError::Conflict { log_id: request.prev_log_id?, hint: None }),
             AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
@@ -281,7 +287,8 @@ mod tests {
         let entries = vec![Entry { log_id: log_id(2, 6), payload: Payload::Membership(members.clone()) }];
         let append = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: last, entries, leader_commit: None };
         assert_eq!(encode_response(&append), [&[2, 1, 9, 1, 1, 2, 5, 1, 2, 6, 2], members_bytes, &[0]].concat());
-        assert_eq!(encode_response(&AppendResponse::new(Ok(last), last)), [0]);
+        assert_eq!(encode_response(&AppendResponse::new(Ok(last), last, None)), [0]);
+        assert_eq!(encode_response(&AppendResponse::new(Ok(last), last, Some(300))), [4, 172, 2]);
         assert_eq!(encode_response(&AppendResponse::Conflict), [2]);
         assert_eq!(encode_response(&AppendResponse::HigherVote(vote)), [3, 2, 1, 9, 1]);
 

@@ -54,10 +54,26 @@ impl Consensus {
     }
 
     /// Returns the leader if it is another server and in contact, and a future that resolves once a request to it can no
-    /// longer be expected to complete.
+    /// longer be expected to complete. A server that has left the cluster gets no heartbeats, and so needs no contact.
     pub fn remote_leader(&self) -> Option<(Server, impl Future<Output = ()>)> {
         let LeaderLocation::Remote(id, server) = self.inner.leader() else { return None };
-        self.inner.has_current_contact().then(|| (server, self.inner.wait_until_leader_lost(id)))
+        let is_in_contact = self.inner.has_current_contact() || self.has_left_cluster();
+        is_in_contact.then(|| (server, self.inner.wait_until_leader_lost(id)))
+    }
+
+    /// Waits for the end of an election, if there is one. Returns false once this server has been without a leader for
+    /// longer than elections take, and so is probably cut off from the others, or if it has left the cluster.
+    pub async fn wait_for_contact_with_leader(&self) -> bool {
+        let inner = &self.inner;
+        while !(inner.alone.load(Ordering::Acquire) || self.has_leader() && inner.has_current_contact()) {
+            let patience = inner.links.contact_timeout() + inner.patience().allowance();
+            if self.has_left_cluster() || inner.time_without_leader_contact().is_none_or(|silence| silence >= patience)
+            {
+                return false;
+            }
+            tokio::time::sleep(inner.timing.heartbeat / 4).await;
+        }
+        true
     }
 }
 
@@ -171,13 +187,22 @@ impl Inner {
     /// although its connection stays open. The grace period lets a server that has transferred leadership respond to
     /// the requests that it received earlier.
     async fn wait_until_leader_replaced(&self, leader: u64) {
-        let mut metrics = self.raft.server_metrics();
+        self.wait_for_another_leader(leader).await;
+        tokio::time::sleep(self.timing.election_max + self.patience().allowance() / 2).await;
+    }
+
+    /// Waits until a server other than `leader` leads. Stays pending once Raft has stopped.
+    pub(crate) async fn wait_for_another_leader(&self, leader: u64) {
+        let (mut metrics, mut hint) = (self.raft.server_metrics(), self.leader_hint.subscribe());
         while self.current_leader(&metrics.borrow_and_update()).is_none_or(|now| now == leader) {
-            if metrics.changed().await.is_err() {
-                std::future::pending::<()>().await;
+            tokio::select! {
+                biased;
+                changed = metrics.changed() => if changed.is_err() {
+                    std::future::pending::<()>().await;
+                },
+                _ = hint.changed() => {}
             }
         }
-        tokio::time::sleep(self.timing.election_max + self.patience().allowance() / 2).await;
     }
 
     /// Waits until this server has lost contact with the leader. On the leader, waits until it has lost contact with a
@@ -200,7 +225,8 @@ impl Inner {
         proposed: &SharedProposal,
         term: Option<&LeaderTerm>,
     ) -> Result<ProposalOutcome, WriteError> {
-        if !matches!(self.leader(), LeaderLocation::Local) || !self.has_current_contact() {
+        let is_muted = self.links.is_muted.load(Ordering::Relaxed);
+        if !matches!(self.leader(), LeaderLocation::Local) || !self.has_current_contact() || is_muted {
             return Ok(ProposalOutcome::NotProposed);
         }
         let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(ProposalOutcome::NotProposed) };

@@ -232,6 +232,38 @@ mod disk {
     }
 
     #[test]
+    fn a_follower_with_a_full_disk_serves_its_old_data_once_the_leader_is_gone() {
+        let (directory, disk) =
+            (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(32));
+        let mut leader = Agent::start_member(directory.path(), "a", unique_address(), &[], &["-server", "-bootstrap"]);
+        leader.wait_for_leadership();
+        let join =
+            |path: &Path, name| Agent::start_member(path, name, unique_address(), &[leader.address], &["-server"]);
+        let (_other, mut full) = (join(directory.path(), "b"), join(disk.path(), "c"));
+        poll_until(3 * AGENT_TIMEOUT, "three voters", || {
+            let servers = request(leader.address, "GET", "/v1/operator/raft/configuration", b"").text();
+            (servers.matches(r#""Voter":true"#).count() == 3).then_some(())
+        });
+        request(leader.address, "PUT", "/v1/kv/a", b"old");
+        let till = br#"{"Node": "till", "Address": "192.0.2.1", "Service": {"Service": "till"}}"#;
+        request(leader.address, "PUT", "/v1/catalog/register", till);
+        poll_until(AGENT_TIMEOUT, "the service in DNS", || dns_resolves_test_service(&full).then_some(()));
+        disk.fill();
+        for number in 0..10 {
+            request(leader.address, "PUT", &format!("/v1/kv/large/{number}"), &[b'x'; 400_000]);
+        }
+        full.wait_for_line("stores no writes");
+        request(leader.address, "PUT", "/v1/kv/a", b"new");
+        let read = || request(full.address, "GET", "/v1/kv/a?stale&raw", b"").text();
+        poll_until(AGENT_TIMEOUT, "the leader's value", || (read() == "new").then_some(()));
+
+        leader.kill();
+
+        assert_eq!(read(), "old");
+        assert!(dns_resolves_test_service(&full));
+    }
+
+    #[test]
     fn a_follower_with_a_full_disk_does_not_answer_from_its_outdated_state() {
         let (directory, disk) =
             (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(32));

@@ -16,8 +16,9 @@ use crate::disk::memory::MemoryDisk;
 use crate::network::{ResponseFuture, Transport, TransportError};
 use crate::start::{Config, RaftTiming};
 use crate::types::TypeConfig;
-use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, encode_with_envelope};
+use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, encode_with_envelope, split_envelope};
 
+mod sick_leader;
 mod slow_links;
 
 /// The test network: the reachable servers, injected faults, and message counts by kind.
@@ -34,6 +35,16 @@ struct TestNetwork {
     loses_entries: AtomicBool,
     /// The additional delay of every message.
     delay_ms: AtomicU64,
+    /// The further delay of entries.
+    entry_delay_ms: AtomicU64,
+    /// The further delay of the messages from or to one server.
+    server_delay_ms: Mutex<(String, u64)>,
+    /// The server whose entries are dropped, while its heartbeats are delivered.
+    black_hole: Mutex<String>,
+    /// The servers whose timing is not the default.
+    timings: Mutex<BTreeMap<&'static str, RaftTiming>>,
+    /// Whether followers state no lease, as those of version 0.10.
+    has_old_followers: AtomicBool,
     sent: Mutex<BTreeMap<Rpc, u64>>,
 }
 
@@ -48,7 +59,8 @@ impl Transport for TestTransport {
             *self.wires.sent.lock().unwrap().entry(rpc).or_default() += 1;
             let server = self.wires.servers.lock().unwrap().get(&target.id).and_then(Weak::upgrade);
             let is_cut = self.wires.cut.lock().unwrap().iter().any(|cut| *cut == self.from || *cut == target.id);
-            let is_lost = rpc == Rpc::Append && self.wires.loses_entries.load(Ordering::Relaxed);
+            let is_black_holed = *self.wires.black_hole.lock().unwrap() == self.from;
+            let is_lost = rpc == Rpc::Append && (self.wires.loses_entries.load(Ordering::Relaxed) || is_black_holed);
             let is_frozen =
                 self.wires.frozen.lock().unwrap().iter().any(|frozen| *frozen == self.from || *frozen == target.id);
             if is_frozen {
@@ -58,7 +70,15 @@ impl Transport for TestTransport {
             let Some(inner) = server.filter(|_| is_there && !is_cut && !is_lost) else {
                 return Err(TransportError::Unreachable(target.id.clone()));
             };
-            tokio::time::sleep(Duration::from_millis(1 + self.wires.delay_ms.load(Ordering::Relaxed))).await;
+            let (slow, slow_ms) = self.wires.server_delay_ms.lock().unwrap().clone();
+            let delay_ms = 1 + self.wires.delay_ms.load(Ordering::Relaxed);
+            let delay_ms = delay_ms + if slow == self.from || slow == target.id { slow_ms } else { 0 };
+            let entry_ms = if rpc == Rpc::Append { self.wires.entry_delay_ms.load(Ordering::Relaxed) } else { 0 };
+            tokio::time::sleep(Duration::from_millis(delay_ms + entry_ms)).await;
+            let (envelope, message) = split_envelope(&body).unwrap();
+            let from =
+                if self.wires.has_old_followers.load(Ordering::Relaxed) { raft_id(&self.from) } else { envelope.from };
+            let body = [&encode_with_envelope(Envelope { from, ..envelope }, &())[..], message].concat();
             Ok(Consensus { inner }.handle(rpc, &body).await?)
         })
     }
@@ -88,7 +108,7 @@ impl TestNetwork {
         let config = Config {
             server: server(id),
             bootstrap,
-            timing: RaftTiming::default(),
+            timing: self.timings.lock().unwrap().get(id).copied().unwrap_or_default(),
             hold_time: Duration::from_secs(7),
             disk: Arc::new(MemoryDisk::new()),
             transport: Arc::new(TestTransport { from: id.into(), wires: self.clone() }),
@@ -350,15 +370,10 @@ async fn a_heartbeat_from_a_deposed_leader_does_not_reset_the_last_contact_time(
 async fn a_slow_write_does_not_time_out_while_the_leader_has_a_quorum() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
-    wires.loses_entries.store(true, Ordering::Relaxed);
-    let heals = async {
-        tokio::time::sleep(Duration::from_secs(12)).await;
-        wires.loses_entries.store(false, Ordering::Relaxed);
-    };
+    wires.entry_delay_ms.store(40_000, Ordering::Relaxed);
 
-    let (written, ()) = tokio::join!(servers[0].0.write(put_command("k", 1)), heals);
+    servers[0].0.write(put_command("k", 1)).await.unwrap();
 
-    written.unwrap();
     assert!(servers.iter().all(|(server, _)| server.has_leader()));
 }
 

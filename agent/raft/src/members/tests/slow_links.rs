@@ -71,10 +71,14 @@ async fn a_write_ends_with_an_unknown_outcome_if_only_heartbeats_get_through() {
     let (wires, servers) = start_with_delay(0).await;
     wires.loses_entries.store(true, Ordering::Relaxed);
 
-    assert_eq!(servers[1].write(put_command("k", 1)).await.unwrap_err(), WriteError::Unknown);
+    let report = async {
+        sleep(Duration::from_secs(2)).await;
+        let links = servers[0].followers().into_iter().map(|follower| follower.link);
+        links.filter(|link| link.error.is_some() && link.pending.unwrap().waited.as_secs() >= 1).count()
+    };
+    let (written, reported) = tokio::join!(servers[1].write(put_command("k", 1)), report);
 
-    let links = servers[0].followers().into_iter().map(|follower| follower.link);
-    assert_eq!(links.filter(|link| link.error.is_some() && link.pending.unwrap().waited.as_secs() >= 29).count(), 2);
+    assert_eq!((written.unwrap_err(), reported), (WriteError::Unknown, 2));
 }
 
 #[tokio::test(start_paused = true)]
