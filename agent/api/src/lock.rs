@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use agent_runtime::silence::ordinary_pause;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -35,9 +37,11 @@ const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the session is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The part of the hold time that is left for another attempt after a renewal has timed out. The rest lets a client
-/// agent try a second server.
+/// The part of the hold time that must be left when the holder starts its work.
 const RENEW_RESERVE: Duration = Duration::from_secs(6);
+
+/// Enough to start a renewal on time throughout `HOLD_TIME`.
+const RENEWALS_IN_FLIGHT_MAX: usize = 7;
 
 const RENEW_RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -183,11 +187,23 @@ impl Lock {
     /// ended, or when the lock is held and no renewal has succeeded for 14 seconds. That time is up to 54 seconds if
     /// writes were slow when the session was created.
     pub async fn keep_alive(&self) {
+        // A renewal starts on time even if the previous one is still under way, so that one late response costs nothing.
         let renewals = async {
+            let (mut running, mut due) = (FuturesUnordered::new(), self.renewed_at() + RENEW_INTERVAL);
             loop {
-                sleep_until(self.renewed_at() + RENEW_INTERVAL).await;
-                if !self.renew().await {
-                    return;
+                tokio::select! {
+                    biased;
+                    Some(exists) = running.next() => match exists {
+                        Some(true) => {}
+                        Some(false) => return,
+                        None => due = due.min(Instant::now() + RENEW_RETRY_DELAY),
+                    },
+                    () = sleep_until(due) => {
+                        if running.len() < RENEWALS_IN_FLIGHT_MAX {
+                            running.push(self.try_renew());
+                        }
+                        due = Instant::now() + RENEW_INTERVAL;
+                    }
                 }
             }
         };
@@ -210,16 +226,21 @@ impl Lock {
     /// Repeats a renewal until the servers respond. Returns whether the session exists.
     async fn renew(&self) -> bool {
         loop {
-            let sent_ms = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
-            match timeout(self.hold_time - RENEW_RESERVE, self.client.sessions().renew(&self.session)).await {
-                Ok(Ok(Some(_))) => {
-                    self.renewed_ms.fetch_max(sent_ms, Ordering::AcqRel);
-                    return true;
-                }
-                Ok(Ok(None)) => return false,
-                Ok(Err(_)) | Err(_) => sleep(RENEW_RETRY_DELAY).await,
+            match self.try_renew().await {
+                Some(exists) => return exists,
+                None => sleep(RENEW_RETRY_DELAY).await,
             }
         }
+    }
+
+    /// Sends one renewal. Returns whether the session exists, or `None` if the request has failed.
+    async fn try_renew(&self) -> Option<bool> {
+        let sent_ms = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let session = timeout(self.hold_time, self.client.sessions().renew(&self.session)).await.ok()?.ok()?;
+        if session.is_some() {
+            self.renewed_ms.fetch_max(sent_ms, Ordering::AcqRel);
+        }
+        Some(session.is_some())
     }
 
     async fn wait_until_hold_time_ends(&self) {
