@@ -6,16 +6,11 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::spawn;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-
-/// The longest wait for a DNS answer when a cached one exists. It allows for the longest round trip of the operating
-/// range, and ends before resolvers give up.
-pub(crate) const FRESH_DNS_ANSWER_WAIT: Duration = Duration::from_millis(2_750);
 
 /// The maximum number of lookups of one cache that run without a caller.
 const BACKGROUND_REFRESHES_MAX: usize = 64;

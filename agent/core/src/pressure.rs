@@ -61,6 +61,25 @@ pub fn listener_fd_limit(open_files_max: Option<u64>) -> u64 {
     limit - (limit / 4).min(256)
 }
 
+/// How many RPC connections a server accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RpcConnectionLimits {
+    /// The limit of all connections.
+    pub total: usize,
+    /// The count beyond which only other servers are accepted, so that client agents cannot lock Raft out.
+    pub for_clients: usize,
+}
+
+impl RpcConnectionLimits {
+    /// Leaves an eighth of the listeners' descriptors to HTTP and DNS.
+    #[must_use]
+    pub fn for_open_files(open_files_max: Option<u64>) -> RpcConnectionLimits {
+        let descriptors = listener_fd_limit(open_files_max).min(1 << 17) as usize;
+        let total = descriptors - descriptors / 8;
+        RpcConnectionLimits { total, for_clients: total - (total / 8).min(256) }
+    }
+}
+
 /// The minimum memory limit. With a lower limit, even an idle agent would shed all load.
 pub const MEMORY_LIMIT_BYTES_MIN: u64 = 16 << 20;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use crate::enrollment;
 use crate::fleet::site::clients::handle_join_application;
+use crate::forwarding::decline_without_leader;
 use agent_cluster::catalog::{decode_with_index, encode_with_index};
-use agent_cluster::client::DNS_CACHE_FALLBACK_DELAY;
 use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::load_shedding::{ResponseBudget, TunnelSlot};
 use agent_cluster::peering;
@@ -17,6 +17,7 @@ use agent_cluster::rpc::{CatalogRequestHead, DnsHead, HttpHead, RpcHandlers};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::fleet::forward::ForwardRequest;
+use agent_core::forwarding::timeouts::DNS_CACHE_FALLBACK_DELAY;
 use agent_core::migration::IMPORT_PENDING_MESSAGE;
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
@@ -91,7 +92,9 @@ impl RpcHandlers for ServerRpcHandlers {
     }
 
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
-        self.serve_http(head, body, |request| request)
+        let may_decline = head.may_be_declined();
+        let response = self.serve_http(head, body, |request| request);
+        if may_decline { Box::pin(decline_without_leader(self.consensus.clone(), response)) } else { response }
     }
 
     fn handle_http_from_remote(

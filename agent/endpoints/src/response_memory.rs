@@ -11,7 +11,6 @@ use agent_http::message::response::{Content, names};
 use agent_http::message::{ApiError, Request, Response};
 
 use crate::routes::route_of;
-use crate::token_resolution::is_read;
 
 /// How long an HTTP client's request waits for memory: long enough for stalled readers to be disconnected.
 const CLIENT_WAIT: Duration = CLIENT_PATIENCE.saturating_add(FORWARDED_WAIT);
@@ -66,7 +65,7 @@ impl ResponseAdmission {
 
 fn may_be_delayed(request: &Request) -> bool {
     route_of(&request.method, &request.path)
-        .is_none_or(|route| is_read(route) && !NEVER_DELAYED_ROUTES.contains(&route.pattern))
+        .is_none_or(|route| route.is_read && !NEVER_DELAYED_ROUTES.contains(&route.pattern))
 }
 
 /// Reserves memory for building the response to `request`.

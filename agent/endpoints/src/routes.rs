@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use agent_compat::sort::CompactSort;
+use agent_core::forwarding::{RouteNeeds, Urgency};
+use agent_core::state::tables::Collection;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::BoxFuture;
@@ -98,6 +100,30 @@ pub enum ServingLocation {
     Peers,
 }
 
+/// Marks the few routes that dispatching and forwarding treat specially.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RouteKind {
+    /// Any other route.
+    Ordinary,
+    /// Reports Raft's view at the answering server. It waits neither for a leader nor for a token.
+    Status,
+    /// Writes the key that follows the pattern. The leader can check its token along with the write.
+    KvWrite,
+    /// A transaction. It is a read if it has `?stale`, and its handler checks the token again.
+    Transaction,
+    /// Is about ACL records, in this collection if the primary datacenter may own them. In a response, "ACL not found"
+    /// may therefore mean a record, and not the request's token.
+    AclRecord(Option<Collection>),
+    /// Is about the request's own token.
+    OwnToken,
+    /// Returns a snapshot archive, which an agent verifies while it relays it.
+    Archive,
+    /// Returns a part of a file, which is never requested again and so is not cached.
+    FileChunk,
+    /// Is only for agents. After forwarding, a server would take a client's request for the agent's own.
+    AgentsOnly,
+}
+
 /// One method of one endpoint.
 pub struct Route {
     /// The method.
@@ -110,6 +136,12 @@ pub struct Route {
     pub right: RoutePermission,
     /// Where the request is served.
     pub reach: ServingLocation,
+    /// Whether the route changes nothing.
+    pub is_read: bool,
+    /// What forwarding needs.
+    pub needs: RouteNeeds,
+    /// Any special treatment.
+    pub kind: RouteKind,
     /// The handler.
     pub handler: Handler,
 }
@@ -138,6 +170,34 @@ impl Route {
         self.reach = reach;
         self
     }
+
+    pub(crate) const fn of_kind(mut self, kind: RouteKind) -> Route {
+        self.kind = kind;
+        self
+    }
+
+    /// Declares that the route only reads, although its method is not `GET`.
+    pub(crate) const fn read_only(mut self) -> Route {
+        (self.is_read, self.needs) = (true, RouteNeeds::READ);
+        self
+    }
+
+    /// Declares that the holders of locks use the route. Its requests go to the leader, and avoid a slow server.
+    pub(crate) const fn urgent(mut self) -> Route {
+        (self.needs.needs_leader, self.needs.urgency) = (true, Urgency::Urgent);
+        self
+    }
+
+    /// Declares that the route keeps a session alive. Its handler must check the token again at the leader.
+    pub(crate) const fn renewal(mut self) -> Route {
+        self.needs = RouteNeeds { is_repeatable: true, needs_leader: true, urgency: Urgency::Renewal };
+        self
+    }
+}
+
+/// Whether the routes of a method only read, unless they declare otherwise.
+pub(crate) const fn is_read_method(method: &str) -> bool {
+    matches!(method.as_bytes(), b"GET" | b"HEAD")
 }
 
 /// Builds a [`Route`] from a method, a pattern and an async handler function.
@@ -172,6 +232,12 @@ macro_rules! route {
             body: $crate::routes::BodyLimit::$body,
             right: $crate::routes::RoutePermission::CheckedByHandler,
             reach: $crate::routes::ServingLocation::$reach,
+            is_read: $crate::routes::is_read_method(stringify!($method)),
+            needs: match $crate::routes::is_read_method(stringify!($method)) {
+                true => agent_core::forwarding::RouteNeeds::READ,
+                false => agent_core::forwarding::RouteNeeds::WRITE,
+            },
+            kind: $crate::routes::RouteKind::Ordinary,
             handler: $crate::routes::Handler::$by(|api, request| Box::pin($handler(api, request))),
         }
     };

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use agent_api::definition::{Fields, Source, milliseconds};
 use agent_compat::duration;
@@ -16,10 +15,9 @@ use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
-use agent_raft::{LeaderTerm, ReadError, ReadMode};
+use agent_raft::{LeaderTerm, ReadMode};
 use serde::Serialize;
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
 
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
@@ -28,12 +26,12 @@ use super::token_resolution::require_unchanged_permissions;
 use crate::imported_id::imported_or_generated_id;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/session/create" => create),
-    route!(PUT "/v1/session/destroy/" => destroy),
-    route!(PUT "/v1/session/renew/" => renew),
-    route!(GET "/v1/session/info/" => show_session),
-    route!(GET "/v1/session/node/" => list_node_sessions),
-    route!(GET "/v1/session/list" => list),
+    route!(PUT "/v1/session/create" => create).urgent(),
+    route!(PUT "/v1/session/destroy/" => destroy).urgent(),
+    route!(PUT "/v1/session/renew/" => renew).renewal(),
+    route!(GET "/v1/session/info/" => show_session).urgent(),
+    route!(GET "/v1/session/node/" => list_node_sessions).urgent(),
+    route!(GET "/v1/session/list" => list).urgent(),
 ];
 
 /// The default lock-delay, in milliseconds.
@@ -41,9 +39,6 @@ const LOCK_DELAY_MS_DEFAULT: u64 = 15_000;
 
 /// The maximum TTL, in milliseconds: 1 day.
 const TTL_MS_MAX: i64 = 86_400_000;
-
-/// The delay before a renewal looks for the leader again.
-const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The length of a UUID in text form.
 const UUID_TEXT_BYTES: usize = 36;
@@ -264,24 +259,10 @@ async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 async fn renew(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ReadOptions::parse(api, request)?;
     let id = session_id(request)?;
-    let attempts = async {
-        loop {
-            let leadership = api.consensus.leadership();
-            let attempt = async {
-                match api.consensus.leader_term() {
-                    Some(term) => renew_as_leader(api, request, &term, id).await.transpose(),
-                    None => api.forward_to_leader(request).await.filter(Result::is_ok),
-                }
-            };
-            tokio::select! {
-                biased;
-                outcome = attempt => if let Some(outcome) = outcome { return outcome },
-                _ = api.consensus.wait_for_leadership_change(&leadership) => {}
-            }
-            sleep(RENEWAL_RETRY_DELAY).await;
-        }
-    };
-    timeout(api.consensus.hold_time(), attempts).await.unwrap_or_else(|_| Err(ApiError::internal(ReadError::NoLeader)))
+    api.serve_at_leader(request, || async {
+        renew_as_leader(api, request, &api.consensus.leader_term()?, id).await.transpose()
+    })
+    .await
 }
 
 /// Returns `None` if this server cannot confirm that it still leads.

@@ -3,14 +3,14 @@
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::routes::{Route, route};
+use super::routes::{Route, RouteKind, route};
 use super::{Api, ServerApi, ui};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/" => serve_liveness).allow_without_token(),
     route!(here HEAD "/" => serve_liveness).allow_without_token(),
-    route!(GET "/v1/status/leader" => leader).allow_without_token(),
-    route!(GET "/v1/status/peers" => peers).allow_without_token(),
+    route!(GET "/v1/status/leader" => leader).allow_without_token().of_kind(RouteKind::Status),
+    route!(GET "/v1/status/peers" => peers).allow_without_token().of_kind(RouteKind::Status),
 ];
 
 /// Serves `/`, which load balancers use as a liveness check: Consul's banner, or a redirect to the UI if it is enabled.

@@ -6,6 +6,7 @@
 use agent_cluster::acl::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
 use agent_core::acl::resolve::permission_change_topics;
 use agent_core::digest::Digest;
+use agent_core::forwarding::Urgency;
 use agent_core::state::tables::Index;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
@@ -15,8 +16,8 @@ use tokio::time::Instant;
 
 use super::read::{Consistency, barrier};
 use super::routes::{
-    Handler, LocalHandler, Route, RoutePermission, ServerHandler, ServingLocation, check_route_access, named_peer,
-    remote_datacenter,
+    Handler, LocalHandler, Route, RouteKind, RoutePermission, ServerHandler, ServingLocation, check_route_access,
+    named_peer, remote_datacenter,
 };
 use super::{Api, ServerApi};
 
@@ -27,25 +28,17 @@ pub(super) const UNRESOLVED_TOKEN_MESSAGE: &str = "the token cannot be resolved"
 /// The parameters that make a read wait for a change.
 const BLOCKING_PARAMETERS: [&str; 2] = ["index", "hash"];
 
-/// The routes that only read, although their method is not `GET`.
-const READS_WITH_A_BODY: [&str; 4] =
-    ["/v1/agent/connect/authorize", "/v1/discovery-chain/", "/v1/internal/acl/authorize", "/v1/internal/query"];
-
-pub(super) fn is_read(route: &Route) -> bool {
-    route.method == Method::GET || READS_WITH_A_BODY.contains(&route.pattern)
-}
-
 /// Whether this server must catch up with the leader before it resolves the request's token.
 pub(super) fn must_catch_up_first(api: &ServerApi, request: &Request, route: &Route) -> bool {
     if !api.access.requires_authorization(request.authorizer.token()) || remote_datacenter(api, request).is_some() {
         return false;
     }
-    // The handlers of these two routes call `require_unchanged_permissions`.
-    match route.pattern {
-        "/v1/session/renew/" => false,
-        "/v1/txn" => !request.has_parameter("stale"),
+    // The handlers of the first two cases call `require_unchanged_permissions`.
+    match route.kind {
+        _ if route.needs.urgency == Urgency::Renewal => false,
+        RouteKind::Transaction => !request.has_parameter("stale"),
         // A peer gets no token, so no later check would see newer state.
-        _ if is_read(route) => {
+        _ if route.is_read => {
             named_peer(request).is_some() && !request.has_parameter("stale") && !request.has_parameter("cached")
         }
         _ => true,
@@ -142,7 +135,7 @@ pub(super) async fn resolve_token_on_server(
     {
         return Ok(());
     }
-    if request.path.starts_with("/v1/status/") {
+    if route.kind == RouteKind::Status {
         // Health probes call the status endpoints, which need no permission and must not wait for the primary
         // datacenter. So skip the token lookup, and treat the token as unknown.
         return apply_token_permissions(request, route, Err(UnknownToken));
@@ -229,7 +222,7 @@ fn depends_on_replicated_state(api: &ServerApi, request: &Request, route: &Route
     let is_remote = route.reach != ServingLocation::Here && remote_datacenter(api, request).is_some();
     let reads_state = matches!(route.handler, Handler::Server(_)) && !request.path.starts_with("/v1/operator/");
     let needs_token = api.access.settings.enabled && route.right != RoutePermission::Nothing;
-    !is_remote && !request.path.starts_with("/v1/status/") && (reads_state || needs_token)
+    !is_remote && route.kind != RouteKind::Status && (reads_state || needs_token)
 }
 
 fn apply_token_permissions(

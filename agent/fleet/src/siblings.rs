@@ -18,10 +18,11 @@ use agent_cluster::wan::site_connections::ServerName;
 use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::trailer;
 use agent_core::fleet::wire::{Operation, Rejection, RemoteCall, SiteRequest};
+use agent_core::forwarding::timeouts::SUPPORTED_ROUND_TRIP;
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use agent_runtime::task::SpawnBoxed;
-use agent_uplink::{ROUND_TRIP_MAX, TrafficClass, Uplink};
+use agent_uplink::{TrafficClass, Uplink};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -99,7 +100,7 @@ impl Route {
     /// The round-trip time to the other end. A sibling does not share its measurement, but ends a relayed stream if the
     /// other end acknowledges nothing.
     fn rtt(&self) -> Duration {
-        if self.is_local { self.uplink.rtt() } else { ROUND_TRIP_MAX }
+        if self.is_local { self.uplink.rtt() } else { SUPPORTED_ROUND_TRIP }
     }
 
     /// Adds the time that retransmissions may take on this route to `limit`.

@@ -39,7 +39,7 @@ const GRAVITY_RHO: f64 = 150.0;
 const ZERO_DISTANCE_THRESHOLD_SECONDS: f64 = 1.0e-6;
 
 /// The limit above which a measured round-trip time is ignored.
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
+const SAMPLE_MAX: Duration = Duration::from_secs(10);
 
 /// The maximum number of peers whose samples are stored.
 const PEERS_MAX: usize = 32 * 1024;
@@ -131,7 +131,7 @@ impl CoordinateTracker {
     /// Updates the coordinate from one round trip to `peer`, whose reported coordinate is `theirs`. Invalid
     /// measurements and coordinates are ignored.
     pub fn record_round_trip(&mut self, peer: u32, theirs: &Coordinate, round_trip: Duration, rng: &mut impl Rng) {
-        if !theirs.is_valid() || round_trip > ROUND_TRIP_MAX {
+        if !theirs.is_valid() || round_trip > SAMPLE_MAX {
             return;
         }
         let seconds = self.apply_median_latency_filter(peer, round_trip.as_secs_f64());

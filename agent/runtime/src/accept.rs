@@ -74,6 +74,13 @@ impl ConnectionsPerAddress {
     }
 }
 
+impl ConnectionSlot {
+    /// Whether the source address has another connection.
+    pub fn shares_address(&self) -> bool {
+        self.counts.0.lock().get(&self.address).is_some_and(|count| *count > 1)
+    }
+}
+
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut counts = self.counts.0.lock();

@@ -15,6 +15,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use agent_core::forwarding::timeouts::{ROUND_TRIP_MAX, SUPPORTED_ROUND_TRIP};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep};
@@ -24,11 +25,8 @@ use crate::env::{Network, Stream};
 /// Retransmission timeouts double, so a packet that is lost three times in a row takes about this many round trips.
 const ROUND_TRIPS_PER_PAUSE: u32 = 16;
 
-/// A longer round trip is an outage, and not a property of the path.
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
-
 /// The [`ordinary_pause`] at the limit of the operating range. Allow it for a hop that this agent cannot measure.
-pub const UNMEASURED_PAUSE: Duration = Duration::from_secs(2).saturating_mul(ROUND_TRIPS_PER_PAUSE);
+pub const UNMEASURED_PAUSE: Duration = SUPPORTED_ROUND_TRIP.saturating_mul(ROUND_TRIPS_PER_PAUSE);
 
 /// The longest exchange with a peer that may be slow on purpose.
 pub const UNTRUSTED_TIME_MAX: Duration = Duration::from_secs(120);

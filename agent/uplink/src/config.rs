@@ -26,9 +26,6 @@ pub const KEEP_ALIVE_DEFAULT: Duration = Duration::from_secs(25);
 /// The supported keepalive intervals.
 pub const KEEP_ALIVE_RANGE: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
 
-/// The longest round trip of the operating range. Assume it for a WAN path that this agent cannot measure.
-pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
-
 /// How long a Retry token is valid. It outlasts the retransmissions of a connection attempt on a slow path.
 const RETRY_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 
@@ -72,7 +69,7 @@ const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 /// The jitter is small enough that a connection attempt still has time for two retransmissions.
 const RTT_JITTER_MS_MAX: u64 = 400;
 
-/// A server's initial round-trip time estimate. Its first retransmission then comes just after [`ROUND_TRIP_MAX`]. Each
+/// A server's initial round-trip time estimate. Its first retransmission then comes just after the longest supported round trip. Each
 /// needless retransmission would double the time that the handshake takes to recover from a real loss.
 const SERVER_INITIAL_RTT: Duration = Duration::from_millis(800);
 

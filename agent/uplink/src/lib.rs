@@ -62,9 +62,7 @@ mod transport_choice;
 mod tunnel;
 
 pub use agent_tls::proxy::{ProxyError, ProxySettings};
-pub use config::{
-    INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, ROUND_TRIP_MAX, WAN_POOL_INITIAL_STREAM_LIMIT,
-};
+pub use config::{INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, WAN_POOL_INITIAL_STREAM_LIMIT};
 pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, DialOptions, Dialer};
 pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};

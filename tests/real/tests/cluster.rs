@@ -154,6 +154,41 @@ fn a_session_can_be_renewed_through_a_follower() {
 }
 
 #[test]
+fn requests_succeed_with_a_hold_timeout_of_zero() {
+    let (folder, settings) = (temporary_directory(), r#"rpc_hold_timeout = "0s""#);
+    let (leading, others) = split_leader_and_followers(start_three_servers_with_settings(settings, folder.path()));
+    let flag = format!("-hcl=performance {{ {settings} }}");
+    let client = Agent::start_member(folder.path(), "client", unique_address(), &[leading.address], &[&flag]);
+    let create = || request(client.address, "PUT", "/v1/session/create", br#"{"Node": "one"}"#);
+    let created = poll_until(AGENT_TIMEOUT, "a session", || serde_json::from_str::<Value>(&create().text()).ok());
+    let renew = format!("/v1/session/renew/{}", json_str(&created["ID"]));
+
+    for agent in others.iter().chain([&leading, &client]).cycle().take(40) {
+        put(agent.address, "key", "1");
+        assert_eq!(read_key(agent.address, "key"), "1");
+        assert_eq!(request(agent.address, "GET", "/v1/catalog/nodes?consistent", b"").status, 200);
+        assert_eq!(request(agent.address, "PUT", &renew, b"").status, 200);
+    }
+}
+
+#[test]
+fn a_pruned_server_leaves_raft() {
+    let folder = temporary_directory();
+    let (leading, mut others) = split_leader_and_followers(start_three_servers(folder.path()));
+    let dead = others.remove(0);
+    let name = json_str(&get(dead.address, "/v1/agent/self")["Config"]["NodeName"]).to_owned();
+    wait_for_health(leading.address, &ALL_PASSING);
+    dead.kill();
+    wait_for_health(leading.address, &ALL_PASSING.map(|(node, ok)| (node, if node == name { "critical" } else { ok })));
+    let peers = || get(leading.address, "/v1/status/peers").as_array().map(Vec::len);
+    assert_eq!(peers(), Some(3));
+
+    others[0].run_cli_ok(&["force-leave", "-prune", &name]);
+
+    poll_until(3 * AGENT_TIMEOUT, "two peers", || (peers() == Some(2)).then_some(()));
+}
+
+#[test]
 fn a_cluster_survives_the_loss_of_its_leader_and_the_old_leader_rejoins() {
     let folder = temporary_directory();
     let (leading, others) = split_leader_and_followers(start_three_servers(folder.path()));

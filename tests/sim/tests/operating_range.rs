@@ -19,7 +19,18 @@ fn a_client_agent_uses_a_connection_that_opens_while_it_tries_other_servers() {
 
 #[test]
 fn a_lock_holder_keeps_its_lock_on_the_worst_uplink_and_stops_before_its_successor_starts() {
-    Seeds { ci: 2, all: 40 }.assert_all_pass(run_lock_holder);
+    Seeds { ci: 2, all: 40 }.assert_all_pass(|seed| run_lock_holder(seed, false));
+}
+
+#[test]
+fn a_lock_holder_keeps_its_lock_when_its_uplink_gets_slow_later() {
+    Seeds { ci: 1, all: 20 }.assert_all_pass(|seed| run_lock_holder(seed, true));
+}
+
+#[test]
+fn writes_resume_in_time_when_one_server_or_link_is_worse_than_the_range() {
+    use sim::operating_range::uneven::{Decline, run};
+    Seeds { ci: 8, all: 140 }.assert_all_pass(|seed| run(seed, Decline::from_seed(seed)));
 }
 
 #[test]

@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
+use agent_core::forwarding::timeouts::BACKGROUND_RESPONSE_SILENCE;
+use agent_core::forwarding::{Attempt, Policy};
 use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::Index;
@@ -13,16 +14,11 @@ use agent_raft::consensus::{ReadError, WriteError};
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
 
-use super::{ForwardError, ImportGate, RetryPolicy, Servers};
+use super::{AttemptError, ForwardError, ImportGate, Servers};
 use crate::acl::{PERMISSION_DENIED_MESSAGE, TokenPurpose, UnknownToken};
 use crate::catalog::{Catalog, WriteReply, decode_with_index, encode_with_index, to_sync_result};
 use crate::rpc::{CatalogRequestHead, Pool, RequestHead, TrafficLane};
-
-/// The per-server timeout for a write or a non-blocking read. Both can take a long time, because a server holds
-/// requests while there is no leader.
-const CATALOG_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a write is sent while other writers keep changing its records.
 const WRITE_ATTEMPTS_MAX: usize = 5;
@@ -45,20 +41,31 @@ impl ClientAgentCatalog {
         token: &str,
         head: CatalogRequestHead,
         payload: Bytes,
-        limit: Option<Duration>,
     ) -> Result<Bytes, ForwardError> {
-        let servers = &self.servers;
+        let (servers, is_write) = (&self.servers, matches!(head, CatalogRequestHead::Write));
         // Retries are safe, because registrations are idempotent: they describe a state, not a change.
-        let patience =
-            RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, per_server_timeout: limit };
-        let send = |to| {
+        let policy = Policy { needs_leader: is_write, hold: servers.hold_time, ..Policy::ONE_ROUND };
+        let send = |Attempt { to, .. }| {
             let (head, payload) =
                 (build_request_head(servers.token_for_server(to, token), head.clone()), payload.clone());
-            async move { servers.pool.call_unary(to, TrafficLane::Requests, &head, payload).await }
+            async move {
+                let reply = servers.pool.call_unary(to, TrafficLane::Requests, &head, payload).await?;
+                match reports_no_leader(&reply, is_write) {
+                    true => Err(AttemptError::NoLeader(ReadError::NoLeader.to_string())),
+                    false => Ok(reply),
+                }
+            }
         };
         servers.check_rpc_rate_limit()?;
-        let leader = matches!(head, CatalogRequestHead::Write).then(|| servers.shortcut_to_leader(patience)).flatten();
-        servers.call_leader_first(leader, patience, ImportGate::Wait, send).await
+        servers.forward(policy.with_silence_timeout(BACKGROUND_RESPONSE_SILENCE), ImportGate::Wait, send).await
+    }
+}
+
+fn reports_no_leader(reply: &[u8], is_write: bool) -> bool {
+    // The unit type skips the data of a successful reply.
+    match is_write {
+        true => matches!(postcard::from_bytes(reply), Ok(Err::<(), _>(WriteError::NoLeader))),
+        false => matches!(postcard::from_bytes(reply), Ok(Err::<(), _>(ReadError::NoLeader))),
     }
 }
 
@@ -81,13 +88,9 @@ impl ClientAgentCatalog {
 impl Catalog for ClientAgentCatalog {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
         let send = move |payload| async move {
-            let reply =
-                self.send_catalog_request(token, CatalogRequestHead::Write, payload, Some(CATALOG_CALL_TIMEOUT));
-            reply.await.map_err(|error| match error {
-                ForwardError::NoServers | ForwardError::Unreachable(_) | ForwardError::AwaitsImport => {
-                    WriteError::NoLeader
-                }
+            self.send_catalog_request(token, CatalogRequestHead::Write, payload).await.map_err(|error| match error {
                 ForwardError::Unknown(_) => WriteError::Unknown,
+                _ => WriteError::NoLeader,
             })
         };
         Box::pin(async move { write_with_index(&command, &self.seen_index, send).await })
@@ -109,9 +112,7 @@ impl Catalog for ClientAgentCatalog {
             // `past` is zero, or the blocking query has failed. Read without an index, so that the server responds at
             // once. `past` may no longer be valid: the servers could have been replaced by a new cluster, whose indexes
             // restart from zero.
-            decode_records(
-                self.send_catalog_request(&token, head(0), Bytes::new(), Some(CATALOG_CALL_TIMEOUT)).await.ok(),
-            )
+            decode_records(self.send_catalog_request(&token, head(0), Bytes::new()).await.ok())
         })
     }
 
@@ -145,7 +146,11 @@ impl RemoteCatalog<'_> {
     pub async fn write(&self, command: &Command, token: &str) -> SyncResult {
         let send = |payload| async move {
             let reply = self.send_catalog_request(token, CatalogRequestHead::Write, payload);
-            agent_runtime::silence::timeout(CATALOG_CALL_TIMEOUT, reply).await.ok().flatten().ok_or(WriteError::Unknown)
+            agent_runtime::silence::timeout(BACKGROUND_RESPONSE_SILENCE, reply)
+                .await
+                .ok()
+                .flatten()
+                .ok_or(WriteError::Unknown)
         };
         write_with_index(command, &AtomicU64::new(0), send).await
     }

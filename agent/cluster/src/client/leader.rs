@@ -1,42 +1,63 @@
-//! Finds the leader, for the requests that any other server would have to pass on to it. Also finds out whether a
-//! failed server has a leader again.
+//! Asks servers for the leader in the background: to find it, to learn whether a failed server works again, and to
+//! compare round trips.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use agent_core::client::server_list::Input;
+use agent_core::forwarding::timeouts::RESPONSE_SILENCE;
 use agent_runtime::silence;
 use agent_runtime::task::spawn;
 use bytes::Bytes;
+use tokio::time::Instant;
 
-use super::{RetryPolicy, Servers};
+use super::Servers;
 use crate::rpc::{HttpHead, RequestHead};
 
-/// A server that is silent this long is no longer preferred. A follower knows by then whether the leader is gone.
-pub const SLOW_SERVER_TIME: Duration = Duration::from_secs(2);
-
 impl Servers {
-    /// Returns the argument for [`Servers::call_leader_first`], and refreshes it in the background if that is due.
-    pub fn shortcut_to_leader(self: &Arc<Self>, patience: RetryPolicy) -> Option<SocketAddr> {
-        let route = self.server_list().route_to_leader(self.env.now(), patience.repeatable);
+    /// Returns the server to try first for a request that needs the leader, and refreshes it if that is due.
+    pub(super) fn shortcut_to_leader(self: &Arc<Self>, is_repeatable: bool) -> Option<SocketAddr> {
+        let route = self.server_list().route_to_leader(self.env.now(), is_repeatable);
         if route.needs_lookup {
             spawn(Arc::clone(self).look_up_leader());
         }
         route.shortcut
     }
 
-    /// Probes the failed servers in the background, and returns to each one that has a leader.
+    /// Probes the failed servers, and returns to each one that has a leader and is not slow.
     pub(super) fn rebalance(self: &Arc<Self>) {
         let failed = self.server_list().rebalance(self.env.now());
         for address in failed {
             let servers = Arc::clone(self);
             spawn(async move {
-                if servers.leader_known_to(address).await.is_some() {
+                if servers.measure_round_trip(address).await.is_some_and(|time| !servers.server_list().is_slow(time)) {
                     servers.update_server_list(Input::Recovered(address));
                 }
             });
         }
+    }
+
+    /// Marks a server as failed if its round trip has risen, and that of another server has not.
+    pub(super) fn compare_if_slow(self: &Arc<Self>, server: SocketAddr) {
+        let Some(round_trip) = self.pool.round_trip(server) else { return };
+        let Some(other) = self.server_list().server_to_compare(self.env.now(), server, round_trip) else { return };
+        let servers = Arc::clone(self);
+        spawn(async move {
+            let Some(time) = servers.measure_round_trip(other).await else { return };
+            servers.update_server_list(Input::OtherRoundTrip(time));
+            if servers.server_list().is_slow(round_trip) {
+                servers.mark_failed(server);
+            }
+        });
+    }
+
+    /// Returns `None` unless the server knows a leader.
+    async fn measure_round_trip(&self, server: SocketAddr) -> Option<std::time::Duration> {
+        if self.pool.round_trip(server).is_none() {
+            self.leader_known_to(server).await?;
+        }
+        let sent = Instant::now();
+        self.leader_known_to(server).await.map(|_| sent.elapsed())
     }
 
     /// Accepts a leader only once it has named itself. So it is reachable, and the connection to it is open.
@@ -59,7 +80,7 @@ impl Servers {
         }
         let head = HttpHead { method: "GET", uri: "/v1/status/leader".into(), token: "", agent: "", peer: None };
         let head = RequestHead::Http(head);
-        let response = silence::timeout(self.hold_time, self.pool.forward_http(server, &head, Bytes::new())).await;
+        let response = silence::timeout(RESPONSE_SILENCE, self.pool.forward_http(server, &head, Bytes::new())).await;
         serde_json::from_slice(response.ok()?.ok()?.body_bytes()).ok()
     }
 }

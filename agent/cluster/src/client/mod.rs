@@ -1,18 +1,18 @@
 //! A client agent's access to the servers. A client stores only its local services and forwards everything else.
 //!
 //! ```text
-//! gossip's roster ── run ──▶ agent_core::client::server_list ──▶ Servers::call_with_retries ── rpc::Pool ──▶ a server
+//! gossip's roster ── run ──▶ agent_core::client::server_list ──▶ Servers::forward ── rpc::Pool ──▶ a server
 //!                                                                    ▲
 //!                   agent_endpoints::forwarding  dns.rs  catalog.rs ─┘
 //! ```
 //!
-//! This module decides how long a request is held while no server responds. A request with an unknown outcome is
-//! retried only if it is idempotent.
+//! This module keeps the server list. `forward.rs` sends requests, as [`agent_core::forwarding`] decides.
 
 mod cache;
 mod catalog;
 mod dns;
 mod event_counter;
+mod forward;
 mod leader;
 mod migration;
 mod poll;
@@ -26,36 +26,27 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use agent_core::backoff::Backoff;
-use agent_core::client::retry::is_retryable_request;
 use agent_core::client::server_list::{Input, Output, ServerList};
+use agent_core::leader::autopilot::CandidateServer;
 use agent_core::leader::reconcile::GossipPresence;
-use agent_core::migration::CLIENT_WAITS_MESSAGE;
 use agent_gossip::Status;
 use agent_runtime::env::Env;
-use agent_runtime::silence;
 use agent_runtime::task::spawn;
-use agent_runtime::telemetry::{Counter, Metrics};
+use agent_runtime::telemetry::Metrics;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::acl::AccessControl;
 use crate::gossip::{GossipHandle, roster};
 use crate::load_shedding::rate::{RateLimitKind, RateLimiter};
-use crate::rpc::{CallError, Pool};
+use crate::rpc::Pool;
 use event_counter::EventCounter;
 use migration::ImportWait;
 
 pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, set_staleness_headers};
 pub use catalog::{ClientAgentCatalog, RemoteCatalog};
-pub use dns::DNS_CACHE_FALLBACK_DELAY;
-pub use leader::SLOW_SERVER_TIME;
+pub use forward::{AttemptError, ForwardError};
 pub use migration::ImportGate;
-
-/// The backoff after all servers have failed. Its maximum is short, so that a recovered server is found even before
-/// gossip reports it.
-const ALL_SERVERS_FAILED_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The maximum number of servers that this agent announces itself to at once. Gossip informs the remaining servers.
 const SERVERS_TO_CONTACT_MAX: usize = 8;
@@ -96,54 +87,6 @@ struct ServerEventCounters {
     forgotten: EventCounter,
     /// Incremented when no server has answered a request.
     unanswered: EventCounter,
-}
-
-/// The retry and timeout rules of a request.
-#[derive(Clone, Copy, Debug)]
-pub struct RetryPolicy {
-    /// The deadline for retries.
-    pub until: Instant,
-    /// Whether the request may be retried even if a server may have processed it.
-    pub repeatable: bool,
-    /// How long a call to each server may be silent. `None` waits for as long as the server is alive.
-    pub per_server_timeout: Option<Duration>,
-}
-
-/// Why a forwarded request got no response.
-///
-/// The messages of errors that Consul also has match Consul's, because clients match on their text.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ForwardError {
-    /// No server is known.
-    #[error("No known Consul servers")]
-    NoServers,
-    /// No server was reachable, so the request was not processed.
-    #[error("rpc error getting client: failed to get conn: {0}")]
-    Unreachable(String),
-    /// A server may have processed the request.
-    #[error("rpc error making call: {0}")]
-    Unknown(String),
-    /// This agent replaces a Consul client, and does not use servers that lack Consul's data.
-    #[error("{CLIENT_WAITS_MESSAGE}")]
-    AwaitsImport,
-}
-
-impl ForwardError {
-    /// Converts the error of a failed call. Pass true for `reads` if executing the call twice is harmless, as for a
-    /// read.
-    ///
-    /// The result is `Unreachable`, which permits a retry, if the server did not process the call or if `reads` is
-    /// true. Otherwise the result is `Unknown`, because the server may already have processed the call.
-    pub fn from_call_error(error: CallError, reads: bool) -> ForwardError {
-        let (may_be_done, why) = match error {
-            CallError::NotSent(why) | CallError::Refused(why) => (false, why),
-            CallError::Lost(why) => (true, why),
-        };
-        match is_retryable_request(may_be_done, reads) {
-            true => ForwardError::Unreachable(why),
-            false => ForwardError::Unknown(why),
-        }
-    }
 }
 
 impl Servers {
@@ -190,6 +133,11 @@ impl Servers {
         let Some(rates) = self.rates.get() else { return Ok(()) };
         let admitted = rates.admit(RateLimitKind::Rpc, self.env.now(), &self.metrics);
         admitted.map_err(|error| ForwardError::Unreachable(error.to_string()))
+    }
+
+    /// Replaces the servers. [`run`] does so whenever gossip changes.
+    pub fn set_servers(&self, candidates: Vec<CandidateServer>) {
+        self.update_server_list(Input::Servers(candidates));
     }
 
     /// The number of servers that are alive in gossip.
@@ -241,139 +189,9 @@ impl Servers {
     }
 
     /// Marks a server as failed, so that the next request goes to another server.
-    pub fn mark_failed(&self, address: SocketAddr) {
+    fn mark_failed(&self, address: SocketAddr) {
         self.update_server_list(Input::Failed(address));
         self.happened.failed.increment();
-    }
-
-    /// Tries the servers in order until one responds, and retries as the policy allows.
-    pub async fn call_with_retries<T, F>(
-        &self,
-        patience: RetryPolicy,
-        call: impl Fn(SocketAddr) -> F,
-    ) -> Result<T, ForwardError>
-    where
-        F: Future<Output = Result<T, CallError>>,
-    {
-        self.call_leader_first(None, patience, ImportGate::Wait, call).await
-    }
-
-    /// Tries `leader` once, if there is one, and then continues as [`Servers::call_with_retries`]. A repeatable request
-    /// waits for a silent leader only for [`SLOW_SERVER_TIME`].
-    pub async fn call_leader_first<T, F>(
-        &self,
-        mut leader: Option<SocketAddr>,
-        patience: RetryPolicy,
-        gate: ImportGate,
-        call: impl Fn(SocketAddr) -> F,
-    ) -> Result<T, ForwardError>
-    where
-        F: Future<Output = Result<T, CallError>>,
-    {
-        self.metrics.increment(Counter::Rpc);
-        let mut backoff = ALL_SERVERS_FAILED_BACKOFF;
-        loop {
-            let seen = self.happened.changed.get();
-            let failure = match self.try_each_server(leader.take(), patience, gate, &call).await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
-            };
-            if Instant::now() >= patience.until
-                || matches!(failure, ForwardError::Unknown(_) | ForwardError::AwaitsImport)
-            {
-                self.metrics.increment(Counter::RpcFailed);
-                self.happened.unanswered.increment();
-                return Err(failure);
-            }
-            tokio::select! {
-                biased;
-                _ = self.happened.changed.wait_for_change(seen) => {}
-                () = tokio::time::sleep_until(patience.until.min(Instant::now() + backoff.next_delay())) => {}
-            }
-        }
-    }
-
-    /// Runs `call` against the servers in turn, starting with `leader`.
-    async fn try_each_server<T, F>(
-        &self,
-        leader: Option<SocketAddr>,
-        patience: RetryPolicy,
-        gate: ImportGate,
-        call: impl Fn(SocketAddr) -> F,
-    ) -> Result<T, ForwardError>
-    where
-        F: Future<Output = Result<T, CallError>>,
-    {
-        let mut failure = ForwardError::NoServers;
-        let order: Vec<SocketAddr> = self.server_list().addresses_by_preference().collect();
-        let shortcut = leader.map(|leader| (leader, patience.repeatable.then_some(SLOW_SERVER_TIME)));
-        // On a slow and lossy link, one server may accept its connection while the others are tried.
-        let late = std::iter::once_with(|| order.iter().find(|address| self.pool.has_recent_handshake(**address)));
-        let usual = order.iter().chain(late.flatten()).map(|address| (*address, patience.per_server_timeout));
-        for (address, limit) in shortcut.into_iter().chain(usual) {
-            let result = match self.must_wait_for_import(address, gate).await {
-                Ok(true) => return Err(ForwardError::AwaitsImport),
-                Ok(false) => self.await_response(address, limit, call(address)).await,
-                Err(error) => Err(error),
-            };
-            match result {
-                Ok(answer) => {
-                    if leader == Some(address) {
-                        self.update_server_list(Input::Responded(address));
-                    }
-                    return Ok(answer);
-                }
-                Err(error) => {
-                    tracing::debug!(server = %address, %error, "RPC failed to server");
-                    self.mark_failed(address);
-                    failure = ForwardError::from_call_error(error, patience.repeatable);
-                    if matches!(failure, ForwardError::Unknown(_)) {
-                        return Err(failure);
-                    }
-                }
-            }
-        }
-        Err(failure)
-    }
-
-    /// Runs `call` as [`Servers::await_response`] does, unless this agent must wait for an import.
-    async fn call_server<T>(
-        &self,
-        address: SocketAddr,
-        limit: Option<Duration>,
-        call: impl Future<Output = Result<T, CallError>>,
-    ) -> Result<T, CallError> {
-        if self.must_wait_for_import(address, ImportGate::Wait).await? {
-            return Err(CallError::NotSent(CLIENT_WAITS_MESSAGE.to_owned()));
-        }
-        self.await_response(address, limit, call).await
-    }
-
-    /// Waits for one server's response, until the call has been silent for `limit`, or the server is no longer alive.
-    async fn await_response<T>(
-        &self,
-        address: SocketAddr,
-        limit: Option<Duration>,
-        call: impl Future<Output = Result<T, CallError>>,
-    ) -> Result<T, CallError> {
-        let call = silence::timeout(limit.unwrap_or(Duration::MAX), call);
-        tokio::select! {
-            biased;
-            answer = call => answer.unwrap_or_else(|_| Err(CallError::Lost("timed out waiting for the server".to_owned()))),
-            () = self.wait_until_server_not_alive(address) => Err(CallError::Lost("the server left the cluster or failed".to_owned())),
-        }
-    }
-
-    /// Resolves when gossip stops listing the server at `address` as alive. If the server is not alive at the time of
-    /// the call, the future never resolves.
-    async fn wait_until_server_not_alive(&self, address: SocketAddr) {
-        let mut seen = self.happened.changed.get();
-        if !self.server_list().is_alive(address) {
-            std::future::pending::<()>().await;
-        }
-        while self.server_list().is_alive(address) {
-            seen = self.happened.changed.wait_for_change(seen).await;
-        }
     }
 }
 
@@ -396,7 +214,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
         servers.members.store(roster.members.len(), Ordering::Relaxed);
         let candidates = roster::servers_in_datacenter(&roster, &datacenter);
         let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).collect());
-        servers.update_server_list(Input::Servers(candidates));
+        servers.set_servers(candidates);
         if !known.is_empty() && !clusters.is_subset(&known) {
             // The cluster ID is new, but the servers may have kept their addresses. Treat them as new servers anyway,
             // so that blocking queries restart. An index from the old cluster is not valid in the new one.

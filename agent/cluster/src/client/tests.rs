@@ -2,14 +2,16 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use agent_core::forwarding::{Attempt, Policy};
 use agent_core::leader::autopilot::{CandidateServer, GossipServer};
 use agent_core::leader::reconcile::GossipPresence;
 use agent_http::message::Response;
 use agent_runtime::telemetry::NamingConfig;
 use hyper::StatusCode;
+use tokio::time::Instant;
 
 use super::*;
-use crate::rpc::PeerIdentity;
+use crate::rpc::{CallError, PeerIdentity};
 
 const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -46,8 +48,8 @@ fn three_servers() -> Arc<Servers> {
     servers
 }
 
-fn retry_policy(repeatable: bool) -> RetryPolicy {
-    RetryPolicy { until: Instant::now() + RPC_HOLD_TIMEOUT, repeatable, per_server_timeout: None }
+fn retry_policy(is_repeatable: bool) -> Policy {
+    Policy { hold: RPC_HOLD_TIMEOUT, is_repeatable, ..Policy::ONE_ROUND }
 }
 
 fn not_sent_error() -> CallError {
@@ -136,7 +138,7 @@ async fn a_request_fails_over_when_its_server_times_out() {
         true => std::future::pending().await,
         false => Ok(to),
     };
-    let patience = RetryPolicy { per_server_timeout: Some(Duration::from_secs(2)), ..retry_policy(true) };
+    let patience = retry_policy(true).with_silence_timeout(Duration::from_secs(2));
     let started = Instant::now();
     assert!(servers.call_with_retries(patience, ask).await.is_ok());
     assert_eq!(started.elapsed().as_secs(), 2);
@@ -175,8 +177,42 @@ async fn only_a_repeatable_request_moves_on_from_a_silent_leader() {
             Ok(to)
         };
 
-        let answered = servers.call_leader_first(Some(leader), retry_policy(repeatable), ImportGate::Wait, ask).await;
+        servers.server_list().route_to_leader(servers.env.now(), true);
+        servers.update_server_list(Input::Leader(Some(leader)));
+
+        let answered = servers.call_with_retries(Policy { needs_leader: true, ..retry_policy(repeatable) }, ask).await;
 
         assert_eq!((answered, started.elapsed().as_secs()), (Ok(if repeatable { usual } else { leader }), seconds));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_goes_to_the_next_server_if_the_first_has_no_leader() {
+    let servers = three_servers();
+    let first = servers.server_list().addresses_by_preference().next().expect("there are three");
+    let ask = async |Attempt { to, may_decline, .. }| match (to == first, may_decline) {
+        (true, true) => Err(AttemptError::Declined),
+        (true, false) => Err(AttemptError::NoLeader("No cluster leader".into())),
+        (false, _) => Ok(to),
+    };
+
+    assert!(servers.forward(retry_policy(false), ImportGate::Wait, ask).await.is_ok_and(|by| by != first));
+    assert_eq!(servers.server_list().addresses_by_preference().last(), Some(first));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_server_can_still_win_a_race_and_is_avoided_only_if_it_loses() {
+    for (first_seconds, is_avoided) in [(3, false), (9, true)] {
+        let servers = three_servers();
+        let first = servers.server_list().addresses_by_preference().next().expect("there are three");
+        let ask = async |to| {
+            tokio::time::sleep(Duration::from_secs(if to == first { first_seconds } else { 4 })).await;
+            Ok(to)
+        };
+
+        let winner = servers.call_with_retries(Policy::DNS, ask).await.unwrap();
+
+        assert_eq!(winner != first, is_avoided);
+        assert_eq!(servers.server_list().addresses_by_preference().next(), Some(winner));
     }
 }

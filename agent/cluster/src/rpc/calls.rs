@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 
 use agent_http::{ChunkSender, Chunks};
 use agent_runtime::env::Stream;
@@ -125,6 +126,30 @@ impl ClientConnection {
                 state.out.queue_ping();
             }
         });
+    }
+
+    pub fn round_trip(&self) -> Duration {
+        self.shared.link.with_state(|state| state.out.liveness.round_trip())
+    }
+
+    pub fn silence_after_ping(&self) -> Duration {
+        self.shared.link.with_state(|state| state.out.liveness.silence_after_ping(Instant::now()))
+    }
+
+    /// Asks the peer whether it is still working on a silent `call`, and waits for that call.
+    ///
+    /// A peer reads a connection's frames in order, and answers every request that it has read. So a pong says that the
+    /// request is running, in every version. From then on, the connection's keep-alives detect a failure.
+    pub async fn wait_while_peer_works<T>(&self, mut call: Pin<&mut impl Future<Output = T>>) -> T {
+        let asked_at = Instant::now();
+        self.probe();
+        poll_fn(|context| {
+            if self.shared.link.with_state(|state| state.out.liveness.heard_at >= asked_at) {
+                silence::report(Instant::now());
+            }
+            call.as_mut().poll(context)
+        })
+        .await
     }
 
     /// Sends a request and waits for its response. Dropping the future cancels the request at the peer. The call reports

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::ca::identity::Principal;
+use agent_core::pressure::RpcConnectionLimits;
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, State};
 use agent_core::store::Store;
@@ -83,7 +84,14 @@ async fn start_test_server(id: usize, listener: Box<dyn agent_runtime::env::List
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async move { drop(stopped.await) };
     let handler = Arc::new(RequestHandler(handle.clone()));
-    tokio::spawn(serve(listener, identity.clone(), handler, Arc::default(), Box::pin(stopped)));
+    tokio::spawn(serve(
+        listener,
+        identity.clone(),
+        handler,
+        Arc::default(),
+        RpcConnectionLimits::for_open_files(None),
+        Box::pin(stopped),
+    ));
     let (store, env) = (Arc::new(Store::new(State::default())), Env::real());
     let pool = Pool::new(env.clone(), identity);
     let server = raft_server(id, address);

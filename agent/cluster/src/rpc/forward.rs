@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use agent_compat::go::escape_path;
 use agent_core::dns::MESSAGE_BYTES_MAX;
+use agent_core::forwarding::{Policy, Urgency};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::request::{Delivery, format_wait};
 use agent_http::message::response::{Chunks, Content, names};
@@ -25,6 +26,12 @@ pub(crate) const LENGTH_HEADER: &str = "x-lictor-length";
 
 /// Starts the URI fragment with the size above which the sender wants a streamed body. Version 0.9 ignores it.
 const STREAM_ABOVE_FRAGMENT: &str = "#stream-above=";
+
+/// The part of the URI fragment that lets a server without a leader return the request. Version 0.10 ignores it.
+const MAY_DECLINE_FRAGMENT: &str = "#may-decline";
+
+/// The header of a response with which a server without a leader has returned a request unprocessed.
+pub const DECLINED_HEADER: &str = "x-lictor-declined";
 
 /// The largest body that an agent with a memory limit receives without flow control.
 const UNSTREAMED_BYTES_MAX: usize = 64 << 10;
@@ -69,8 +76,23 @@ impl<'a> HttpHead<'a> {
 
     /// Allows any response body to be streamed, and asks for that if it has more than `bytes`.
     pub fn with_streaming_above(self, bytes: usize) -> Self {
-        let (target, request_id) = self.uri.split_at(self.uri.find('#').unwrap_or(self.uri.len()));
-        HttpHead { uri: format!("{target}{STREAM_ABOVE_FRAGMENT}{bytes}{request_id}").into(), ..self }
+        self.with_first_fragment(format_args!("{STREAM_ABOVE_FRAGMENT}{bytes}"))
+    }
+
+    /// Lets a server without a leader return the request, with [`DECLINED_HEADER`]. Call this before
+    /// [`HttpHead::with_streaming_above`], whose part of the fragment must come first.
+    pub fn with_permission_to_decline(self) -> Self {
+        self.with_first_fragment(format_args!("{MAY_DECLINE_FRAGMENT}"))
+    }
+
+    /// Whether the sender has called [`HttpHead::with_permission_to_decline`].
+    pub fn may_be_declined(&self) -> bool {
+        self.uri.contains(MAY_DECLINE_FRAGMENT)
+    }
+
+    fn with_first_fragment(self, fragment: std::fmt::Arguments<'_>) -> Self {
+        let (target, others) = self.uri.split_at(self.uri.find('#').unwrap_or(self.uri.len()));
+        HttpHead { uri: format!("{target}{fragment}{others}").into(), ..self }
     }
 
     /// Asks for flow control for a large response to a client's request, so that `budget` can limit such responses.
@@ -159,6 +181,17 @@ fn header_name(name: &str) -> Option<HeaderName> {
     found.or_else(|| HeaderName::from_bytes(name.as_bytes()).ok())
 }
 
+impl TrafficLane {
+    /// The lane of an HTTP request with this body.
+    pub fn for_http_request(urgency: Urgency, policy: Policy, body: &[u8]) -> TrafficLane {
+        match urgency {
+            Urgency::Renewal if body.len() <= RENEWAL_BYTES_MAX => TrafficLane::Urgent,
+            _ if policy.silence_timeout.is_some() => TrafficLane::ProbedRequests,
+            _ => TrafficLane::Requests,
+        }
+    }
+}
+
 impl Pool {
     /// Forwards an HTTP request to a server. The response body may be streamed.
     ///
@@ -170,10 +203,21 @@ impl Pool {
         head: &RequestHead<'_>,
         body: Bytes,
     ) -> Result<Response, CallError> {
+        self.forward_http_on_lane(to, TrafficLane::Requests, head, body).await
+    }
+
+    /// Forwards a request as [`Pool::forward_http`] does, on the connection for `lane`.
+    ///
+    /// # Errors
+    /// The same as for [`Pool::forward_http`].
+    pub async fn forward_http_on_lane(
+        &self,
+        to: SocketAddr,
+        lane: TrafficLane,
+        head: &RequestHead<'_>,
+        body: Bytes,
+    ) -> Result<Response, CallError> {
         tracing::debug!(server = %to, "forwarding to a server");
-        let is_renewal = matches!(head, RequestHead::Http(http) if http.uri.starts_with("/v1/session/renew/"));
-        let lane =
-            if is_renewal && body.len() <= RENEWAL_BYTES_MAX { TrafficLane::Urgent } else { TrafficLane::Requests };
         let mut answer = self.call(to, lane, head, body).await?;
         let pieces = answer.pieces.take();
         let (status, mut headers, body) = match answer.head_and_payload()? {
@@ -230,6 +274,10 @@ mod tests {
             let head = RequestId(7).scope(async { HttpHead::of(&sent, "n") }).await;
 
             assert_eq!(head.request_id(), Some(RequestId(7)));
+            assert!(!head.may_be_declined());
+            let head = head.with_permission_to_decline().with_streaming_above(9);
+            let extras = (head.request_id(), head.may_be_declined(), head.streaming_threshold());
+            assert_eq!(extras, (Some(RequestId(7)), true, Some(9)));
             let received = head.into_http_request(Bytes::new()).unwrap();
             assert_eq!((received.path, received.raw_query), (sent.path, sent.raw_query));
         }

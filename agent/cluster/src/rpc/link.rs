@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use agent_core::forwarding::timeouts::{PING_SILENCE, PONG_SILENCE};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use bytes::{Buf, BytesMut};
@@ -19,12 +20,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::frame::FrameError;
 use super::send_queue::{RETAINED_BUFFER_BYTES, SendQueue, WriteBatch};
 use super::wire::{self, BODY_BYTES_MAX, Frame, FrameKind, PREAMBLE, RECEIPT_ID};
-
-/// The idle time after which a keep-alive ping is sent.
-pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The timeout for the response to a ping on a fast link.
-pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for a peer that reads none of the queued data.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -286,7 +281,7 @@ impl<T: Send> Link<T> {
     async fn ping_until_peer_is_silent(&self) -> FrameError {
         loop {
             let heard_at = self.lock().out.liveness.heard_at;
-            sleep_until(heard_at + KEEP_ALIVE_INTERVAL).await;
+            sleep_until(heard_at + PING_SILENCE).await;
             let is_silent = || {
                 let state = self.lock();
                 state.out.liveness.heard_at == heard_at && !state.out.is_paused
@@ -298,7 +293,7 @@ impl<T: Send> Link<T> {
             // the peer is alive, and the loop starts the next interval at once.
             if self.lock().out.liveness.heard_at == heard_at {
                 let pause = self.lock().out.liveness.ordinary_pause();
-                sleep(KEEP_ALIVE_TIMEOUT + 2 * pause).await;
+                sleep(PONG_SILENCE + 2 * pause).await;
             }
             if is_silent() {
                 return FrameError::Silent;

@@ -36,13 +36,23 @@ impl Liveness {
         Liveness { heard_at: now, moved_at: now, receipt_at: now, pinged_at, measure_at, last_sample, round_trip }
     }
 
+    pub fn round_trip(&self) -> Duration {
+        self.round_trip
+    }
+
+    /// How long nothing has arrived although a ping is out, beyond the [`Liveness::ordinary_pause`].
+    pub fn silence_after_ping(&self, now: Instant) -> Duration {
+        let silent_from = self.pinged_at.map_or(now, |at| at.max(self.heard_at) + self.ordinary_pause());
+        now.saturating_duration_since(silent_from)
+    }
+
     /// The silence that the round-trip time explains.
     pub fn ordinary_pause(&self) -> Duration {
         ordinary_pause(self.round_trip)
     }
 
     /// When the silence of a call starts. Any transfer counts as its progress, because the call may be queued behind it.
-    /// Pings and small responses do not, so a call to a stuck handler still times out.
+    /// Pings and small responses do not, unless the caller has asked whether the peer is still working.
     pub fn call_silent_from(&self, sent_at: Instant) -> Instant {
         sent_at.max(self.moved_at) + self.ordinary_pause()
     }

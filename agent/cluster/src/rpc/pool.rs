@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use agent_core::backoff::Backoff;
+use agent_core::forwarding::timeouts::{
+    CONNECT_SILENCE, CONNECT_WAIT_SILENCE, RAFT_PING_INTERVAL, RETRY_BACKOFF, STILL_WORKING_SILENCE,
+};
 use agent_raft::Rpc;
 use agent_runtime::env::{Env, Stream};
 use agent_runtime::silence::{Activity, bounded_timeout, timeout};
@@ -27,23 +29,9 @@ use super::PeerIdentity;
 use super::calls::{ClientConnection, RpcResponse};
 use super::frame::{Hello, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 
-/// The silence after which a caller stops waiting for a connection, and may try another server.
-const CONNECT_WAIT: Duration = Duration::from_secs(3);
-
-/// The silence after which the attempt itself ends. A longer one would delay the recovery from a partition, because TCP
-/// doubles the pause between its attempts.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
-
-/// How often a Raft message that has no response probes its connection.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-
 /// The timeout of a certificate request. It is long enough for the server to record that the agent's invitation was
 /// used.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The delay after a failed connection. The maximum is short, because a restarted server must be reached before the
-/// other voters consider it failed.
-const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The maximum number of tracked peers. It exceeds the number of servers in a datacenter.
 const PEERS_MAX: usize = 64;
@@ -57,6 +45,9 @@ pub enum TrafficLane {
     Bulk,
     /// All other requests, such as forwarded HTTP requests, forwarded writes and catalog updates.
     Requests,
+    /// Shares the connections of `Requests`. The server is asked whether it is still working on a silent request, which
+    /// then counts as progressing for as long as the connection lives.
+    ProbedRequests,
 }
 
 impl TrafficLane {
@@ -131,7 +122,7 @@ impl Peer {
         match lane {
             TrafficLane::Urgent => (&self.lines[0], None),
             TrafficLane::Bulk => (&self.lines[1], None),
-            TrafficLane::Requests => {
+            TrafficLane::Requests | TrafficLane::ProbedRequests => {
                 let [first, second] = self.in_flight.each_ref().map(|waiting| waiting.load(Ordering::Relaxed));
                 let place = usize::from(first > second + LOAD_IMBALANCE_THRESHOLD);
                 self.in_flight[place].fetch_add(1, Ordering::Relaxed);
@@ -213,14 +204,18 @@ impl Pool {
         let (line, _waiting) = peer.choose_connection(lane);
         let open = self.get_or_connect(&peer, to, line).await.map_err(CallError::NotSent)?;
         let mut call = pin!(open.call(head, payload.clone()));
-        let mut answer = loop {
-            if !matches!(head, RequestHead::Raft(_)) {
-                break call.await;
-            }
-            match tokio::time::timeout(PROBE_INTERVAL, &mut call).await {
-                Ok(answer) => break answer,
-                Err(_) => open.probe(),
-            }
+        let mut answer = match (head, lane) {
+            (RequestHead::Raft(_), _) => loop {
+                match tokio::time::timeout(RAFT_PING_INTERVAL, &mut call).await {
+                    Ok(answer) => break answer,
+                    Err(_) => open.probe(),
+                }
+            },
+            (_, TrafficLane::ProbedRequests) => match timeout(STILL_WORKING_SILENCE, &mut call).await {
+                Ok(answer) => answer,
+                Err(_) => open.wait_while_peer_works(call).await,
+            },
+            _ => call.await,
         };
         if matches!(answer, Err(CallError::NotSent(_)))
             && open.is_closed()
@@ -260,6 +255,22 @@ impl Pool {
     /// Whether a peer has recently responded to a connection attempt, even one whose callers have stopped waiting.
     pub fn has_recent_handshake(&self, peer: SocketAddr) -> bool {
         self.peers.lock().get(&peer).is_some_and(|peer| peer.lines.iter().any(|line| line.activity.is_recent()))
+    }
+
+    /// The shortest round trip of the open connections to a peer.
+    pub fn round_trip(&self, peer: SocketAddr) -> Option<Duration> {
+        let peer = self.peers.lock().get(&peer).cloned()?;
+        peer.lines.iter().filter_map(|line| Some(line.usable_connection()?.round_trip())).min()
+    }
+
+    /// How long the connection for bulk data has left a ping unanswered; see [`agent_raft::Transport::transfer_silence`].
+    pub(super) fn bulk_silence(&self, peer: SocketAddr) -> Duration {
+        let open = self
+            .peers
+            .lock()
+            .get(&peer)
+            .and_then(|peer| peer.choose_connection(TrafficLane::Bulk).0.usable_connection());
+        open.map(|open| open.silence_after_ping()).unwrap_or_default()
     }
 
     /// Drops the connections to a peer that has left or whose address was reassigned.
@@ -312,7 +323,9 @@ impl Pool {
             spawn(async move { drop(tx.send(pool.connect(&peer, to, &line, &mut opening).await)) });
             rx.await.unwrap_or_else(|_| Err("the agent is shutting down".to_owned()))
         };
-        timeout(CONNECT_WAIT, line.activity.relay(connected)).await.unwrap_or_else(|silent| Err(silent.to_string()))
+        timeout(CONNECT_WAIT_SILENCE, line.activity.relay(connected))
+            .await
+            .unwrap_or_else(|silent| Err(silent.to_string()))
     }
 
     /// Makes one connection attempt, and stores its result.
@@ -323,7 +336,7 @@ impl Pool {
         line: &ConnectionSlot,
         opening: &mut ConnectBackoff,
     ) -> Result<Arc<ClientConnection>, String> {
-        let attempt = line.activity.record(bounded_timeout(CONNECT_TIMEOUT, self.connect_and_handshake(to)));
+        let attempt = line.activity.record(bounded_timeout(CONNECT_SILENCE, self.connect_and_handshake(to)));
         match attempt.await.unwrap_or_else(|silent| Err(silent.to_string())) {
             Ok(open) => {
                 *opening = ConnectBackoff::default();
@@ -332,7 +345,7 @@ impl Pool {
                 Ok(calling)
             }
             Err(why) => {
-                let pause = RECONNECT_BACKOFF.delay_after_doublings(opening.failures);
+                let pause = RETRY_BACKOFF.delay_after_doublings(opening.failures);
                 opening.failures += 1;
                 opening.not_before = Some(Instant::now() + pause);
                 opening.why.clone_from(&why);

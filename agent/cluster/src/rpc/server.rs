@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,7 +15,9 @@ use std::time::Duration;
 use agent_core::acl::node_token;
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::fleet::forward::ForwardRequest;
+use agent_core::forwarding::timeouts::IDLE_CONNECTION_INTERVAL;
 use agent_core::peering::{PeerHandshake, PeerInfo};
+use agent_core::pressure::RpcConnectionLimits;
 use agent_http::message::{ApiError, Response};
 use agent_raft::{Rpc, RpcRejection};
 use agent_runtime::accept::{self, ConnectionSlot, ConnectionsPerAddress};
@@ -39,9 +41,6 @@ use super::link::Link;
 use super::serving::{READ_TIMEOUT, RunningRequests, ServerConnection};
 use crate::load_shedding::{ResponseBudget, TunnelSlot};
 
-/// The maximum number of concurrent connections. Each client agent or other server opens up to 4.
-const CONNECTIONS_MAX: usize = 8_192;
-
 /// The memory budget for all requests that are being received or processed, in KiB.
 const REQUEST_MEMORY_BUDGET_KIB: usize = 256 << 10;
 
@@ -59,6 +58,9 @@ const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 /// The error for a request sent before the handshake.
 pub(super) const HANDSHAKE_REQUIRED_ERROR: &str =
     "the calling agent sent an RPC request before identifying itself in the RPC handshake";
+
+const TOO_MANY_CONNECTIONS_ERROR: &str =
+    "too many RPC connections: raise the server's limit on open files (LimitNOFILE or ulimit -Hn)";
 
 /// The maximum number of distinct rejections that are logged. Further rejections are only counted.
 const LOGGED_REJECTIONS_MAX: usize = 1024;
@@ -215,6 +217,9 @@ pub(super) struct RequestHandler {
     pub(super) serve: Arc<dyn RpcHandlers>,
     counts: Arc<RpcCounters>,
     pub(super) budget: Arc<Semaphore>,
+    limits: RpcConnectionLimits,
+    /// The number of connections when the latest one was accepted.
+    connections: AtomicUsize,
     /// The rejections that were already logged, by address and reason.
     logged: Mutex<BTreeSet<(Option<IpAddr>, String)>>,
 }
@@ -227,6 +232,10 @@ pub(super) struct Caller {
     /// Whether the caller has requested a certificate. Such a caller gets more time, because issuing a certificate
     /// takes longer than a handshake.
     is_enrolling: AtomicBool,
+    /// Whether the caller is a Raft member, whose connections stay open.
+    is_server: AtomicBool,
+    /// Whether a request has arrived since the last check for an idle connection.
+    was_active: AtomicBool,
     /// The verified names in the caller's certificate.
     proof: VerifiedNames,
     /// The identity from the caller's certificate, if the TLS settings require an identity.
@@ -330,16 +339,19 @@ pub fn serve(
     identity: PeerIdentity,
     serve: Arc<dyn RpcHandlers>,
     counts: Arc<RpcCounters>,
+    limits: RpcConnectionLimits,
     stop: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
     let budget = Arc::new(Semaphore::new(REQUEST_MEMORY_BUDGET_KIB));
-    let handler = Arc::new(RequestHandler { identity, serve, counts, budget, logged: Mutex::default() });
+    let (connections, logged) = Default::default();
+    let handler = Arc::new(RequestHandler { identity, serve, counts, budget, limits, connections, logged });
     let (closing, told) = watch::channel(false);
     let by_address = ConnectionsPerAddress::default();
     let admit = move |open: &mut JoinSet<()>, stream, peer: Option<SocketAddr>| {
-        if open.len() >= CONNECTIONS_MAX {
-            return handler.record_rejection(peer, "too many RPC connections");
+        if open.len() >= limits.total {
+            return handler.record_rejection(peer, TOO_MANY_CONNECTIONS_ERROR);
         }
+        handler.connections.store(open.len() + 1, Ordering::Relaxed);
         let address = peer.map_or(IpAddr::from([0; 4]), |peer| peer.ip());
         match by_address.try_acquire_slot(address, handler.identity.tls.limits().connections_per_client_max) {
             Some(slot) => _ = open.spawn(serve_connection(handler.clone(), (stream, slot), peer, told.clone())),
@@ -387,11 +399,12 @@ async fn serve_connection(
     else {
         return;
     };
-    let _counted = slot;
     let caller = Arc::new(Caller {
         peer,
         has_completed_handshake: false.into(),
         is_enrolling: false.into(),
+        is_server: false.into(),
+        was_active: true.into(),
         proof,
         who: OnceLock::new(),
     });
@@ -419,6 +432,7 @@ async fn serve_connection(
     };
     let mut drained = std::pin::pin!(drained);
     let mut is_drained = false;
+    let mut is_surplus = Box::pin(wait_until_surplus(&caller, &link, &slot));
     let mut rejected = Box::pin(async {
         // When this future resolves, the connection is closed. A caller can connect with a certificate that is already
         // rejected, for example a revoked one. Closing at once would leave that caller without an explanation. So first
@@ -451,8 +465,21 @@ async fn serve_connection(
             }
             // Close gracefully, so that the next connection uses the new certificates.
             () = certificates.changed(), if !is_closing => is_closing = true,
+            () = &mut is_surplus, if !is_closing => is_closing = true,
         }
         link.with_state(|state| state.announce_closing());
+    }
+}
+
+/// Waits until a client agent's connection is idle, and is not the only one from its address.
+async fn wait_until_surplus(caller: &Caller, link: &Link<RunningRequests>, slot: &ConnectionSlot) {
+    loop {
+        tokio::time::sleep(IDLE_CONNECTION_INTERVAL).await;
+        let is_idle =
+            !caller.was_active.swap(false, Ordering::Relaxed) && link.with_state(|state| state.side.is_empty());
+        if is_idle && !caller.is_server.load(Ordering::Relaxed) && slot.shares_address() {
+            return;
+        }
     }
 }
 
@@ -500,6 +527,7 @@ impl RequestHandler {
             (RequestHead::Hello(_) | RequestHead::Enroll, false) => {}
             (_, false) => return refused(HANDSHAKE_REQUIRED_ERROR.to_owned()),
             (_, true) => {
+                caller.was_active.store(true, Ordering::Relaxed);
                 self.counts.served.fetch_add(1, Ordering::Relaxed);
                 self.serve.counted(Counter::RpcRequest);
             }
@@ -529,6 +557,7 @@ impl RequestHandler {
                         // `set` cannot fail, because a connection has only one handshake.
                         let _ = caller.who.set(who);
                     }
+                    caller.is_server.store(hello.cluster.is_some(), Ordering::Relaxed);
                     caller.has_completed_handshake.store(true, Ordering::Release);
                     PendingResponse::Ready(Some(Reply::Whole(ReplyHead::Done, Bytes::new())))
                 }
@@ -589,6 +618,11 @@ impl RequestHandler {
         }
         if let Some(who) = who.as_ref().filter(|who| !is_rpc_authorized(who, RpcOperation::Query, ours)) {
             return Err(unauthorized_caller_error(who));
+        }
+        let is_server =
+            cluster.is_some() && who.as_ref().is_none_or(|who| is_rpc_authorized(who, RpcOperation::Raft, ours));
+        if !is_server && self.connections.load(Ordering::Relaxed) > self.limits.for_clients {
+            return Err(TOO_MANY_CONNECTIONS_ERROR.to_owned());
         }
         match (cluster, (self.identity.cluster)()) {
             (Some(theirs), Some(ours)) if *theirs != ours => Err(format!(

@@ -72,6 +72,10 @@ impl RunningRequests {
         self.writes.subscribe()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
     fn insert(&mut self, id: u64, running: RunningRequest) {
         self.writes.send_modify(|count| *count += usize::from(running.writes));
         self.running.insert(id, running);

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_core::ca::identity::Principal;
+use agent_core::pressure::RpcConnectionLimits;
 use agent_http::message::Response;
 use agent_http::message::response::Content;
 use agent_raft::{Rpc, RpcRejection, Server, Transport, TransportError};
@@ -128,6 +129,7 @@ async fn start_with_identity(identity: PeerIdentity) -> (std::net::SocketAddr, A
         identity,
         Arc::new(EchoHandlers::default()),
         Arc::clone(&counts),
+        RpcConnectionLimits::for_open_files(None),
         Box::pin(std::future::pending()),
     ));
     (address, counts)
@@ -142,7 +144,14 @@ async fn start_server_with_stop_signal(
     let listener = Env::real().network.listen(&any).await.unwrap();
     let ListenAddress::Tcp(address) = listener.local_address() else { panic!("it listens on TCP") };
     let counts = Arc::<RpcCounters>::default();
-    let served = serve(listener, peer_identity("dc1", Some(7)), Arc::new(echo), counts.clone(), Box::pin(stop));
+    let served = serve(
+        listener,
+        peer_identity("dc1", Some(7)),
+        Arc::new(echo),
+        counts.clone(),
+        RpcConnectionLimits::for_open_files(None),
+        Box::pin(stop),
+    );
     tokio::spawn(served);
     (address, counts)
 }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_raft::{ResponseFuture, Rpc, Server, Transport, TransportError};
 
@@ -41,5 +42,9 @@ impl Transport for RpcTransport {
 
     fn address_of(&self, node_id: &str) -> Option<SocketAddr> {
         self.book.address_of(node_id)
+    }
+
+    fn transfer_silence(&self, target: &Server) -> Duration {
+        self.pool.bulk_silence(target.address)
     }
 }

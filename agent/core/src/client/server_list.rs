@@ -4,6 +4,9 @@
 //! coordination. An unresponsive server moves to the end of the list and stays there until it passes the probe of a
 //! rebalance. This module sends no requests; the `agent-cluster` crate does that.
 //!
+//! Timeouts grow with a server's round trip, so a sick server could keep its place. If the round trip rises, the client
+//! therefore measures another server, and treats the first one as failed if the other is much faster.
+//!
 //! A request that needs the leader goes there first, which saves a round trip. The leader's address is only a hint,
 //! because any server passes such a request on. A leader with request limits is not preferred: each server has its own
 //! budget, and the clients would use up the leader's alone.
@@ -14,21 +17,14 @@ use std::time::Duration;
 use agent_compat::sort::CompactSort;
 
 use crate::Instant;
+use crate::forwarding::Target;
+use crate::forwarding::timeouts::{
+    LEADER_CONTACT_AGE_MAX, LOOKUP_INTERVAL, REBALANCE_INTERVAL, ROUND_TRIP_TOLERANCE, SUPPORTED_ROUND_TRIP,
+};
 use crate::leader::autopilot::CandidateServer;
 use crate::leader::reconcile::GossipPresence;
 use crate::level::{self, Level};
 use crate::split_mix::mix_bits;
-
-/// How long an unresponsive server stays at the end of the list. This is also the interval at which clients rebalance,
-/// that is, return to servers that have recovered. Consul's rebalance interval is at least 2 minutes.
-pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(120);
-
-/// The usual time between two lookups of the leader. Only a request that needs the leader causes one.
-const LEADER_LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
-
-/// A request that cannot be repeated goes straight to the leader only this soon after a response of the leader. Later,
-/// a follower knows better whether the leader is alive, and holds the request during an election.
-const LEADER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Where a request that needs the leader goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +48,8 @@ pub enum Input {
     Responded(SocketAddr),
     /// This server has passed a probe.
     Recovered(SocketAddr),
+    /// The round trip to the server that [`ServerList::server_to_compare`] has named.
+    OtherRoundTrip(Duration),
 }
 
 /// An action for the driver to perform.
@@ -73,6 +71,9 @@ pub struct ServerList {
     /// The leader, and the time of its last response.
     leader: Option<(SocketAddr, Instant)>,
     looked_up_at: Option<Instant>,
+    /// The shortest round trip to any server since the last comparison.
+    usual_round_trip: Duration,
+    compared_at: Option<Instant>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,7 +104,10 @@ impl Entry {
 impl ServerList {
     /// Creates an empty list. `seed` makes its order differ from that of other clients.
     pub fn new(seed: u64) -> ServerList {
-        ServerList { seed, order: Vec::new(), rebalance_at: None, leader: None, looked_up_at: None }
+        let (order, rebalance_at, leader, looked_up_at, compared_at) = Default::default();
+        // With this start, a round trip beyond the operating range causes a comparison.
+        let usual_round_trip = SUPPORTED_ROUND_TRIP / 2;
+        ServerList { seed, order, rebalance_at, leader, looked_up_at, usual_round_trip, compared_at }
     }
 
     /// Handles one input.
@@ -124,6 +128,10 @@ impl ServerList {
             }
             Input::Recovered(address) => {
                 self.clear_failures(|entry| entry.address == address);
+                Vec::new()
+            }
+            Input::OtherRoundTrip(round_trip) => {
+                self.usual_round_trip = round_trip;
                 Vec::new()
             }
         }
@@ -151,6 +159,35 @@ impl ServerList {
         self.order.iter().map(|entry| entry.address)
     }
 
+    /// Returns the servers for one request, with `shortcut` in front.
+    pub fn targets(&self, shortcut: Option<SocketAddr>) -> Vec<Target> {
+        let target = |entry: &Entry| Target {
+            address: entry.address,
+            is_alive: entry.is_alive,
+            is_shortcut: shortcut == Some(entry.address),
+        };
+        let mut targets: Vec<Target> = self.order.iter().map(target).collect();
+        if let Some(position) = targets.iter().position(|target| target.is_shortcut) {
+            targets[..=position].rotate_right(1);
+        }
+        targets
+    }
+
+    /// Whether a round trip is much longer than other servers' are known to be.
+    pub fn is_slow(&self, round_trip: Duration) -> bool {
+        round_trip > 2 * self.usual_round_trip + ROUND_TRIP_TOLERANCE
+    }
+
+    /// Takes the round trip of a server that is in use. If it is slow, returns another server to measure.
+    pub fn server_to_compare(&mut self, now: Instant, server: SocketAddr, round_trip: Duration) -> Option<SocketAddr> {
+        self.usual_round_trip = self.usual_round_trip.min(round_trip);
+        if !self.is_slow(round_trip) || self.compared_at.is_some_and(|at| now < at + LOOKUP_INTERVAL) {
+            return None;
+        }
+        self.compared_at = Some(now);
+        self.order.iter().find(|entry| entry.is_alive && entry.address != server).map(|entry| entry.address)
+    }
+
     /// Returns the leader, if it is in good standing and is not the first server anyway.
     pub fn preferred_leader(&self) -> Option<SocketAddr> {
         let (leader, _) = self.leader?;
@@ -163,7 +200,7 @@ impl ServerList {
         let is_too_old = !is_repeatable
             && self.leader.is_some_and(|(_, heard)| now.saturating_since(heard) > LEADER_CONTACT_AGE_MAX);
         let leader = self.preferred_leader();
-        let interval = if is_too_old && leader.is_some() { LEADER_CONTACT_AGE_MAX } else { LEADER_LOOKUP_INTERVAL };
+        let interval = if is_too_old && leader.is_some() { LEADER_CONTACT_AGE_MAX } else { LOOKUP_INTERVAL };
         let needs_lookup = self.alive_count() > 1 && self.looked_up_at.is_none_or(|at| now >= at + interval);
         if needs_lookup {
             self.looked_up_at = Some(now);

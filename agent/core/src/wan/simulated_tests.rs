@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::Instant;
-use crate::client::retry::is_retryable_request;
+use crate::forwarding::is_retryable_request;
 use crate::split_mix::SplitMix64;
 use crate::wan::pool::Status;
 

@@ -12,6 +12,7 @@ use agent_cluster::leader::{self, propose, servers};
 use agent_cluster::notify::{self, NotificationSender, Notifiers};
 use agent_cluster::wan::{self, Wan};
 use agent_cluster::{gossip, replication, rpc};
+use agent_core::pressure::RpcConnectionLimits;
 use agent_core::state::State;
 use agent_core::store::{StateReadiness, Store};
 use agent_dns::{DnsResponder, LeaderBackedResolver, WanDns};
@@ -23,6 +24,8 @@ use agent_raft::{Consensus, Server};
 use agent_runtime::env::{Env, ListenAddress, Listener};
 use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
+
+use rustix::process::{Resource, getrlimit};
 
 use super::acl::AclInitializer;
 use super::disks::Disks;
@@ -269,7 +272,9 @@ impl ServerComponents {
             Arc::clone(&requests),
             known_cluster,
         ));
-        let serving = rpc::serve(listener, identity, requests, Arc::default(), Box::pin(running.until_stopped()));
+        let limits = RpcConnectionLimits::for_open_files(getrlimit(Resource::Nofile).current);
+        let serving =
+            rpc::serve(listener, identity, requests, Arc::default(), limits, Box::pin(running.until_stopped()));
         running.tasks.spawn(serving);
         api
     }

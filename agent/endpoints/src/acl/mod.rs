@@ -42,7 +42,7 @@ pub(super) use secondary::forwarding_target;
 
 use super::imported_id::imported_or_generated_id;
 use super::read::{Consistency, ReadOptions, barrier, read};
-use super::routes::{Route, ServingLocation, route};
+use super::routes::{Route, RouteKind, ServingLocation, route};
 use super::{AgentApi, ServerApi};
 use agent_api::definition::{DecodeError, Fields, Source};
 use agent_cluster::acl::UnknownToken;
@@ -50,31 +50,36 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::parse_first_json_value;
 use agent_http::message::{ApiError, Request, Response};
 
-/// Defines routes that require ACL read or write permission.
+/// Defines routes that require ACL read or write permission. `in` names a collection that the primary datacenter may own.
 macro_rules! routes {
-    ($($access:ident $method:ident $pattern:literal => $handler:path $([$reach:ident])?),* $(,)?) => {
-        &[$(route!($method $pattern => $handler).with_permission(Access::$access, Resource::Acl)$(.with_serving_location(ServingLocation::$reach))?),*]
+    ($($access:ident $method:ident $pattern:literal $(in $collection:ident)? => $handler:path $([$reach:ident])?),* $(,)?) => {
+        &[$(route!($method $pattern => $handler)
+            .with_permission(Access::$access, Resource::Acl)
+            .of_kind(RouteKind::AclRecord(routes!(@ $($collection)?)))
+            $(.with_serving_location(ServingLocation::$reach))?),*]
     };
+    (@) => { None };
+    (@ $collection:ident) => { Some(agent_core::state::tables::Collection::$collection) };
 }
 
 pub(super) const MANAGEMENT_ROUTES: &[Route] = routes![
-    Read GET "/v1/acl/tokens" => token::list,
-    Write PUT "/v1/acl/token" => token::create [Primary],
-    Read GET "/v1/acl/token/" => token::show,
-    Write PUT "/v1/acl/token/" => token::update [Primary],
-    Write DELETE "/v1/acl/token/" => token::delete [Primary],
-    Read GET "/v1/acl/policies" => policy::list,
-    Write PUT "/v1/acl/policy" => policy::write [Primary],
-    Read GET "/v1/acl/policy/" => policy::show,
-    Write PUT "/v1/acl/policy/" => policy::write [Primary],
-    Write DELETE "/v1/acl/policy/" => policy::delete [Primary],
-    Read GET "/v1/acl/policy/name/" => policy::show_by_name,
-    Read GET "/v1/acl/roles" => role::list,
-    Write PUT "/v1/acl/role" => role::write [Primary],
-    Read GET "/v1/acl/role/" => role::show,
-    Write PUT "/v1/acl/role/" => role::write [Primary],
-    Write DELETE "/v1/acl/role/" => role::delete [Primary],
-    Read GET "/v1/acl/role/name/" => role::show_by_name,
+    Read GET "/v1/acl/tokens" in AclToken => token::list,
+    Write PUT "/v1/acl/token" in AclToken => token::create [Primary],
+    Read GET "/v1/acl/token/" in AclToken => token::show,
+    Write PUT "/v1/acl/token/" in AclToken => token::update [Primary],
+    Write DELETE "/v1/acl/token/" in AclToken => token::delete [Primary],
+    Read GET "/v1/acl/policies" in AclPolicy => policy::list,
+    Write PUT "/v1/acl/policy" in AclPolicy => policy::write [Primary],
+    Read GET "/v1/acl/policy/" in AclPolicy => policy::show,
+    Write PUT "/v1/acl/policy/" in AclPolicy => policy::write [Primary],
+    Write DELETE "/v1/acl/policy/" in AclPolicy => policy::delete [Primary],
+    Read GET "/v1/acl/policy/name/" in AclPolicy => policy::show_by_name,
+    Read GET "/v1/acl/roles" in AclRole => role::list,
+    Write PUT "/v1/acl/role" in AclRole => role::write [Primary],
+    Read GET "/v1/acl/role/" in AclRole => role::show,
+    Write PUT "/v1/acl/role/" in AclRole => role::write [Primary],
+    Write DELETE "/v1/acl/role/" in AclRole => role::delete [Primary],
+    Read GET "/v1/acl/role/name/" in AclRole => role::show_by_name,
     Read GET "/v1/acl/auth-methods" => method::list,
     Write PUT "/v1/acl/auth-method" => method::write,
     Read GET "/v1/acl/auth-method/" => method::show,
@@ -99,17 +104,20 @@ pub(super) const MANAGEMENT_ROUTES: &[Route] = routes![
 ];
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/acl/bootstrap" => bootstrap::bootstrap).allow_without_token(),
+    route!(PUT "/v1/acl/bootstrap" => bootstrap::bootstrap).of_kind(RouteKind::AclRecord(None)).allow_without_token(),
     route!(GET "/v1/acl/replication" => replication::acl_replication_status)
+        .of_kind(RouteKind::AclRecord(None))
         .allow_without_token()
         .with_serving_location(ServingLocation::Leader),
     route!(GET "/v1/internal/acl/records" => replication::list_acl_changes)
         .with_permission(Access::Write, Resource::Acl),
-    route!(POST "/v1/acl/login" => login::login).allow_without_token(),
-    route!(POST "/v1/acl/logout" => login::logout),
-    route!(GET "/v1/acl/token/self" => token::show_own_token),
-    route!(GET "/v1/acl/info/" => legacy::show_token_by_secret).allow_without_token(),
-    route!(POST "/v1/internal/acl/authorize" => authorize::authorize),
+    route!(POST "/v1/acl/login" => login::login).of_kind(RouteKind::AclRecord(None)).allow_without_token(),
+    route!(POST "/v1/acl/logout" => login::logout).of_kind(RouteKind::OwnToken),
+    route!(GET "/v1/acl/token/self" => token::show_own_token).of_kind(RouteKind::OwnToken),
+    route!(GET "/v1/acl/info/" => legacy::show_token_by_secret)
+        .of_kind(RouteKind::AclRecord(None))
+        .allow_without_token(),
+    route!(POST "/v1/internal/acl/authorize" => authorize::authorize).read_only(),
     route!(GET "/v1/internal/acl/rights" => authorize::show_token_permissions),
     route!(GET "/v1/internal/acl/resolve" => secondary::resolve_token_for_secondary),
     route!(here PUT "/v1/agent/token/" => agent_token::set).with_agent_permission(Access::Write),

@@ -76,14 +76,8 @@ pub(super) async fn acl_replication_status(api: &ServerApi, request: &Request) -
 
 /// Returns the remote datacenter that owns the token, policy or role being written, if any. A new record belongs to the
 /// primary datacenter, unless it is a local token. So does a replica, even if it came from a former primary.
-pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
+pub fn owning_datacenter(api: &ServerApi, request: &Request, collection: Collection) -> Option<String> {
     let primary = api.access.settings.replication_source_datacenter()?;
-    let family = request.path.trim_start_matches("/v1/acl/").split('/').next()?;
-    let collection = match family {
-        "token" => Collection::AclToken,
-        "role" => Collection::AclRole,
-        _ => Collection::AclPolicy,
-    };
     let id = request.path_after_route().split('/').next().unwrap_or_default();
     if !id.is_empty() {
         let known = api.store.read(|state| Record::by_id(state, collection, id));

@@ -22,6 +22,7 @@ use hyper::{Method, StatusCode};
 use super::replication::wants_local_token;
 use super::{bad_request, require_acls_enabled};
 use crate::ServerApi;
+use crate::routes::{Route, RouteKind};
 
 /// The size limit for the encoded rules of one token, in bytes.
 const RULES_BYTES_MAX: usize = 8 << 20;
@@ -98,18 +99,19 @@ pub(super) async fn resolve_token_for_secondary(api: &ServerApi, request: &Reque
 /// # Errors
 /// Returns status 400 for a request to write a local token. The token would be stored here, but its policies exist only
 /// in the primary datacenter.
-pub fn forwarding_target<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<&'a str>, ApiError> {
+pub fn forwarding_target<'a>(
+    api: &'a ServerApi,
+    request: &Request,
+    route: &Route,
+) -> Result<Option<&'a str>, ApiError> {
     let Some(primary) = api.access.settings.token_lookup_datacenter().filter(|_| !request.is_remote_origin) else {
         return Ok(None);
     };
-    let (collection, id) = match request.path.trim_start_matches("/v1/acl/") {
-        "token/self" | "logout" => {
+    let (collection, id) = match route.kind {
+        RouteKind::OwnToken => {
             return Ok(api.access.is_resolved_by_primary(&api.store, request.authorizer.token()).then_some(primary));
         }
-        path if path.starts_with("token") => (Collection::AclToken, request.path_after_route()),
-        path if path.starts_with("polic") => (Collection::AclPolicy, request.path_after_route()),
-        path if path.starts_with("role") => (Collection::AclRole, request.path_after_route()),
-        path if path.starts_with("/v1/internal/ui/rights/") => (Collection::AclToken, request.path_after_route()),
+        RouteKind::AclRecord(Some(collection)) => (collection, request.path_after_route()),
         _ => return Ok(None),
     };
     // Serve the request locally in these cases:

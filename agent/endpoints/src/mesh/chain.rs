@@ -13,7 +13,7 @@ use crate::routes::{Route, route};
 use crate::shared_index::wait_for_new_entries;
 
 pub(super) const ROUTES: &[Route] =
-    &[route!(GET "/v1/discovery-chain/" => show), route!(POST "/v1/discovery-chain/" => show)];
+    &[route!(GET "/v1/discovery-chain/" => show), route!(POST "/v1/discovery-chain/" => show).read_only()];
 
 /// Returns a duration field as a string. Clients may also send the duration as a number of nanoseconds.
 fn duration_field_as_string(body: &Value, name: &str) -> String {

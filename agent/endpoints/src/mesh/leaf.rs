@@ -24,7 +24,9 @@ use crate::{Api, ServerApi};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/connect/ca/leaf/" => show),
-    route!(POST "/v1/agent/connect/authorize" => authorize_connection).with_serving_location(ServingLocation::Here),
+    route!(POST "/v1/agent/connect/authorize" => authorize_connection)
+        .read_only()
+        .with_serving_location(ServingLocation::Here),
     route!(POST "/v1/internal/connect/sign" => sign).with_serving_location(ServingLocation::Ours),
 ];
 

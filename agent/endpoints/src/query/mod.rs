@@ -30,7 +30,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/query/" => show),
     route!(PUT "/v1/query/" => update),
     route!(DELETE "/v1/query/" => delete),
-    route!(POST "/v1/internal/query" => execute_for_remote_datacenter),
+    route!(POST "/v1/internal/query" => execute_for_remote_datacenter).read_only(),
 ];
 
 /// The result of executing a query. The fields are in Consul's order.

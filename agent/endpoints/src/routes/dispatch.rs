@@ -7,11 +7,11 @@ use agent_http::message::{ApiError, Request, Response, path};
 use agent_raft::Consensus;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{
     AnyAgentHandler, BLOCKED_REQUEST_METRIC_INDEX, Endpoint, Handler, NOT_FOUND_METRIC_INDEX, REDIRECT_METRIC_INDEX,
-    Route, RoutePermission, ServerHandler, ServingLocation, TABLE, UI_METRIC_INDEX, find_endpoint,
+    Route, RouteKind, RoutePermission, ServerHandler, ServingLocation, TABLE, UI_METRIC_INDEX, find_endpoint,
 };
 use crate::migration;
 use crate::read::{ReadOptions, check_namespace};
@@ -143,29 +143,15 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
             }
         }
         (Handler::Server(handler), Api::Server(server)) => {
-            let started = Instant::now();
-            let answered = match server.consensus.leader_if_local_disk_is_faulty() {
-                Some(_) if !is_answerable_without_leader(server, request) => None,
-                _ => Some(dispatch_server_route(server, request, route, handler).await),
-            };
-            let answered = match answered {
-                Some(Ok(response)) => Ok(response),
-                Some(Err(error)) if request.method != Method::GET => Err(error),
-                failed => {
-                    if failed.is_some() && server.consensus.leader_if_local_disk_is_faulty().is_some() {
-                        shorten_wait(request, started);
-                    }
-                    Box::pin(forward_while_disk_unwritable(server, request, route, handler, failed)).await
-                }
-            };
-            postprocess_response(api, request, answered).await
+            let answered = serve_unless_disk_is_faulty(server, request, route, handler).await;
+            postprocess_response(api, request, route, answered).await
         }
         (Handler::Server(_), Api::Client(client)) => {
             let answered = match subscription::is_cacheable_or_shareable(request) {
                 true => Box::pin(subscription::read(ForwardTarget::Servers(client), request)).await,
                 false => Box::pin(client.forward_to_server(request)).await,
             };
-            postprocess_response(api, request, answered).await
+            postprocess_response(api, request, route, answered).await
         }
     }
 }
@@ -176,41 +162,31 @@ fn is_answerable_without_leader(api: &ServerApi, request: &Request) -> bool {
     request.method == Method::GET && request.has_parameter("stale") && api.store.is_ready_for_stale_reads()
 }
 
-/// Forwards a request to the leader while this server cannot write to its disk.
-///
-/// `failed` is set if a local read was tried first and returned an error. For example, the disk can fail during a
-/// blocking query. If the request cannot be forwarded, that error is returned.
-///
-/// A read starts over when the leader changes, because the former leader may never respond.
-async fn forward_while_disk_unwritable(
+/// Serves a request, or forwards it to the leader while this server cannot write to its disk. The disk can also fail
+/// during a read, such as a blocking query, which then continues at the leader.
+async fn serve_unless_disk_is_faulty(
     api: &ServerApi,
     request: &mut Request,
     route: &Route,
     handler: ServerHandler,
-    mut failed: Option<Result<Response, ApiError>>,
 ) -> Result<Response, ApiError> {
-    let is_read = request.method == Method::GET;
-    let forwarded = loop {
-        let (leadership, started) = (api.consensus.leadership(), Instant::now());
-        let attempt = async {
-            let forwarded = api.forward_to_leader_if_disk_faulty(request).await;
-            if is_read && matches!(forwarded, Some(Err(_))) {
-                // The leader is unreachable, so an election may follow.
-                sleep(api.consensus.hold_time()).await;
-            }
-            forwarded
-        };
-        tokio::select! {
-            biased;
-            forwarded = attempt => break forwarded,
-            _ = api.consensus.wait_for_leadership_change(&leadership), if is_read => failed = None,
+    let (started, is_faulty) = (Instant::now(), || api.consensus.leader_if_local_disk_is_faulty().is_some());
+    if !is_faulty() || is_answerable_without_leader(api, request) {
+        let answered = dispatch_server_route(api, request, route, handler).await;
+        if answered.is_ok() || request.method != Method::GET || !is_faulty() {
+            return answered;
         }
         shorten_wait(request, started);
-    };
-    match forwarded.or(failed) {
-        Some(answered) => answered,
-        None => dispatch_server_route(api, request, route, handler).await,
     }
+    let forwarded = Instant::now();
+    match Box::pin(api.forward_to_leader(request)).await {
+        // The old data may have become usable, because the leader is gone.
+        Some(Err(_)) if is_answerable_without_leader(api, request) => {}
+        Some(answered) => return answered,
+        None => {}
+    }
+    shorten_wait(request, forwarded);
+    Box::pin(dispatch_server_route(api, request, route, handler)).await
 }
 
 fn shorten_wait(request: &mut Request, started: Instant) {
@@ -223,10 +199,11 @@ fn shorten_wait(request: &mut Request, started: Instant) {
 async fn postprocess_response(
     api: &AgentApi,
     request: &Request,
+    route: &Route,
     answered: Result<Response, ApiError>,
 ) -> Result<Response, ApiError> {
     match answered {
-        Ok(response) if request.path == snapshot::PATH => {
+        Ok(response) if route.kind == RouteKind::Archive => {
             Box::pin(snapshot::verify_relayed_archive(api, request, response)).await
         }
         Ok(response)
@@ -265,7 +242,7 @@ async fn dispatch_server_route(
     if let Some(answered) = forward_if_lagging(api, request, route).await {
         return answered;
     }
-    let term = (!token_resolution::is_read(route)).then(|| api.consensus.current_term());
+    let term = (!route.is_read).then(|| api.consensus.current_term());
     if token_resolution::must_catch_up_first(api, request, route)
         && let Some(answered) = catch_up_or_forward(api, request, route).await
     {
@@ -282,20 +259,20 @@ async fn dispatch_server_route(
     loop {
         let result = serve_with_resolved_token(api, request, route, handler).await;
         // A new server learns of a pending import only when the read makes it catch up.
-        if migration::needs_import(api, request, route) && token_resolution::is_read(route) {
+        if migration::needs_import(api, request, route) && route.is_read {
             drop(result);
             Box::pin(migration::require_finished_import(api)).await?;
             continue;
         }
         if result.is_err()
-            && token_resolution::is_read(route)
+            && route.is_read
             && let Some(answered) = forward_if_lagging(api, request, route).await
         {
             return answered;
         }
         let was_denied = result.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN);
         if request.authorizer.resolved_token().is_none()
-            || !token_resolution::is_read(route)
+            || !route.is_read
             || !token_resolution::must_repeat_read(api, request, route, index, was_denied).await?
         {
             return result;
@@ -309,25 +286,24 @@ async fn catch_up_or_forward(
     request: &mut Request,
     route: &Route,
 ) -> Option<Result<Response, ApiError>> {
-    if route.pattern == "/v1/kv/"
-        && !token_resolution::is_read(route)
+    let may_forward = can_leader_serve(api, request, route);
+    if route.kind == RouteKind::KvWrite
+        && may_forward
         && api.consensus.remote_leader().is_some()
-        && can_leader_serve(api, request, route)
         && let Some(answered) = Box::pin(api.forward_kv_write(request)).await
     {
         return Some(answered);
     }
-    let error = loop {
-        let server = api.server();
-        tokio::select! {
-            biased;
-            caught_up = server.barrier() => break caught_up.err()?,
-            () = api.consensus.wait_until_lagging(), if can_leader_serve(api, request, route) => {}
-        }
-        if let Some(answered) = Box::pin(api.forward_to_leader(request)).await {
-            return Some(answered);
+    let server = api.server();
+    let caught_up = tokio::select! {
+        biased;
+        caught_up = server.barrier() => caught_up,
+        () = api.consensus.wait_until_lagging(), if may_forward => match Box::pin(api.forward_to_leader(request)).await {
+            None => Box::pin(server.barrier()).await,
+            answered => return answered,
         }
     };
+    let error = caught_up.err()?;
     let cannot_catch_up = api.consensus.has_left_cluster()
         || api.consensus.is_lagging()
         || api.consensus.leader_if_local_disk_is_faulty().is_some();
@@ -350,7 +326,7 @@ fn can_leader_serve(api: &ServerApi, request: &Request, route: &Route) -> bool {
     !request.is_remote_origin
         && !is_delegated_token(request.authorizer.token())
         && !request.has_parameter("stale")
-        && !route.pattern.starts_with("/v1/status/")
+        && route.kind != RouteKind::Status
         && remote_datacenter(api, request).is_none()
 }
 
@@ -369,11 +345,11 @@ async fn serve_with_resolved_token(
     if let Some(peer) = named_peer(request).map(str::to_owned) {
         return Box::pin(crate::mesh::exported_services::forward_to_peer(api, request, route, &peer)).await;
     }
-    if let Some(primary) = acl::forwarding_target(api, request)? {
+    if let Some(primary) = acl::forwarding_target(api, request, route)? {
         return Box::pin(api.forward_to_primary(primary, request)).await;
     }
     if route.reach == ServingLocation::Primary
-        && let Some(primary) = datacenter_to_forward_write_to(api, request)
+        && let Some(primary) = datacenter_to_forward_write_to(api, request, route)
     {
         return Box::pin(api.forward_to_primary(&primary, request)).await;
     }
@@ -389,15 +365,15 @@ async fn serve_with_resolved_token(
 }
 
 /// Returns the remote datacenter that owns the record being written, if any.
-fn datacenter_to_forward_write_to(api: &ServerApi, request: &Request) -> Option<String> {
+fn datacenter_to_forward_write_to(api: &ServerApi, request: &Request, route: &Route) -> Option<String> {
     // A remote request without `?dc=` has already been forwarded to a primary. Forwarding it again could create a loop.
     if request.is_remote_origin && (!request.has_parameter("dc") || is_delegated_token(request.authorizer.token())) {
         return None;
     }
-    if !request.path.starts_with("/v1/acl/") {
-        return crate::mesh::replication::datacenter_to_forward_to(api, request);
+    match route.kind {
+        RouteKind::AclRecord(collection) => acl::owning_datacenter(api, request, collection?),
+        _ => crate::mesh::replication::datacenter_to_forward_to(api, request),
     }
-    acl::owning_datacenter(api, request)
 }
 
 /// Checks the route's permission, and returns the remote datacenter that the request is for, if any.

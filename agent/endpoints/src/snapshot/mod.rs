@@ -24,14 +24,14 @@ use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Resource};
 use agent_runtime::task::spawn_blocking;
 
-use super::routes::{Route, route};
+use super::routes::{Route, RouteKind, route};
 
 /// The path that clients use to save and restore snapshots.
 pub(super) const PATH: &str = "/v1/snapshot";
 
 // The internal routes are below the public path, so that `block_endpoints` covers them.
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/snapshot" => save::save).with_permission(Access::Write, Resource::Acl),
+    route!(GET "/v1/snapshot" => save::save).of_kind(RouteKind::Archive).with_permission(Access::Write, Resource::Acl),
     route!(PUT "/v1/snapshot" => restore::restore, Snapshot).with_permission(Access::Write, Resource::Acl),
     route!(PUT "/v1/snapshot/part" => restore_parts::receive_part).with_permission(Access::Write, Resource::Acl),
     route!(DELETE "/v1/snapshot/part" => restore_parts::cancel_restore).with_permission(Access::Write, Resource::Acl),

@@ -19,10 +19,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::ServerApi;
 use crate::read::{Consistency, ReadOptions, barrier};
-use crate::routes::{Route, ServingLocation, route};
+use crate::routes::{Route, RouteKind, ServingLocation, route};
 
-pub(crate) const ROUTES: &[Route] =
-    &[route!(GET "/v1/internal/view" => answer_subscriber_poll).with_serving_location(ServingLocation::Here)];
+pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/view" => answer_subscriber_poll)
+    .of_kind(RouteKind::AgentsOnly)
+    .with_serving_location(ServingLocation::Here)];
 
 /// How often old versions are evicted while there are subscribers.
 const VERSION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);

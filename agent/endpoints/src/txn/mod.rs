@@ -19,7 +19,7 @@ use serde::Serialize;
 use super::ServerApi;
 use super::kv::{KvView, estimated_json_bytes};
 use super::read::{Consistency, ReadOptions, barrier};
-use super::routes::{Route, route};
+use super::routes::{Route, RouteKind, route};
 use super::view::{NodeView, ServiceView, TxnCheckView};
 use crate::catalog::body::CheckWarning;
 use crate::fleet::site::scope;
@@ -30,7 +30,7 @@ use result_size::{estimate_result_bytes, returns_stored_data};
 /// Larger results are encoded on another thread, because a slow CPU would miss heartbeats meanwhile.
 const INLINE_ENCODING_BYTES_MAX: usize = 1 << 20;
 
-pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => handle_transaction, Txn)];
+pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => handle_transaction, Txn).of_kind(RouteKind::Transaction)];
 
 /// The maximum number of operations in a transaction.
 const OPS_MAX: usize = 128;

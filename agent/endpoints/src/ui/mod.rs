@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use super::ServerApi;
 use super::catalog::required_name_from_path;
 use super::read::{ReadOptions, wait_for_query_index};
-use super::routes::{Route, route};
+use super::routes::{Route, RouteKind, route};
 
 pub(super) use files::{redirect_response, serve_ui_request};
 
@@ -45,7 +45,9 @@ pub(super) const ROUTES: &[Route] = &[
     route!(here DELETE "/v1/internal/ui/login" => login::sign_out).allow_without_token(),
     route!(GET "/v1/internal/ui/overview" => show_catalog_overview),
     route!(GET "/v1/internal/ui/service/" => show_service_details),
-    route!(GET "/v1/internal/ui/rights/" => token_rules).with_permission(Access::Read, Resource::Acl),
+    route!(GET "/v1/internal/ui/rights/" => token_rules)
+        .of_kind(RouteKind::AclRecord(Some(agent_core::state::tables::Collection::AclToken)))
+        .with_permission(Access::Read, Resource::Acl),
 ];
 
 /// Returns a summary of all services and nodes. Supports blocking queries.

@@ -139,6 +139,8 @@ pub(super) struct Inner {
     /// The blocked directions, as (from, to).
     cut: BTreeSet<(IpAddr, IpAddr)>,
     pub(super) has_jumbo_frames: bool,
+    /// The host from and to which large segments of streams vanish.
+    pub(super) mtu_black_hole: Option<IpAddr>,
     pub(super) nats: Nats,
     pub(super) slow_links: SlowLinks,
     /// The hosts that are up, each with the number of its current boot.
@@ -181,6 +183,7 @@ impl Net {
             patience_us: STALL_TIMEOUT_US,
             forbids_reconnects: false,
             has_jumbo_frames: true,
+            mtu_black_hole: None,
             cut: BTreeSet::new(),
             nats: Nats::default(),
             slow_links: SlowLinks::default(),
@@ -208,6 +211,11 @@ impl Net {
     /// Sends all traffic between two groups of hosts over one link, instead of any earlier one. [`Net::heal`] keeps it.
     pub fn set_link(&self, left: &[IpAddr], right: &[IpAddr], conditions: LinkConditions) {
         self.inner().slow_links.connect(left, right, conditions);
+    }
+
+    /// Drops the large stream segments from and to `host`. Such a segment holds up its stream for good.
+    pub fn set_mtu_black_hole(&self, host: IpAddr) {
+        self.inner().mtu_black_hole = Some(host);
     }
 
     /// Blocks exactly those directions for which `is_cut` returns true.

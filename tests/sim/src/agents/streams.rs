@@ -20,6 +20,9 @@ const WINDOW_BYTES: usize = 64 << 10;
 /// The maximum segment size.
 const SEGMENT_BYTES: usize = 16 << 10;
 
+/// The largest segment that passes an MTU black hole.
+const BLACK_HOLE_SEGMENT_BYTES_MAX: usize = 1_360;
+
 /// One end of a connection.
 pub(super) struct ConnectionEnd {
     pub host: IpAddr,
@@ -112,8 +115,11 @@ impl SimStream {
     /// Sends a segment. An empty segment closes this direction.
     fn send(&self, piece: Bytes) {
         let link_delay = self.route().map_or(0, |(from, to)| self.net.link_delay_us(from, to, piece.len()));
-        let due = self.net.segment_arrival_time() + link_delay;
+        let (due, route) = (self.net.segment_arrival_time() + link_delay, self.route());
         let mut inner = self.net.inner();
+        let is_black_holed =
+            route.zip(inner.mtu_black_hole).is_some_and(|((from, to), host)| from == host || to == host);
+        let due = if is_black_holed && piece.len() > BLACK_HOLE_SEGMENT_BYTES_MAX { u64::MAX } else { due };
         let to = 1 - self.side;
         let Some(open) = inner.connections.get_mut(&self.connection) else { return };
         let (hosts, length) = (open.ends.each_ref().map(|end| end.host), piece.len());

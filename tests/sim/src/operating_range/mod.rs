@@ -3,6 +3,8 @@
 //! Other simulations check that agents recover once a fault has ended. Here the conditions never improve, and the work
 //! must still complete. While the cluster has a leader, a request must succeed at its first attempt.
 
+pub mod uneven;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -162,13 +164,17 @@ pub fn run_interrupted_blocking_queries(seed: u64) -> Report {
     })
 }
 
-/// Holds a lock as `lictor lock` does, behind the worst uplink. When that uplink fails, the holder must stop before a
-/// rival gets the lock. Call outside a runtime.
-pub fn run_lock_holder(seed: u64) -> Report {
-    World::simulate(seed, Plan::WORST, |world| {
+/// Holds a lock as `lictor lock` does, behind the worst uplink, which may get so slow only after the lock was taken. When
+/// that uplink fails, the holder must stop before a rival gets the lock. Call outside a runtime.
+pub fn run_lock_holder(seed: u64, slows_later: bool) -> Report {
+    let first = if slows_later { Plan { uplink: GOOD_LINK, flush_ms: 1, ..Plan::WORST } } else { Plan::WORST };
+    World::simulate(seed, first, |world| {
         world.run_for(Duration::from_secs(30))?;
         let lock = world.open_lock(CLIENT)?;
         let lock = world.complete(acquire(lock))?;
+        if slows_later {
+            world.ground.net.set_link(&[CLIENT.ip()], &SERVERS.map(Node::ip), LinkConditions::WORST_UPLINK);
+        }
         let holder: JoinHandle<()> = world.users.spawn(async move {
             tokio::select! {
                 biased;
@@ -177,7 +183,7 @@ pub fn run_lock_holder(seed: u64) -> Report {
             }
             tokio::time::sleep(lock.time_to_stop()).await;
         });
-        world.run_for(SHORT)?;
+        world.run_for(if slows_later { 2 * SHORT } else { SHORT })?;
         if holder.is_finished() {
             return Err("lock: the holder has given up without a fault".to_owned());
         }

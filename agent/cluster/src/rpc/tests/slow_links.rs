@@ -3,6 +3,8 @@
 use std::io;
 use std::net::SocketAddr;
 
+use agent_core::forwarding::timeouts::{IDLE_CONNECTION_INTERVAL, RESPONSE_SILENCE};
+use agent_core::forwarding::{Policy, Urgency};
 use agent_runtime::env::{AcceptedStream, DatagramSocket, Listener, Network, Stream};
 use agent_runtime::silence;
 use tokio::io::{AsyncRead, AsyncWrite, duplex, split};
@@ -52,6 +54,41 @@ async fn a_call_to_a_stuck_handler_times_out_although_the_connection_answers_pin
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_probed_call_does_not_time_out_while_the_server_works_on_it() {
+    let (pool, head) = (pool_over_link(8_000), head_of_get_request("/blocks"));
+    let call = pool.forward_http_on_lane(address(), TrafficLane::ProbedRequests, &head, Bytes::new());
+
+    assert!(timeout(600 * SECOND, silence::timeout(RESPONSE_SILENCE, call)).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_agents_cannot_take_the_connections_that_are_reserved_for_servers() {
+    let env = start_behind_link(8_000, RpcConnectionLimits { total: 3, for_clients: 2 });
+    let (mut pools, mut accepted) = (Vec::new(), Vec::new());
+    for cluster in [None, None, None, Some(7), Some(7)] {
+        let pool = Pool::new(env.clone(), peer_identity("dc1", cluster));
+        accepted.push(pool.call_unary(address(), TrafficLane::Urgent, &ECHO, Bytes::new()).await.is_ok());
+        pools.push(pool);
+    }
+    assert_eq!(accepted, [true, true, false, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_idle_extra_connections_of_client_agents_are_closed() {
+    for (cluster, has_room) in [(None, true), (Some(7), false)] {
+        let env = start_behind_link(8_000, RpcConnectionLimits { total: 2, for_clients: 2 });
+        let (pool, blocks) = (Pool::new(env, peer_identity("dc1", cluster)), head_of_get_request("/blocks"));
+        let echo = |lane| pool.call_unary(address(), lane, &ECHO, Bytes::new());
+        echo(TrafficLane::Urgent).await.unwrap();
+
+        let blocked = timeout(3 * IDLE_CONNECTION_INTERVAL, pool.forward_http(address(), &blocks, Bytes::new())).await;
+
+        assert!(blocked.is_err(), "{blocked:?}");
+        assert_eq!(echo(TrafficLane::Bulk).await.is_ok(), has_room);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_handshake_outlives_the_callers_that_give_up() {
     let (pool, mut succeeded) = (pool_over_link(8_000), Vec::new());
     for _ in 0..3 {
@@ -67,7 +104,8 @@ async fn a_renewal_does_not_wait_behind_an_upload() {
     let upload = pool.call_unary(address(), TrafficLane::Requests, &ECHO, vec![7; 512 << 10].into());
     let renewal = async {
         sleep(5 * SECOND).await;
-        timeout(2 * SECOND, pool.forward_http(address(), &head, Bytes::new())).await
+        let lane = TrafficLane::for_http_request(Urgency::Renewal, Policy::ONE_ROUND, &[]);
+        timeout(2 * SECOND, pool.forward_http_on_lane(address(), lane, &head, Bytes::new())).await
     };
 
     assert!(tokio::join!(upload, renewal).1.unwrap().is_ok());
@@ -96,18 +134,21 @@ fn address() -> SocketAddr {
 }
 
 fn pool_over_link(bytes_per_second: u32) -> Pool {
+    Pool::new(
+        start_behind_link(bytes_per_second, RpcConnectionLimits::for_open_files(None)),
+        peer_identity("dc1", None),
+    )
+}
+
+/// Starts a server, and returns the environment of its callers.
+fn start_behind_link(bytes_per_second: u32, limits: RpcConnectionLimits) -> Env {
     let (tx, rx) = mpsc::channel(4);
     let (listener, handlers) = (Box::new(Accepted(rx.into())), Arc::new(EchoHandlers::default()));
-    tokio::spawn(serve(
-        listener,
-        peer_identity("dc1", None),
-        handlers,
-        Arc::default(),
-        Box::pin(std::future::pending()),
-    ));
+    let stop = Box::pin(std::future::pending());
+    tokio::spawn(serve(listener, peer_identity("dc1", None), handlers, Arc::default(), limits, stop));
     let mut env = Env::real();
     env.network = Arc::new(NarrowNetwork { tx, bytes_per_second });
-    Pool::new(env, peer_identity("dc1", None))
+    env
 }
 
 struct Accepted(tokio::sync::Mutex<mpsc::Receiver<Box<dyn Stream>>>);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
+use agent_core::forwarding::timeouts::FRESH_DNS_ANSWER_WAIT;
 use agent_core::wan::cache::{CacheKey, CacheValue, QueryProtocol};
 use tokio::time::timeout;
 
-use crate::cache_refresh::FRESH_DNS_ANSWER_WAIT;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 use crate::wan::remote::DNS_ANSWER_FOR_REJECTED_TOKEN;
 use crate::wan::{RemoteError, Wan};

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::{RequestHead, TrafficLane};
 use agent_core::acl::node_token::NodeTokens;
 use agent_core::backoff::{Backoff, with_jitter};
+use agent_core::forwarding::Policy;
 use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS_LEVEL};
 use agent_core::local::Input;
 use agent_gossip::{Member, Status};
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{NodeTokensQuery, issue};
 use crate::{Api, ClientApi};
@@ -112,8 +112,7 @@ async fn send(api: &Api, query: NodeTokensQuery) -> Result<NodeTokens, String> {
 
 async fn send_to_server(ClientApi { servers, .. }: &ClientApi, query: &NodeTokensQuery) -> Result<NodeTokens, String> {
     let payload = Bytes::from(serde_json::to_vec(query).map_err(|error| error.to_string())?);
-    let (head, policy) =
-        (RequestHead::NodeTokens, RetryPolicy { until: Instant::now(), repeatable: true, per_server_timeout: None });
+    let (head, policy) = (RequestHead::NodeTokens, Policy::ONE_ROUND);
     let call = |to| servers.pool.call_unary(to, TrafficLane::Requests, &head, payload.clone());
     let response = servers.call_with_retries(policy, call).await.map_err(|error| error.to_string())?;
     // Discard the decoder's error message, because it could quote a secret.

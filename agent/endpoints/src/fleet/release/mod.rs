@@ -21,7 +21,7 @@ use agent_http::message::{ApiError, Request};
 
 pub use node::{DownloadError, contact_hub, download};
 
-use crate::routes::{Route, ServingLocation, route};
+use crate::routes::{Route, RouteKind, ServingLocation, route};
 
 pub(crate) const HUB_CONTACT_PATH: &str = "/v1/internal/hub-contact/";
 
@@ -29,7 +29,9 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(PUT "/v1/fleet/release-file/" => upload::upload)
         .with_permission(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
-    route!(GET "/v1/internal/release-file/" => serve::read_chunk).with_serving_location(ServingLocation::Ours),
+    route!(GET "/v1/internal/release-file/" => serve::read_chunk)
+        .of_kind(RouteKind::FileChunk)
+        .with_serving_location(ServingLocation::Ours),
     route!(GET "/v1/internal/hub-contact/" => serve::query_revision_stability)
         .with_serving_location(ServingLocation::Ours),
 ];

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use agent_api::template_state::TemplateStates;
 use agent_cluster::acl::TokenPurpose;
-use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::{CatalogRequestHead, RequestHead, TrafficLane};
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::fleet::report::{NodeStatus, NodeStatusMessage, Problem, ProblemKind};
+use agent_core::forwarding::Policy;
 use agent_core::local::{DefinitionSource, LocalView};
 use agent_core::shortage::{CHECK_PREFIX, ResourceShortage};
 use agent_core::state::catalog::SERVICE_MAINTENANCE_PREFIX;
@@ -23,7 +23,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_local::plugin::PluginSlot;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::{Api, ServerApi};
 
@@ -219,11 +219,10 @@ async fn send_status_to_leader(api: &Api, message: &NodeStatusMessage) -> Result
         Api::Client(client) => {
             let head =
                 RequestHead::CatalogAs(&token, CatalogRequestHead::Status { node: node.clone(), is_forwarded: false });
-            let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, per_server_timeout: None };
             let servers = &client.servers;
             decode_status_response(
                 servers
-                    .call_with_retries(retry_policy, |to| {
+                    .call_with_retries(Policy::ONE_ROUND, |to| {
                         servers.pool.call_unary(to, TrafficLane::Requests, &head, payload.clone())
                     })
                     .await,

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::TokenPurpose;
-use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::{CatalogRequestHead, RequestHead, TrafficLane};
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::Principal;
 use agent_core::fleet::values::ValueSelection;
+use agent_core::forwarding::Policy;
 use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS_LEVEL};
 use agent_core::local::LocalView;
 use agent_fleet_rules::values::NodeValues;
@@ -30,7 +30,7 @@ use agent_runtime::task::spawn_blocking;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep_until;
 
 use super::node_status::{StatusError, authorize_node};
 use crate::{Api, ServerApi};
@@ -204,9 +204,8 @@ async fn send_values_to_leader(
         };
         let head =
             RequestHead::CatalogAs(&token, CatalogRequestHead::Values { node: node.clone(), is_forwarded: false });
-        let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, per_server_timeout: None };
         let call = |to| servers.pool.call_unary(to, TrafficLane::Requests, &head, payload.clone());
-        decode_receipt(servers.call_with_retries(retry_policy, call).await)
+        decode_receipt(servers.call_with_retries(Policy::ONE_ROUND, call).await)
     };
     silence::timeout(SEND_TIMEOUT, request).await.unwrap_or(Err(StatusError::NoLeader))
 }

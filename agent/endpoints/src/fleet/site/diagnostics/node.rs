@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::TokenPurpose;
-use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::{CatalogRequestHead, RequestHead, TrafficLane};
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::Principal;
 use agent_core::fleet::diagnostics::{DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, RESPONSE_BYTES_MAX};
 use agent_core::fleet::trailer::{decode, encode};
 use agent_core::fleet::wire::{AclRuleSet, Caller};
+use agent_core::forwarding::Policy;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_runtime::crash_log;
 use bytes::Bytes;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::NodeError;
 use crate::fleet::site::node_status::{StatusError, authorize_node};
@@ -118,9 +118,8 @@ async fn poll_for_next_query(api: &Api, reply: Bytes) -> PollResult {
     };
     let head =
         RequestHead::CatalogAs(&token, CatalogRequestHead::Diagnostics { node: node.clone(), is_forwarded: false });
-    let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, per_server_timeout: None };
     let call = |to| servers.pool.call_unary(to, TrafficLane::Requests, &head, reply.clone());
-    decode_response(servers.call_with_retries(retry_policy, call).await)
+    decode_response(servers.call_with_retries(Policy::ONE_ROUND, call).await)
 }
 
 fn decode_response<E>(response: Result<Bytes, E>) -> PollResult {

@@ -13,18 +13,18 @@ pub(crate) mod at_site;
 
 use std::sync::Arc;
 
-use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::CallError;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::{PortForwardRequest, TunnelTarget};
 use agent_core::fleet::forward::{CONNECTION_TIME_LIMIT_DEFAULT, Refusal, Target, UPGRADE_PROTOCOL, parse_time_limit};
+use agent_core::forwarding::Policy;
 use agent_fleet::forward::read_reply;
 use agent_http::message::request::UpgradeHandler;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::{BoxFuture, Stream};
 use hyper::StatusCode;
 use tokio::io::copy_bidirectional;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use self::at_hub::ForwardSession;
 use crate::routes::{Route, route};
@@ -85,8 +85,7 @@ async fn open_tunnel_through_server(
             Err(error) => Err(error),
         }
     };
-    let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, per_server_timeout: None };
-    let opened = api.servers.call_with_retries(retry_policy, open).await.map_err(ApiError::internal)?;
+    let opened = api.servers.call_with_retries(Policy::ONE_ROUND, open).await.map_err(ApiError::internal)?;
     let mut stream = opened.ok_or_else(|| api_error(Refusal::NoResponse))?;
     read_reply(&mut stream).await.map_err(api_error)?;
     Ok(stream)
