@@ -32,16 +32,27 @@ impl Cluster {
         mode: LaunchMode,
         clients: usize,
     ) -> io::Result<Cluster> {
+        Cluster::start_with_server_arguments(options, kind, mode, clients, &[])
+    }
+
+    /// Starts a cluster as [`Cluster::start_and_wait`] does, with extra command-line arguments for the servers.
+    ///
+    /// # Errors
+    /// A process cannot be started, or the wait times out.
+    pub fn start_with_server_arguments(
+        options: &Options,
+        kind: SystemKind,
+        mode: LaunchMode,
+        clients: usize,
+        arguments: &[String],
+    ) -> io::Result<Cluster> {
+        let role = |addresses: &[Ipv4Addr]| match arguments {
+            [] => Role::Server(addresses.to_vec()),
+            _ => Role::ServerWithArgs(addresses.to_vec(), arguments.to_vec()),
+        };
         let addresses: Vec<Ipv4Addr> = (0..SERVERS).map(|_| unique_address()).collect();
         let server = |address: &Ipv4Addr| {
-            ProcessUnderTest::start_with_address_and_role(
-                *address,
-                Role::Server(addresses.clone()),
-                &[],
-                options,
-                kind,
-                mode,
-            )
+            ProcessUnderTest::start_with_address_and_role(*address, role(&addresses), &[], options, kind, mode)
         };
         let servers = addresses.iter().map(server).collect::<io::Result<Vec<_>>>()?;
         let mut cluster = Cluster { servers, clients: Vec::new() };

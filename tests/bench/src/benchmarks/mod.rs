@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod catalog;
 pub mod churn;
+pub mod clients;
 pub mod cluster;
 pub mod deployment;
 pub mod dns;
@@ -277,6 +278,15 @@ pub const PARTS: &[BenchmarkPart] = &[
             "DNS on one thread while the catalog is listed",
             NO_REFERENCE_SYSTEMS,
             churn::edge::measure_edge_dns_latency,
+        )
+    },
+    BenchmarkPart {
+        long: true,
+        ..define_benchmark(
+            "clients",
+            "5 000 client agents with sessions and watches, through a change of leader",
+            NO_REFERENCE_SYSTEMS,
+            clients::measure_many_clients,
         )
     },
     BenchmarkPart {
