@@ -158,7 +158,8 @@ fn requests_succeed_with_a_hold_timeout_of_zero() {
     let (folder, settings) = (temporary_directory(), r#"rpc_hold_timeout = "0s""#);
     let (leading, others) = split_leader_and_followers(start_three_servers_with_settings(settings, folder.path()));
     let flag = format!("-hcl=performance {{ {settings} }}");
-    let client = Agent::start_member(folder.path(), "client", unique_address(), &[leading.address], &[&flag]);
+    let mut client = Agent::start_member(folder.path(), "client", unique_address(), &[leading.address], &[&flag]);
+    client.wait_for_line("Synced node info");
     let create = || request(client.address, "PUT", "/v1/session/create", br#"{"Node": "one"}"#);
     let created = poll_until(AGENT_TIMEOUT, "a session", || serde_json::from_str::<Value>(&create().text()).ok());
     let renew = format!("/v1/session/renew/{}", json_str(&created["ID"]));
