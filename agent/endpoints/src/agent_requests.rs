@@ -91,6 +91,10 @@ impl RpcHandlers for ServerRpcHandlers {
         Box::pin(async move { consensus.handle(rpc, &message).await })
     }
 
+    fn transfer_from_server(&self, node: &str) {
+        self.consensus.record_transfer_from(node);
+    }
+
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
         let may_decline = head.may_be_declined();
         let response = self.serve_http(head, body, |request| request);

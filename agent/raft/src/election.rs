@@ -87,6 +87,7 @@ impl Inner {
             timing: self.timing,
             slack: self.links.election_slack(),
             is_leader_an_outlier,
+            excused_until: self.links.leader_excused_until(),
             heard,
             votes: self.log.vote_writes(),
         }

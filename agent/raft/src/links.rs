@@ -19,6 +19,9 @@ use crate::types::{Membership, Vote, is_quorum};
 /// Replication counts as failing after this many consecutive errors. One error may be a connection that was replaced.
 const FAILURES_THRESHOLD: u32 = 2;
 
+/// How long after a transfer the leader's heartbeats may still be queued behind it: 16 KiB at 16 kbit/s.
+const TRANSFER_QUEUE_TIME_MAX: Duration = Duration::from_secs(8);
+
 pub(crate) struct Links {
     own_id: u64,
     timing: RaftTiming,
@@ -33,6 +36,8 @@ struct Measurements {
     delays: Delays,
     /// The sender's vote and the arrival time of the latest heartbeat. `None` on the leader.
     heartbeat: Option<(Vote, Instant)>,
+    /// When part of a large message from the leader last arrived.
+    transfer_at: Option<Instant>,
     /// The term to which `followers` belongs.
     term: u64,
     followers: BTreeMap<u64, FollowerLink>,
@@ -104,6 +109,16 @@ impl Links {
     pub fn is_leader_an_outlier(&self) -> bool {
         let state = self.state.lock();
         state.heartbeat.is_some_and(|(vote, _)| state.delays.is_outlier(vote.leader_id.voted_for))
+    }
+
+    pub fn record_transfer_from_leader(&self) {
+        self.state.lock().transfer_at = Some(Instant::now());
+    }
+
+    /// Until when the leader's own data explains that its heartbeats are late. Any other leader would fill its links too.
+    pub fn leader_excused_until(&self) -> Option<Instant> {
+        let state = self.state.lock();
+        Some(state.transfer_at? + state.leader_round_trip().slack().min(TRANSFER_QUEUE_TIME_MAX))
     }
 
     pub fn record_round_trip(&self, server: u64, time: Duration) {

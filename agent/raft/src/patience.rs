@@ -34,6 +34,8 @@ pub(crate) struct Patience {
     pub slack: Duration,
     /// Whether the leader gets none of the slack, because it is far slower than the other voters.
     pub is_leader_an_outlier: bool,
+    /// Until when a transfer from the leader explains its silence.
+    pub excused_until: Option<Instant>,
     /// The last contact with a leader.
     pub heard: Option<Instant>,
     pub votes: VoteWrites,
@@ -43,7 +45,7 @@ impl Patience {
     /// The time until which the leader may just be slow.
     fn leader_deadline(&self) -> Option<Instant> {
         let slack = if self.is_leader_an_outlier { Duration::ZERO } else { self.slack };
-        self.heard.map(|at| at + self.timing.election_max + slack)
+        self.heard.map(|at| at + slack).max(self.excused_until).map(|at| at + self.timing.election_max)
     }
 
     /// The time until which the election in which this server has voted may still find a winner.
@@ -88,6 +90,7 @@ mod tests {
             timing: RaftTiming::default(),
             slack,
             is_leader_an_outlier: false,
+            excused_until: None,
             heard: (undecided == 0).then_some(now),
             votes,
         };

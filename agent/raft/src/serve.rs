@@ -15,7 +15,7 @@ use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use tokio::time::Instant;
 
 use crate::catch_up::is_probe_for_last_entry;
-use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
+use crate::consensus::{Consensus, Inner, LeaderLocation, ReadError, ReadMode, WriteError, describe_fatal_error};
 use crate::disk::{BoxFuture, SnapshotData, SnapshotSpool};
 use crate::lease::stated_lease_ms;
 use crate::runtime::spawn;
@@ -53,6 +53,13 @@ pub(crate) struct PartialSnapshot {
 }
 
 impl Consensus {
+    /// Records that part of a large message from the server with the name `node` has arrived.
+    pub fn record_transfer_from(&self, node: &str) {
+        if matches!(self.inner.leader(), LeaderLocation::Remote(_, leader) if leader.node == node) {
+            self.inner.links.record_transfer_from_leader();
+        }
+    }
+
     /// Handles a message from another server. Safe to call with untrusted input.
     ///
     /// Dropping the future does not undo the message's effects.

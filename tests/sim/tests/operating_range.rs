@@ -3,7 +3,7 @@
 use sim::agents::slow_links::LinkConditions;
 use sim::operating_range::{
     Plan, run, run_beyond_the_range, run_interrupted_blocking_queries, run_late_connections, run_leadership_changes,
-    run_lock_holder, run_readers_beyond_the_memory, run_renewals_beside_bulk_data,
+    run_lock_holder, run_narrow_links, run_readers_beyond_the_memory, run_renewals_beside_bulk_data,
 };
 use sim::seeds::Seeds;
 
@@ -36,6 +36,11 @@ fn writes_resume_in_time_when_one_server_or_link_is_worse_than_the_range() {
 #[test]
 fn a_blocking_query_keeps_its_deadline_when_its_server_fails() {
     Seeds { ci: 1, all: 10 }.assert_all_pass(run_interrupted_blocking_queries);
+}
+
+#[test]
+fn a_leader_whose_own_entries_delay_its_heartbeats_is_not_replaced() {
+    Seeds { ci: 1, all: 10 }.assert_all_pass(run_narrow_links);
 }
 
 #[test]

@@ -59,6 +59,9 @@ pub(super) trait FrameHandler: Send {
     /// Whether this side stops reading while its send queue is full. At most one side of a connection may return true.
     fn pauses(&self) -> bool;
 
+    /// Called when a bulk frame, or part of any frame, has arrived.
+    fn note_transfer(&self) {}
+
     /// Handles a received frame.
     fn receive(&mut self, frame: Frame<'_>) -> impl Future<Output = Result<(), FrameError>> + Send;
 }
@@ -220,6 +223,7 @@ impl<T: Send> Link<T> {
         &self,
         stream: &mut (impl AsyncRead + Unpin),
         buffer: &mut BytesMut,
+        side: &mut impl FrameHandler,
     ) -> Result<bool, FrameError> {
         if buffer.is_empty() && buffer.capacity() > RETAINED_BUFFER_BYTES {
             *buffer = BytesMut::new();
@@ -230,11 +234,12 @@ impl<T: Send> Link<T> {
         buffer.reserve(room);
         let mut has_partial_frame = !buffer.is_empty();
         let mut read = pin!(stream.read_buf(buffer));
-        let read = poll_fn(|context| {
+        let read = poll_fn(move |context| {
             let (read, progress) = silence::observe(|| read.as_mut().poll(context));
             // Progress without data is part of a TLS record.
             if read.is_pending() && (std::mem::take(&mut has_partial_frame) || progress.is_some()) {
                 self.lock().out.record_partial_frame();
+                side.note_transfer();
             }
             read
         });
@@ -253,7 +258,7 @@ impl<T: Send> Link<T> {
         loop {
             if side.pauses() && self.lock().out.size_bytes() > READ_PAUSE_THRESHOLD_BYTES {
                 self.wait_for_capacity(&mut stream, &mut buffer).await?;
-            } else if !self.fill_buffer(&mut stream, &mut buffer).await? {
+            } else if !self.fill_buffer(&mut stream, &mut buffer, side).await? {
                 return Ok(());
             }
             if !is_greeted {
@@ -266,8 +271,12 @@ impl<T: Send> Link<T> {
             while let Some((frame, size)) = wire::parse(&buffer[read..], side.body_max())? {
                 read += size;
                 let is_for_link = matches!(frame.kind, FrameKind::Ping | FrameKind::Pong);
-                if is_for_link || frame.kind.is_bulk(frame.body.len()) {
+                let is_bulk = frame.kind.is_bulk(frame.body.len());
+                if is_for_link || is_bulk {
                     self.lock().out.record_frame(frame);
+                }
+                if is_bulk {
+                    side.note_transfer();
                 }
                 if !is_for_link {
                     side.receive(frame).await?;

@@ -77,6 +77,9 @@ pub trait RpcHandlers: Send + Sync + 'static {
     /// Handles a Raft message.
     fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>>;
 
+    /// Called when part of a large message from the server `_node` has arrived.
+    fn transfer_from_server(&self, _node: &str) {}
+
     /// Handles a forwarded HTTP request like a local request. The future is dropped if the caller disconnects.
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response>;
 
@@ -232,8 +235,8 @@ pub(super) struct Caller {
     /// Whether the caller has requested a certificate. Such a caller gets more time, because issuing a certificate
     /// takes longer than a handshake.
     is_enrolling: AtomicBool,
-    /// Whether the caller is a Raft member, whose connections stay open.
-    is_server: AtomicBool,
+    /// The caller's node name if it is a Raft member, whose connections stay open.
+    pub(super) server_name: OnceLock<String>,
     /// Whether a request has arrived since the last check for an idle connection.
     was_active: AtomicBool,
     /// The verified names in the caller's certificate.
@@ -403,7 +406,7 @@ async fn serve_connection(
         peer,
         has_completed_handshake: false.into(),
         is_enrolling: false.into(),
-        is_server: false.into(),
+        server_name: OnceLock::new(),
         was_active: true.into(),
         proof,
         who: OnceLock::new(),
@@ -477,7 +480,7 @@ async fn wait_until_surplus(caller: &Caller, link: &Link<RunningRequests>, slot:
         tokio::time::sleep(IDLE_CONNECTION_INTERVAL).await;
         let is_idle =
             !caller.was_active.swap(false, Ordering::Relaxed) && link.with_state(|state| state.side.is_empty());
-        if is_idle && !caller.is_server.load(Ordering::Relaxed) && slot.shares_address() {
+        if is_idle && caller.server_name.get().is_none() && slot.shares_address() {
             return;
         }
     }
@@ -553,11 +556,13 @@ impl RequestHandler {
         match head {
             RequestHead::Hello(hello) => match self.check_handshake(&hello, &caller.proof) {
                 Ok(who) => {
+                    if self.is_from_server(&hello, who.as_ref()) {
+                        caller.server_name.get_or_init(|| hello.node.clone());
+                    }
                     if let Some(who) = who {
                         // `set` cannot fail, because a connection has only one handshake.
                         let _ = caller.who.set(who);
                     }
-                    caller.is_server.store(hello.cluster.is_some(), Ordering::Relaxed);
                     caller.has_completed_handshake.store(true, Ordering::Release);
                     PendingResponse::Ready(Some(Reply::Whole(ReplyHead::Done, Bytes::new())))
                 }
@@ -595,6 +600,11 @@ impl RequestHandler {
         }))
     }
 
+    fn is_from_server(&self, hello: &Hello, who: Option<&Principal>) -> bool {
+        hello.cluster.is_some()
+            && who.is_none_or(|who| is_rpc_authorized(who, RpcOperation::Raft, &self.identity.datacenter))
+    }
+
     /// Validates a caller's handshake.
     ///
     /// Returns the caller's identity if the TLS settings limit what this caller may do, and `None` if the caller is
@@ -619,9 +629,9 @@ impl RequestHandler {
         if let Some(who) = who.as_ref().filter(|who| !is_rpc_authorized(who, RpcOperation::Query, ours)) {
             return Err(unauthorized_caller_error(who));
         }
-        let is_server =
-            cluster.is_some() && who.as_ref().is_none_or(|who| is_rpc_authorized(who, RpcOperation::Raft, ours));
-        if !is_server && self.connections.load(Ordering::Relaxed) > self.limits.for_clients {
+        if !self.is_from_server(hello, who.as_ref())
+            && self.connections.load(Ordering::Relaxed) > self.limits.for_clients
+        {
             return Err(TOO_MANY_CONNECTIONS_ERROR.to_owned());
         }
         match (cluster, (self.identity.cluster)()) {

@@ -158,6 +158,12 @@ impl FrameHandler for ServerConnection {
         true
     }
 
+    fn note_transfer(&self) {
+        if let Some(node) = self.caller.server_name.get() {
+            self.handler.serve.transfer_from_server(node);
+        }
+    }
+
     async fn receive(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         let Frame { kind, id, body } = frame;
         if !self.partial.is_empty() {

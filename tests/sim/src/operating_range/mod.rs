@@ -265,6 +265,18 @@ pub fn run_beyond_the_range(seed: u64) -> Report {
     })
 }
 
+/// Writes values that hold up the heartbeats for seconds, on equally narrow links. Only the leader's links are full, but
+/// it must not count as sick. Call outside a runtime.
+pub fn run_narrow_links(seed: u64) -> Report {
+    World::simulate(seed, Plan::GOOD, |world| {
+        let leader = world.leader()?;
+        world.link_servers(LinkConditions { kbit_per_second: 16, ..GOOD_LINK });
+        world.run_for(Duration::from_secs(10))?;
+        [15 << 10, 17 << 10, 64 << 10].into_iter().try_for_each(|bytes| world.write(leader, "large", bytes))?;
+        if world.leader()? == leader { Ok(()) } else { Err("election: the leader was replaced".to_owned()) }
+    })
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Node(u8);
 
