@@ -14,8 +14,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Uplink {
     /// Waits for the next acknowledgment. Sends nothing, and never resolves on a closed connection.
     pub async fn wait_for_next_acknowledgment(&self) {
-        let before = self.acknowledgments_received();
-        while self.acknowledgments_received() == before {
+        self.wait_for_acknowledgments_beyond(self.acknowledgments_received()).await;
+    }
+
+    async fn wait_for_acknowledgments_beyond(&self, count: u64) {
+        while self.acknowledgments_received() == count {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -28,8 +31,10 @@ impl Uplink {
         while self.shared.connection.stats().frame_rx.handshake_done == 0 {
             sleep(POLL_INTERVAL).await;
         }
+        // The response can arrive on another thread before `send_keep_alive` returns.
+        let before = self.acknowledgments_received();
         self.send_keep_alive();
-        self.wait_for_next_acknowledgment().await;
+        self.wait_for_acknowledgments_beyond(before).await;
     }
 
     /// Adds the time that retransmissions may take on this connection to `limit`. The addition is bounded.
