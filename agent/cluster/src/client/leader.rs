@@ -40,11 +40,14 @@ impl Servers {
     /// Marks a server as failed if its round trip has risen, and that of another server has not.
     pub(super) fn compare_if_slow(self: &Arc<Self>, server: SocketAddr) {
         let Some(round_trip) = self.pool.round_trip(server) else { return };
-        let Some(other) = self.server_list().server_to_compare(self.env.now(), server, round_trip) else { return };
+        let other = self.server_list().server_to_compare(self.env.now(), server, round_trip);
+        self.pool.limit_patience(self.server_list().round_trip_max());
+        let Some(other) = other else { return };
         let servers = Arc::clone(self);
         spawn(async move {
             let Some(time) = servers.measure_round_trip(other).await else { return };
             servers.update_server_list(Input::OtherRoundTrip(time));
+            servers.pool.limit_patience(servers.server_list().round_trip_max());
             if servers.server_list().is_slow(round_trip) {
                 servers.mark_failed(server);
             }

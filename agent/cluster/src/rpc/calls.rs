@@ -158,6 +158,16 @@ impl ClientConnection {
     /// # Errors
     /// [`CallError::NotSent`] and [`CallError::Lost`].
     pub async fn call(self: &Arc<Self>, head: &RequestHead<'_>, payload: Bytes) -> Result<RpcResponse, CallError> {
+        self.call_with_patience(head, payload, || Duration::MAX).await
+    }
+
+    /// Like [`ClientConnection::call`], but a round trip beyond `round_trip_max` excuses no further silence.
+    pub async fn call_with_patience(
+        self: &Arc<Self>,
+        head: &RequestHead<'_>,
+        payload: Bytes,
+        round_trip_max: impl Fn() -> Duration,
+    ) -> Result<RpcResponse, CallError> {
         self.places.acquire().await.expect("the semaphore is never closed").forget();
         let mut asked = InFlightRequest { calling: self.clone(), id: 0, is_over: true };
         let ((sender, mut answer), sent_at) = (oneshot::channel(), Instant::now());
@@ -166,7 +176,9 @@ impl ClientConnection {
         let answer = poll_fn(|context| {
             let answer = Pin::new(&mut answer).poll(context);
             if answer.is_pending() {
-                silence::report(self.shared.link.with_state(|state| state.out.liveness.call_silent_from(sent_at)));
+                silence::report(
+                    self.shared.link.with_state(|state| state.out.liveness.call_silent_from(sent_at, round_trip_max())),
+                );
             }
             answer
         });
@@ -297,7 +309,7 @@ impl ChunkStream {
             asked.calling.shared.link.with_state(|state| match polled {
                 Poll::Ready(Some(Ok(_))) => state.out.queue_frame(FrameKind::Credit, asked.id, &[]),
                 Poll::Ready(_) => {}
-                Poll::Pending => silence::report(state.out.liveness.call_silent_from(started)),
+                Poll::Pending => silence::report(state.out.liveness.call_silent_from(started, Duration::MAX)),
             });
         })
     }

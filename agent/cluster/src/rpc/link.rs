@@ -243,7 +243,11 @@ impl<T: Send> Link<T> {
             }
             read
         });
-        let bytes = read.await.map_err(|error| FrameError::Broken(error.to_string()))?;
+        let bytes = read.await.map_err(|error| match error.kind() {
+            // The text of rustls is a link to its manual.
+            std::io::ErrorKind::UnexpectedEof => FrameError::Broken("the other side closed it".to_owned()),
+            _ => FrameError::Broken(error.to_string()),
+        })?;
         self.record_receive_time();
         Ok(bytes > 0)
     }

@@ -53,8 +53,8 @@ impl Liveness {
 
     /// When the silence of a call starts. Any transfer counts as its progress, because the call may be queued behind it.
     /// Pings and small responses do not, unless the caller has asked whether the peer is still working.
-    pub fn call_silent_from(&self, sent_at: Instant) -> Instant {
-        sent_at.max(self.moved_at) + self.ordinary_pause()
+    pub fn call_silent_from(&self, sent_at: Instant, round_trip_max: Duration) -> Instant {
+        sent_at.max(self.moved_at) + ordinary_pause(self.round_trip.min(round_trip_max))
     }
 
     /// Takes the wait for the peer's preamble as the round trip, until a ping has measured it.

@@ -9,7 +9,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use agent_core::forwarding::timeouts::{
@@ -94,6 +94,8 @@ pub struct Pool {
     identity: PeerIdentity,
     peers: Arc<Mutex<BTreeMap<SocketAddr, Arc<Peer>>>>,
     metrics: Option<Arc<Metrics>>,
+    /// See [`Pool::limit_patience`], in milliseconds.
+    round_trip_max_ms: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -178,12 +180,17 @@ impl ConnectionSlot {
 impl Pool {
     /// A pool without connections.
     pub fn new(env: Env, identity: PeerIdentity) -> Self {
-        Pool { env, identity, peers: Arc::default(), metrics: None }
+        Pool { env, identity, peers: Arc::default(), metrics: None, round_trip_max_ms: Arc::new(u64::MAX.into()) }
     }
 
     /// Counts this pool's failures in `metrics`.
     pub fn with_metrics(self, metrics: Arc<Metrics>) -> Self {
         Pool { metrics: Some(metrics), ..self }
+    }
+
+    /// Sets the longest round trip with which the timeouts of calls grow, so that one slow peer cannot extend its own.
+    pub fn limit_patience(&self, round_trip_max: Duration) {
+        self.round_trip_max_ms.store(u64::try_from(round_trip_max.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Sends a request and waits for the response. Dropping the future cancels the request.
@@ -203,7 +210,8 @@ impl Pool {
         let peer = self.get_or_insert_peer(to);
         let (line, _waiting) = peer.choose_connection(lane);
         let open = self.get_or_connect(&peer, to, line).await.map_err(CallError::NotSent)?;
-        let mut call = pin!(open.call(head, payload.clone()));
+        let round_trip_max = || Duration::from_millis(self.round_trip_max_ms.load(Ordering::Relaxed));
+        let mut call = pin!(open.call_with_patience(head, payload.clone(), round_trip_max));
         let mut answer = match (head, lane) {
             (RequestHead::Raft(_), _) => loop {
                 match tokio::time::timeout(RAFT_PING_INTERVAL, &mut call).await {

@@ -4,8 +4,8 @@
 //! coordination. An unresponsive server moves to the end of the list and stays there until it passes the probe of a
 //! rebalance. This module sends no requests; the `agent-cluster` crate does that.
 //!
-//! Timeouts grow with a server's round trip, so a sick server could keep its place. If the round trip rises, the client
-//! therefore measures another server, and treats the first one as failed if the other is much faster.
+//! Timeouts grow only with the round trip of the fastest server, so that a sick server cannot keep its place. If a round
+//! trip rises, the client measures another server, and treats the first one as failed if the other is much faster.
 //!
 //! A request that needs the leader goes there first, which saves a round trip. The leader's address is only a hint,
 //! because any server passes such a request on. A leader with request limits is not preferred: each server has its own
@@ -173,9 +173,14 @@ impl ServerList {
         targets
     }
 
-    /// Whether a round trip is much longer than other servers' are known to be.
+    /// The longest round trip that is not much longer than other servers' are known to be.
+    pub fn round_trip_max(&self) -> Duration {
+        if self.alive_count() > 1 { 2 * self.usual_round_trip + ROUND_TRIP_TOLERANCE } else { Duration::MAX }
+    }
+
+    /// Whether a round trip exceeds [`ServerList::round_trip_max`].
     pub fn is_slow(&self, round_trip: Duration) -> bool {
-        round_trip > 2 * self.usual_round_trip + ROUND_TRIP_TOLERANCE
+        round_trip > self.round_trip_max()
     }
 
     /// Takes the round trip of a server that is in use. If it is slow, returns another server to measure.

@@ -54,6 +54,20 @@ async fn a_call_to_a_stuck_handler_times_out_although_the_connection_answers_pin
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_peer_extends_a_timeout_only_up_to_the_limit_of_the_pool() {
+    let (pool, head) = (pool_over_link(20), head_of_get_request("/blocks"));
+    let mut waited = Vec::new();
+    while pool.call_unary(address(), TrafficLane::Requests, &ECHO, Bytes::new()).await.is_err() {}
+    for limit in [Duration::MAX, SECOND / 8] {
+        pool.limit_patience(limit);
+        let started = Instant::now();
+        assert!(silence::timeout(SECOND, pool.forward_http(address(), &head, Bytes::new())).await.is_err());
+        waited.push(started.elapsed().as_secs());
+    }
+    assert!(waited[0] > 10 && waited[1] == 3, "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_probed_call_does_not_time_out_while_the_server_works_on_it() {
     let (pool, head) = (pool_over_link(8_000), head_of_get_request("/blocks"));
     let call = pool.forward_http_on_lane(address(), TrafficLane::ProbedRequests, &head, Bytes::new());
