@@ -111,7 +111,7 @@ pub(crate) struct ConnectionState {
     pub counted_bytes: AtomicU64,
     path: NetworkPath,
     is_site: bool,
-    tunnels: Arc<TunnelTracker>,
+    pub(crate) tunnels: Arc<TunnelTracker>,
     /// The signal that a request was sent or received on the connection.
     used: Notify,
     pub reply_expected: Notify,

@@ -4,6 +4,7 @@
 //! connections until the other side acknowledges a packet.
 
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -112,9 +113,8 @@ impl Uplink {
         }
     }
 
-    /// A counter that grows whenever a stream carries data in either direction.
+    /// A counter that grows whenever a stream carries data in either direction, except for gossip.
     pub fn stream_activity(&self) -> u64 {
-        let stats = self.shared.connection.stats();
-        stats.frame_tx.stream + stats.frame_rx.stream
+        self.shared.tunnels.used_bytes.load(Ordering::Relaxed)
     }
 }

@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
@@ -52,7 +52,7 @@ enum Priority {
     ShortMessage = 0,
     /// Two kinds of streams share this priority:
     ///
-    /// - Management streams that have sent more than a short message.
+    /// - Gossip, and management streams that have sent more than a short message.
     /// - The few tunnels that have most recently started a request or response, while they send its first bytes
     ///   ([`TransferPhase::Start`]).
     LongMessageOrNewestStart = -1,
@@ -97,6 +97,8 @@ pub(crate) struct TunnelTracker {
     open: AtomicU32,
     /// The long responses to this side's requests. Their readers can stall, like those of tunnels.
     downloads: AtomicU32,
+    /// The bytes that the streams have carried in both directions, except for gossip.
+    pub used_bytes: AtomicU64,
     /// `None` until the windows are first raised.
     peaks: Mutex<Option<StreamPeaks>>,
     starts: PrioritizedTransfers,
@@ -108,6 +110,7 @@ impl TunnelTracker {
     pub fn new(is_site: bool) -> TunnelTracker {
         TunnelTracker {
             is_site,
+            used_bytes: AtomicU64::new(0),
             open: AtomicU32::new(0),
             downloads: AtomicU32::new(0),
             peaks: Mutex::new(None),
@@ -203,6 +206,8 @@ struct StreamSender {
     tunnels: Option<Arc<TunnelTracker>>,
     /// See [`TrafficClass::fail_unless_shut_down`].
     resets_on_drop: bool,
+    /// The stream's share of [`TunnelTracker::used_bytes`]; `None` for gossip.
+    used_bytes: Option<u64>,
 }
 
 impl StreamSender {
@@ -248,6 +253,12 @@ impl TrafficClass {
         }
     }
 
+    /// Marks the stream as gossip, which is sent after short requests, and does not count as use of the connection.
+    pub fn mark_as_gossip(self) {
+        let counted = self.sender.upgrade().and_then(|sender| sender.lock().used_bytes.take());
+        self.tunnels.used_bytes.fetch_sub(counted.unwrap_or(0), Ordering::Relaxed);
+    }
+
     /// Marks the stream as a tunnel, which lowers its priority and enlarges the connection's flow control windows. If
     /// the other side opened the stream, authorize the tunnel before calling this method.
     pub fn mark_as_tunnel(self) {
@@ -271,6 +282,7 @@ pub(crate) fn build_prioritized_stream(
         priority: Priority::ShortMessage,
         tunnels: None,
         resets_on_drop: false,
+        used_bytes: Some(0),
     }));
     let class =
         TrafficClass { connection: connection.clone(), tunnels: Arc::clone(tunnels), sender: Arc::downgrade(&sender) };
@@ -280,6 +292,7 @@ pub(crate) fn build_prioritized_stream(
         response: may_stall.then(|| ResponseWindow { tracker: Arc::clone(tunnels), read_bytes: 0 }),
         rx,
         sender,
+        tracker: Arc::clone(tunnels),
         connection: connection.clone(),
         round_trip: Arc::clone(round_trip),
         progressed: Instant::now(),
@@ -293,6 +306,7 @@ struct PrioritizedStream {
     rx: RecvStream,
     response: Option<ResponseWindow>,
     sender: Arc<Mutex<StreamSender>>,
+    tracker: Arc<TunnelTracker>,
     connection: Connection,
     round_trip: Arc<RoundTrip>,
     /// When a read or a write last completed.
@@ -316,10 +330,17 @@ impl PrioritizedStream {
         polled
     }
 
+    fn count_use(&self, bytes: usize) {
+        if let Some(used) = &mut self.sender.lock().used_bytes {
+            *used += bytes as u64;
+            self.tracker.used_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+    }
+
     fn update_priority(&mut self) {
         let tunnels = self.sender.lock().tunnels.clone();
         let Some(tunnels) = tunnels else {
-            let is_short = self.transfer.is_sending_short_message();
+            let is_short = self.transfer.is_sending_short_message() && self.sender.lock().used_bytes.is_some();
             let priority = if is_short { Priority::ShortMessage } else { Priority::LongMessageOrNewestStart };
             return self.sender.lock().set_priority(priority);
         };
@@ -347,6 +368,7 @@ impl AsyncRead for PrioritizedStream {
         ready!(self.report_progress(polled))?;
         let (this, bytes) = (&mut *self, buffer.filled().len() - start);
         this.transfer.record_read(bytes);
+        this.count_use(bytes);
         if let Some(response) = this.response.as_mut().filter(|response| !response.is_download()) {
             response.record_read(bytes, &this.connection);
         }
@@ -367,6 +389,7 @@ impl AsyncWrite for PrioritizedStream {
         match polled {
             Poll::Ready(Ok(written)) => {
                 self.transfer.record_write(written, now);
+                self.count_use(written);
                 self.update_priority();
             }
             Poll::Ready(Err(_)) | Poll::Pending => self.transfer.record_blocked_write(),

@@ -477,3 +477,19 @@ async fn an_ipv4_endpoint_dials_an_ipv6_address_over_quic() {
     let (dialed, accepted) = tokio::join!(dialing, accept(&remote));
     echo(&dialed, &accepted, 100).await;
 }
+
+#[tokio::test]
+async fn gossip_does_not_count_as_use_of_a_connection() {
+    let (site, hub) = connected_pair(Transport::Quic).await;
+    let (mut sent, class) = site.open_stream_with_class().await.unwrap();
+    class.mark_as_gossip();
+    sent.write_all(b"news").await.unwrap();
+    let (mut received, class) = hub.accept_stream_with_class().await.unwrap();
+    received.read_exact(&mut [0; 4]).await.unwrap();
+    class.mark_as_gossip();
+    assert_eq!([site.stream_activity(), hub.stream_activity()], [0, 0]);
+
+    echo(&site, &hub, 10).await;
+
+    assert_eq!([site.stream_activity(), hub.stream_activity()], [20, 20]);
+}

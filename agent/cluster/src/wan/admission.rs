@@ -24,6 +24,9 @@ use crate::rpc::frame::ReplyHead;
 /// How long the other datacenters have to object to the name of a new one.
 const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// What follows the name in an objection. Every version has this text.
+const OBJECTION: &str = " is the name of a site of datacenter";
+
 /// Authenticates a remote server that has connected to this server. `trusted` is the result of verifying the remote
 /// server against the CAs that are already trusted.
 pub(super) async fn admit(
@@ -137,16 +140,19 @@ async fn require_name_unused_by_sites(links: &Links, name: &str) -> Result<(), S
             Some(why.into_owned())
         }));
     }
-    checks.join_all().await.into_iter().flatten().flatten().next().map_or(Ok(()), Err)
+    checks.join_all().await.into_iter().flatten().flatten().find(|why| is_objection(why, name)).map_or(Ok(()), Err)
+}
+
+/// Tells a hub's objection from the refusal of a relay that has lost its connection.
+fn is_objection(refusal: &str, name: &str) -> bool {
+    refusal.strip_prefix(name).is_some_and(|rest| rest.starts_with(OBJECTION))
 }
 
 /// Responds to [`WanRequest::CheckName`].
 pub(super) fn check_name(links: &Links, name: &str) -> ReplyHead<'static> {
     let hub = &links.identity.datacenter;
     match links.pool_exclusion_reason(name) {
-        Some(WanPoolExclusionReason::Site) => {
-            refusal_head(format!("{name} is the name of a site of datacenter {hub}: choose another name"))
-        }
+        Some(WanPoolExclusionReason::Site) => refusal_head(format!("{name}{OBJECTION} {hub}: choose another name")),
         _ => ReplyHead::Done,
     }
 }
@@ -155,4 +161,16 @@ pub(super) fn check_name(links: &Links, name: &str) -> ReplyHead<'static> {
 pub(super) fn local_server(links: &Links) -> crate::Server<'_> {
     let Deps { store, consensus, levels, metrics, .. } = &links.deps;
     crate::Server { datacenter: &links.identity.datacenter, env: &links.env, store, consensus, levels, metrics }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wan::serving::NO_ONWARD_CONNECTION;
+
+    #[test]
+    fn the_error_of_a_relay_is_no_objection_to_a_name() {
+        assert!(is_objection("shop is the name of a site of datacenter hub: choose another name", "shop"));
+        assert!(!is_objection(&format!("{NO_ONWARD_CONNECTION} from a.hub to b.east"), "shop"));
+    }
 }

@@ -11,12 +11,13 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::wan::pool::Status;
-use agent_core::wan::{DialOutcome, Server};
+use agent_core::wan::{DialOutcome, PoolUpdates, Server};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use agent_tls::WanTls;
 use agent_uplink::{DialOptions, Dialer, StallError, Uplink};
-use serde::Serialize;
+use serde::ser::SerializeTuple;
+use serde::{Serialize, Serializer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -201,7 +202,7 @@ pub(super) async fn initiate(
     let request = async {
         let mut stream = uplink.open_stream().await.map_err(|error| error.to_string())?;
         let envelope = RequestEnvelope { through: Vec::new(), asks: WanRequest::Handshake(Box::new(handshake)) };
-        write_message(&mut stream, &envelope, &links.membership_snapshot().encode(None))
+        write_message(&mut stream, &envelope, &links.handshake_view(&verified.datacenter, None))
             .await
             .map_err(|error| error.to_string())?;
         read_message(&mut stream).await.map_err(|error| error.to_string())
@@ -306,9 +307,23 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     let decision = authorize_inbound_server(links, uplink, trusted, &handshake)
         .await
         .and_then(|()| Ok(links.merge_pool_state(&view)?));
-    send_decision(uplink, stream, decision.as_ref().map(|_| (links.own_member_record(), links.membership_snapshot())))
-        .await?;
+    let response = |(received, _): &(PoolUpdates, _)| {
+        let view = links.handshake_view(&handshake.server.datacenter, Some(received));
+        (links.own_member_record(), Verbatim(view))
+    };
+    send_decision(uplink, stream, decision.as_ref().map(response)).await?;
     decision.map(|_| InboundPeer::Server(Box::new(handshake.server), handshake.cluster))
+}
+
+/// Bytes that postcard writes without a length.
+struct Verbatim(Vec<u8>);
+
+impl Serialize for Verbatim {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut tuple = serializer.serialize_tuple(self.0.len())?;
+        self.0.iter().try_for_each(|byte| tuple.serialize_element(byte))?;
+        tuple.end()
+    }
 }
 
 /// Responds to the first request of a connection.

@@ -69,8 +69,10 @@ impl ServerPath {
         }
         self.uplink.expect_reply();
         let (mut stream, class) = self.uplink.open_stream_with_class().await?;
-        if matches!(request, WanRequest::Proxy(_)) {
-            class.mark_as_tunnel();
+        match request {
+            WanRequest::Proxy(_) => class.mark_as_tunnel(),
+            WanRequest::Pool | WanRequest::Exchange => class.mark_as_gossip(),
+            _ => {}
         }
         let envelope = RequestEnvelope { through: self.behind.clone(), asks: request };
         write_message(&mut stream, &envelope, payload).await?;
@@ -219,7 +221,7 @@ impl Links {
         let hops: BTreeMap<_, _> = [&path.first].into_iter().chain(&path.behind).zip(&path.behind).collect();
         let pool = self.pool();
         let rtts_us =
-            pool.directory().connection_lists().filter_map(|list| list.links.get(*hops.get(&list.of)?).copied());
+            hops.iter().filter_map(|(from, to)| pool.directory().connection_list(from)?.links.get(*to).copied());
         Duration::from_micros(rtts_us.map(u64::from).sum())
     }
 

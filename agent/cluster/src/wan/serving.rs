@@ -254,8 +254,12 @@ async fn read_and_dispatch_request(
         WanRequest::CheckName(name) => {
             write_message(&mut stream, &admission::check_name(links, &name), &[]).await.map_err(io_error_text)?
         }
-        WanRequest::Pool => links.handle_gossip_input(Input::Message(payload.to_vec())),
+        WanRequest::Pool => {
+            class.mark_as_gossip();
+            links.handle_gossip_input(Input::Message(payload.to_vec()));
+        }
         WanRequest::Exchange => {
+            class.mark_as_gossip();
             let view = links.respond_to_state_sync(&payload).map_err(|error| error.to_string())?;
             write_message(&mut stream, &ReplyHead::Done, &view).await.map_err(io_error_text)?;
         }

@@ -1,9 +1,14 @@
 //! The graph of WAN connections, and the lowest-latency routes from one server to all others.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod relay;
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+pub(super) use relay::RelayDuties;
 
 /// The maximum number of hops in a route. It allows for three relaying datacenters, each with a hop between two of its
 /// servers.
@@ -16,6 +21,9 @@ const HOP_COST_US: u64 = 1_000;
 /// The maximum number of servers, in the directory and in one server's connection list.
 const SERVERS_MAX: usize = 4_096;
 
+/// How many changes of a connection list are remembered. A neighbor that has missed more gets the whole list.
+const REMEMBERED_CHANGES_MAX: usize = 32;
+
 /// The list of one server's WAN connections. Each server announces its own list to the pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionList {
@@ -25,6 +33,39 @@ pub struct ConnectionList {
     pub version: u64,
     /// The connected servers, each with its round-trip time in microseconds.
     pub links: BTreeMap<Arc<str>, u32>,
+}
+
+/// The changes that bring a connection list to `version` from any version since `base`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ListChange {
+    pub of: Arc<str>,
+    /// Zero if `links` is the whole list.
+    pub base: u64,
+    pub version: u64,
+    /// The new round-trip times in microseconds; `None` for a connection that has ended.
+    pub links: BTreeMap<Arc<str>, Option<u32>>,
+}
+
+impl From<ConnectionList> for ListChange {
+    fn from(ConnectionList { of, version, links }: ConnectionList) -> ListChange {
+        ListChange {
+            of,
+            base: 0,
+            version,
+            links: links.into_iter().map(|(name, rtt_us)| (name, Some(rtt_us))).collect(),
+        }
+    }
+}
+
+/// The effect of a [`ListChange`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum ChangeOutcome {
+    /// The list has changed, and no longer has these servers.
+    Stored(Vec<Arc<str>>),
+    /// A list at least as new is known, or the directory is full.
+    Ignored,
+    /// The known list is older than the change's base.
+    LacksBase,
 }
 
 /// A route to a server.
@@ -39,13 +80,17 @@ pub struct WanRoute {
 /// A position in [`ConnectionDirectory::servers`].
 type ServerSlot = u32;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Vertex {
     name: Arc<str>,
+    name_hash: u64,
     /// The version of the server's latest connection list; zero if the server appears only in the lists of other
     /// servers.
     version: u64,
     links: BTreeMap<ServerSlot, u32>,
+    /// The links that have changed after the version `changes_since`, each with the version that has the change.
+    changes: VecDeque<(u64, ServerSlot)>,
+    changes_since: u64,
 }
 
 /// The latest connection list of every server. Together, the lists form the graph of WAN connections.
@@ -72,19 +117,65 @@ impl ConnectionDirectory {
     /// Stores a server's connection list unless a newer list of that server is known. Returns whether the directory
     /// changed.
     pub fn store_connection_list(&mut self, notice: ConnectionList) -> bool {
-        let ConnectionList { of, version, links } = notice;
-        let Some(slot) = self.find_or_assign_slot(&of).filter(|_| links.len() <= SERVERS_MAX) else { return false };
+        matches!(self.store_change(notice.into()), ChangeOutcome::Stored(_))
+    }
+
+    pub(super) fn store_change(&mut self, ListChange { of, base, version, links }: ListChange) -> ChangeOutcome {
+        let Some(slot) = self.find_or_assign_slot(&of).filter(|_| links.len() <= SERVERS_MAX) else {
+            return ChangeOutcome::Ignored;
+        };
         let known = &self.servers[slot as usize];
         // At equal versions, prefer a list that is not empty. A server that runs lictor 0.6 clears the connection list
         // of a failed server without changing the list's version.
-        if (version, !links.is_empty()) <= (known.version, !known.links.is_empty()) {
-            return false;
+        if (version, base == 0 && !links.is_empty()) <= (known.version, !known.links.is_empty()) {
+            return ChangeOutcome::Ignored;
         }
-        let links =
+        if known.version < base {
+            return ChangeOutcome::LacksBase;
+        }
+        let links: BTreeMap<_, _> =
             links.iter().filter_map(|(name, rtt_us)| Some((self.find_or_assign_slot(name)?, *rtt_us))).collect();
         let known = &mut self.servers[slot as usize];
-        (known.version, known.links) = (version, links);
-        true
+        let is_lost = |to: &ServerSlot| links.get(to).map_or(base == 0, Option::is_none);
+        let lost: Vec<ServerSlot> = known.links.extract_if(.., |to, _| is_lost(to)).map(|(to, _)| to).collect();
+        known.links.extend(links.iter().filter_map(|(to, rtt_us)| Some((*to, (*rtt_us)?))));
+        known.version = version;
+        if base == 0 {
+            // The versions in between are unknown, so a later change can build only on this one.
+            (known.changes, known.changes_since) = (VecDeque::new(), version);
+        } else {
+            known.changes.retain(|(_, to)| !links.contains_key(to));
+            known.changes.extend(links.keys().map(|to| (version, *to)));
+            let excess = known.changes.len().saturating_sub(REMEMBERED_CHANGES_MAX);
+            known.changes_since = known.changes.drain(..excess).next_back().map_or(known.changes_since, |(at, _)| at);
+        }
+        ChangeOutcome::Stored(lost.into_iter().map(|slot| self.name(slot)).collect())
+    }
+
+    /// Returns what a server with the version `base` of a list lacks. That is the whole list if `base` is too old.
+    pub(super) fn change_since(&self, of: &str, base: u64) -> Option<ListChange> {
+        let known = &self.servers[*self.slots.get(of)? as usize];
+        if base < known.changes_since.max(1) {
+            return Some(self.connection_list_of(known).into());
+        }
+        let changed = known.changes.iter().filter(|(version, _)| *version > base);
+        let links = changed.map(|(_, to)| (self.name(*to), known.links.get(to).copied())).collect();
+        Some(ListChange { of: Arc::clone(&known.name), base, version: known.version, links })
+    }
+
+    /// The names and versions of the connection lists.
+    pub(super) fn list_versions(&self) -> impl Iterator<Item = (&Arc<str>, u64)> {
+        self.servers.iter().filter(|server| server.version > 0).map(|server| (&server.name, server.version))
+    }
+
+    /// Returns one server's connection list.
+    pub fn connection_list(&self, of: &str) -> Option<ConnectionList> {
+        Some(self.connection_list_of(&self.servers[*self.slots.get(of)? as usize]))
+    }
+
+    fn connection_list_of(&self, Vertex { name, version, links, .. }: &Vertex) -> ConnectionList {
+        let links = links.iter().map(|(slot, rtt_us)| (self.name(*slot), *rtt_us));
+        ConnectionList { of: Arc::clone(name), version: *version, links: links.collect() }
     }
 
     /// Finds or assigns a server's slot; `None` if the directory is full.
@@ -94,7 +185,11 @@ impl ConnectionDirectory {
         }
         let slot = ServerSlot::try_from(self.servers.len()).ok().filter(|_| self.servers.len() < SERVERS_MAX)?;
         self.slots.insert(Arc::clone(name), slot);
-        self.servers.push(Vertex { name: Arc::clone(name), version: 0, links: BTreeMap::new() });
+        self.servers.push(Vertex {
+            name: Arc::clone(name),
+            name_hash: crate::fnv::hash(name.bytes()),
+            ..Vertex::default()
+        });
         Some(slot)
     }
 
@@ -119,10 +214,7 @@ impl ConnectionDirectory {
 
     /// Iterates over the latest connection list of each server that has announced one.
     pub fn connection_lists(&self) -> impl Iterator<Item = ConnectionList> {
-        self.servers.iter().filter(|server| server.version > 0).map(|Vertex { name, version, links }| {
-            let links = links.iter().map(|(slot, rtt_us)| (self.name(*slot), *rtt_us));
-            ConnectionList { of: Arc::clone(name), version: *version, links: links.collect() }
-        })
+        self.servers.iter().filter(|server| server.version > 0).map(|server| self.connection_list_of(server))
     }
 
     /// Returns the connections over which a route from this server (`me`) can continue after it has reached the server
@@ -135,21 +227,27 @@ impl ConnectionDirectory {
         me: ServerSlot,
         from: ServerSlot,
         relays: &BTreeSet<&str>,
+        is_wanted: impl Fn(ServerSlot) -> bool,
     ) -> impl Iterator<Item = (ServerSlot, u32)> {
         let server = &self.servers[from as usize];
         let is_relay = relays.contains(&*server.name);
-        let links = server.links.iter().map(|(to, rtt_us)| (*to, *rtt_us));
+        let links = server.links.iter().map(|(to, rtt_us)| (*to, *rtt_us)).filter(move |(to, _)| is_wanted(*to));
         links.filter(move |(to, _)| from == me || (is_relay && self.servers[*to as usize].links.contains_key(&from)))
     }
 
     /// Returns the servers that `me` can reach in any number of hops, if only the servers in `relays` forward traffic.
     pub fn reachable_servers(&self, me: &str, relays: &BTreeSet<&str>) -> BTreeSet<Arc<str>> {
         let Some(&me) = self.slots.get(me) else { return BTreeSet::new() };
-        let (mut reached, mut pending) = (BTreeSet::from([me]), vec![me]);
+        let (is_reached, mut pending) = (vec![Cell::new(false); self.servers.len()], vec![me]);
+        is_reached[me as usize].set(true);
         while let Some(from) = pending.pop() {
-            pending.extend(self.usable_links(me, from, relays).map(|(to, _)| to).filter(|to| reached.insert(*to)));
+            for (to, _) in self.usable_links(me, from, relays, |to| !is_reached[to as usize].get()) {
+                is_reached[to as usize].set(true);
+                pending.push(to);
+            }
         }
-        reached.into_iter().map(|slot| self.name(slot)).collect()
+        let servers = self.servers.iter().zip(is_reached).filter(|(_, is_reached)| is_reached.get());
+        servers.map(|(server, _)| Arc::clone(&server.name)).collect()
     }
 
     /// The best route from `me` through `relays` to every server within [`ROUTE_HOPS_MAX`] hops.
@@ -162,7 +260,7 @@ impl ConnectionDirectory {
             // Extend copies of the previous round's routes, so that each round adds exactly one hop.
             let frontier: Vec<_> = reached.drain(..).filter_map(|from| Some((from, routes[from as usize]?))).collect();
             for (from, route) in frontier {
-                for (to, rtt_us) in self.usable_links(me, from, relays) {
+                for (to, rtt_us) in self.usable_links(me, from, relays, |_| true) {
                     let rtt_us = route.rtt_us + u64::from(rtt_us) + HOP_COST_US;
                     if routes[to as usize].is_none_or(|known| rtt_us < known.rtt_us) {
                         let mut through = route.through;
@@ -215,6 +313,29 @@ mod tests {
         let route = directory.route(&directory.routes("b1", &relays), "c1");
         assert_eq!(route.is_some(), directory.reachable_servers("b1", &relays).contains("c1"));
         route.map(|route| route.through.join(" "))
+    }
+
+    #[test]
+    fn a_change_applies_to_every_version_since_its_base() {
+        let mut origin = ConnectionDirectory::default();
+        origin.store_connection_list(connection_list("a", 1, &[("b", 1)]));
+        let mut copies = vec![origin.clone()];
+        for version in 2..60 {
+            let links = [
+                (format!("s{}", version % 40).into(), Some(version as u32)),
+                ("b".into(), (version % 2 == 1).then_some(1)),
+            ];
+            origin.store_change(ListChange { of: "a".into(), base: version - 1, version, links: links.into() });
+            copies.push(origin.clone());
+        }
+        for (base, (version, copy)) in (1..60).flat_map(|base| (1..59).zip(&copies).map(move |copy| (base, copy))) {
+            let (mut copy, change) = (copy.clone(), origin.change_since("a", base).unwrap());
+            match copy.store_change(change.clone()) {
+                ChangeOutcome::LacksBase => assert!(version < change.base),
+                _ => assert_eq!(copy.connection_list("a"), origin.connection_list("a"), "{base} {version}"),
+            }
+        }
+        assert_eq!([58, 2].map(|base| origin.change_since("a", base).unwrap().links.len()), [2, 41]);
     }
 
     #[test]

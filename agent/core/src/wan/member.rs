@@ -95,4 +95,9 @@ impl MemberVersion {
             is_suspect: member.state() == State::Suspect,
         }
     }
+
+    pub fn to_bytes(self) -> impl Iterator<Item = u8> {
+        let flags = [self.leaves, self.is_down, self.is_suspect].map(u8::from);
+        self.life.to_le_bytes().into_iter().chain(self.incarnation.to_le_bytes()).chain(flags)
+    }
 }

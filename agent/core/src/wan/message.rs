@@ -1,17 +1,26 @@
-//! The gossip and state sync formats of the WAN pool. Version 0.6 reads and writes both.
+//! The gossip and state sync formats of the WAN pool.
 //!
 //! ```text
 //! gossip (foca's format)  header, member count (u16), members, connection lists (each with a u16 length prefix)
-//! state sync              members, connection lists, then an optional digest that 0.6 ignores
+//! changes                 a zero byte, sender, members, changes of connection lists
+//! state sync              members, connection lists, then a digest that 0.6 ignores, and a summary that 0.10 ignores
 //! ```
+//!
+//! Changes are sent only to a neighbor that has sent a summary. foca's format cannot start with a zero byte, which
+//! would be the length of the sender's name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use foca::{Header, Member, Message, State};
 use serde::{Deserialize, Serialize};
 
+use super::directory::ListChange;
+use super::member::MemberVersion;
 use super::{ConnectionList, Server};
 use crate::digest::Digest;
+use crate::fnv;
+use crate::split_mix::mix_bits;
 
 /// The size limit of a gossip message, in bytes. Each message has its own stream, so it need not fit in a datagram.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 10;
@@ -23,6 +32,48 @@ pub struct PoolUpdates {
     pub members: Vec<Member<Server>>,
     /// The connection lists. Each one says which WAN connections one server has.
     pub notices: Vec<ConnectionList>,
+    /// What the sender has, if it is version 0.11 or later. It then need not send its whole view.
+    #[serde(skip)]
+    pub summary: Option<Summary>,
+}
+
+/// Everything that a server has, in 8 bytes for each member.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Summary {
+    pub(super) fingerprints: BTreeSet<Fingerprint>,
+    /// Whether the response should contain what the sender lacks. Otherwise flooding delivers that.
+    pub wants_repair: bool,
+}
+
+/// Identifies one version of a member or of a connection list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Fingerprint([u8; 4]);
+
+impl Fingerprint {
+    pub fn of_member(member: &Member<Server>) -> Fingerprint {
+        Fingerprint::of(&member.id().name, MemberVersion::of(member).to_bytes())
+    }
+
+    pub fn of_list(of: &str, version: u64) -> Fingerprint {
+        Fingerprint::of(of, version.to_le_bytes())
+    }
+
+    fn of(name: &str, version: impl IntoIterator<Item = u8>) -> Fingerprint {
+        Fingerprint((mix_bits(fnv::hash(name.bytes().chain(version))) as u32).to_le_bytes())
+    }
+}
+
+/// Returns a digest of the live members and the versions of their connection lists. Failed and left members are omitted,
+/// because servers reap them at different times.
+pub(super) fn digest<'a>(
+    members: impl Iterator<Item = &'a Member<Server>>,
+    versions: impl Iterator<Item = (&'a Arc<str>, u64)>,
+) -> [u8; 32] {
+    let versions: BTreeMap<_, _> = versions.collect();
+    let live = members.filter(|member| member.state() != State::Down).map(Member::id);
+    let summary: BTreeMap<_, _> =
+        live.map(|server| (&server.name, (server.life, versions.get(&server.name)))).collect();
+    *Digest::of(&to_bytes(&summary)).as_bytes()
 }
 
 impl PoolUpdates {
@@ -31,21 +82,14 @@ impl PoolUpdates {
         self.members.is_empty() && self.notices.is_empty()
     }
 
-    /// Returns a digest of the live members and their connections. Failed and left members are omitted, because servers
-    /// reap them at different times.
+    /// The digest of a whole view; see [`super::Pool::digest`].
     pub fn digest(&self) -> [u8; 32] {
-        let versions: BTreeMap<_, _> = self.notices.iter().map(|notice| (&notice.of, notice.version)).collect();
-        let live = self.members.iter().filter(|member| member.state() != State::Down).map(Member::id);
-        let summary: BTreeMap<_, _> =
-            live.map(|server| (&server.name, (server.life, versions.get(&server.name)))).collect();
-        *Digest::of(&to_bytes(&summary)).as_bytes()
+        digest(self.members.iter(), self.notices.iter().map(|notice| (&notice.of, notice.version)))
     }
 
     /// Encodes a state sync message. `digest` covers everything that the sender knows about the pool.
-    pub fn encode(&self, digest: Option<[u8; 32]>) -> Vec<u8> {
-        let mut bytes = to_bytes(self);
-        bytes.extend(digest.iter().flatten());
-        bytes
+    pub fn encode(&self, digest: [u8; 32]) -> Vec<u8> {
+        [to_bytes(self), digest.to_vec(), self.summary.as_ref().map(to_bytes).unwrap_or_default()].concat()
     }
 
     /// Decodes a state sync message.
@@ -53,8 +97,33 @@ impl PoolUpdates {
     /// # Errors
     /// The message is malformed.
     pub fn decode(bytes: &[u8]) -> Result<(PoolUpdates, Option<[u8; 32]>), postcard::Error> {
-        let (exchange, rest) = postcard::take_from_bytes(bytes)?;
-        Ok((exchange, rest.first_chunk().copied()))
+        let (updates, rest): (PoolUpdates, _) = postcard::take_from_bytes(bytes)?;
+        let (digest, summary) = rest.split_first_chunk().unzip();
+        let summary = summary.and_then(|bytes| postcard::from_bytes(bytes).ok());
+        Ok((PoolUpdates { summary, ..updates }, digest.copied()))
+    }
+}
+
+/// Updates without foca's header, which has the whole records of the sender and the recipient.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Changes {
+    pub from: Arc<str>,
+    pub members: Vec<Member<Server>>,
+    pub lists: Vec<ListChange>,
+}
+
+impl Changes {
+    pub fn of(from: Arc<str>, updates: PoolUpdates) -> Changes {
+        Changes { from, members: updates.members, lists: updates.notices.into_iter().map(Into::into).collect() }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        to_bytes(&(0_u8, self))
+    }
+
+    /// Returns `None` if the message has another format, or is malformed.
+    pub fn decode(bytes: &[u8]) -> Option<Changes> {
+        postcard::from_bytes(bytes.strip_prefix(&[0])?).ok()
     }
 }
 

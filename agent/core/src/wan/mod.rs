@@ -4,9 +4,11 @@
 //! ```text
 //! member.rs          a server's identity, and the order of updates about it
 //! pool.rs            membership and failure detection, using foca
-//! update_flooder.rs  which updates to send to which neighbor
+//! update_flooder.rs  which updates each neighbor lacks, and how fast they are sent
+//! own_links.rs       which changes of this server's connections are announced
 //! message.rs         the gossip and state sync formats
 //! directory.rs       routes through other servers, computed from the connections that each server announces
+//! directory/relay.rs which server passes an update on
 //! records.rs         the durable record of each remote datacenter
 //! sharing.rs         which records and removals a datacenter accepts from another
 //! topology.rs        which connections two datacenters need
@@ -23,6 +25,7 @@ pub mod dialing;
 pub mod directory;
 mod member;
 mod message;
+mod own_links;
 pub mod pool;
 pub mod records;
 mod redial;
@@ -36,5 +39,5 @@ mod update_flooder;
 pub use dialing::{DialOutcome, DialReason, DialSchedule, DialTarget};
 pub use directory::{ConnectionDirectory, ConnectionList, WanRoute};
 pub use member::{Server, datacenter_of};
-pub use message::PoolUpdates;
+pub use message::{PoolUpdates, Summary};
 pub use pool::{Input, Output, Pool};

@@ -4,6 +4,8 @@
 //! of connections reaches it. foca's probes are only an infrequent end-to-end check, which keeps an idle pool cheap.
 //! Updates travel only between directly connected servers, called neighbors (`update_flooder.rs`).
 
+mod state_sync;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
 use std::sync::Arc;
@@ -16,11 +18,12 @@ use foca::{
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::directory::{ConnectionDirectory, ConnectionList, WanRoute, WanRoutes};
+use super::directory::{ChangeOutcome, ConnectionDirectory, ListChange, WanRoute, WanRoutes};
 use super::member::MemberVersion;
-use super::message::{MESSAGE_BYTES_MAX, decode_gossip, encode_gossip, to_bytes};
-use super::update_flooder::UpdateFlooder;
-use super::{PoolUpdates, Server};
+use super::message::{Changes, Fingerprint, MESSAGE_BYTES_MAX, decode_gossip, encode_gossip, to_bytes};
+use super::own_links::OwnLinks;
+use super::update_flooder::{Announcement, FloodingView, UpdateFlooder};
+use super::{PoolUpdates, Server, datacenter_of};
 use crate::Instant;
 
 /// How long a failed or left server stays listed.
@@ -33,9 +36,10 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3600);
 /// restarted hub.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long to pause after a batch of updates, for each neighbor that the batch was sent to. For example, a batch to 4
-/// neighbors is followed by a pause of 100 ms. The pause is capped at `BATCH_PAUSE_MAX`.
-const BATCH_PAUSE_PER_NEIGHBOR: Duration = Duration::from_millis(25);
+/// How long to pause after a batch of updates, for each member. A batch costs more in a larger pool, and more changes
+/// coincide there.
+const BATCH_PAUSE_PER_MEMBER: Duration = Duration::from_millis(3);
+const BATCH_PAUSE_MIN: Duration = Duration::from_millis(25);
 const BATCH_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a datacenter is excluded from the pool, because it was removed or uses a site connection.
@@ -48,8 +52,10 @@ pub enum Input {
     Tick,
     /// A gossip message from another member.
     Message(Vec<u8>),
-    /// Everything that another member knows about the pool, received in a state sync.
+    /// What another member has sent in a handshake or a state sync.
     Exchange(PoolUpdates),
+    /// The named neighbor has received an [`Output::Announce`], or the attempt has failed.
+    Delivered(Arc<str>),
     /// This server's connections, each with its round-trip time in microseconds.
     Links(BTreeMap<Arc<str>, u32>),
     /// Makes this server leave gracefully. The pool ignores later inputs, so that the server does not refute its own
@@ -81,6 +87,15 @@ pub enum Output {
         /// The message.
         bytes: Vec<u8>,
     },
+    /// Send a message to a neighbor, and then report [`Input::Delivered`].
+    Announce {
+        /// The neighbor's name.
+        to: Arc<str>,
+        /// The message.
+        bytes: Vec<u8>,
+    },
+    /// Exchange summaries with the named neighbor, which assumes that this server has an update that it lacks.
+    Sync(Arc<str>),
     /// A server has joined.
     Up(Server),
     /// A server has failed or left.
@@ -115,8 +130,9 @@ pub struct Pool {
     incarnation: Incarnation,
     timers: BTreeMap<Instant, Vec<Timer<Server>>>,
     directory: ConnectionDirectory,
-    /// This server's own WAN connections, as announced to the pool.
-    own_connections: ConnectionList,
+    own_links: OwnLinks,
+    /// The version of this server's connection list.
+    own_version: u64,
     /// The best routes from this server, computed on demand.
     routes: Option<WanRoutes>,
     /// The time at which each unreachable member will be marked as failed, by name and generation.
@@ -180,7 +196,8 @@ impl Pool {
     /// Creates a pool without other members. `seed` decides the order of probes.
     pub fn new(me: Server, seed: u64) -> Pool {
         Pool {
-            own_connections: ConnectionList { of: Arc::clone(&me.name), version: 0, links: BTreeMap::new() },
+            own_links: OwnLinks::default(),
+            own_version: 0,
             foca: Foca::new(me, foca_config(), StdRng::seed_from_u64(seed), PostcardCodec),
             incarnation: 0,
             timers: BTreeMap::new(),
@@ -202,11 +219,17 @@ impl Pool {
     /// When the next [`Input::Tick`] is due.
     pub fn deadline(&self) -> Option<Instant> {
         let timer = self.timers.keys().next().copied();
-        timer.into_iter().chain(self.next_batch_deadline()).min().filter(|_| !self.has_left)
+        timer
+            .into_iter()
+            .chain(self.next_batch_deadline())
+            .chain(self.own_links.retry_at)
+            .min()
+            .filter(|_| !self.has_left)
     }
 
     fn next_batch_deadline(&self) -> Option<Instant> {
-        if self.has_updates { Some(self.batch_at) } else { self.unreachable.values().min().copied() }
+        let later = || self.unreachable.values().copied().chain(self.flood.blocked_until).min();
+        if self.has_updates { Some(self.batch_at) } else { later() }
     }
 
     /// The other members, except pruned ones.
@@ -221,14 +244,13 @@ impl Pool {
         })
     }
 
-    /// Returns this server's whole view of the pool.
-    pub fn full_membership_view(&self) -> PoolUpdates {
+    /// The records of all members, with this server's last.
+    fn member_records(&self) -> Vec<Member<Server>> {
         let me = match self.has_left {
             true => self.me().departure_update(false),
             false => Member::new(self.me().clone(), self.incarnation, State::Alive),
         };
-        let members = self.foca.iter_membership_state().cloned().chain([me]).collect();
-        PoolUpdates { members, notices: self.directory.connection_lists().collect() }
+        self.foca.iter_membership_state().cloned().chain([me]).collect()
     }
 
     /// Returns the best route to a server, using only live members as relays.
@@ -269,8 +291,15 @@ impl Pool {
             return (Vec::new(), Ok(()));
         }
         let (mut effects, life) = (StepEffects::default(), self.me().life);
-        self.has_updates |= !matches!(input, Input::Tick);
-        let mut result = self.handle_input(input, is_excluded, &mut effects);
+        self.has_updates |= match input {
+            Input::Tick => false,
+            Input::Delivered(_) => self.flood.blocked_until.is_some(),
+            _ => true,
+        };
+        let mut result = self.handle_input(now, input, is_excluded, &mut effects);
+        if self.own_links.retry_at.is_some_and(|at| at <= now) {
+            self.announce_own_links(now);
+        }
         while let Some(due) = self.timers.first_entry().filter(|due| *due.key() <= now) {
             self.has_updates = true;
             for timer in due.remove() {
@@ -282,7 +311,7 @@ impl Pool {
             // (`life`). Reset foca's incarnation counter. Also send the list of this server's WAN connections again,
             // because other servers may have ignored the lists that it sent under the old identity.
             self.incarnation = 0;
-            self.announce_own_connections();
+            self.announce_own_links(now);
             effects.outputs.push(Output::Rejoined);
         }
         self.emit_foca_messages(&mut effects);
@@ -301,6 +330,7 @@ impl Pool {
 
     fn handle_input(
         &mut self,
+        now: Instant,
         input: Input,
         is_excluded: DatacenterExclusionFn<'_>,
         effects: &mut StepEffects,
@@ -311,11 +341,13 @@ impl Pool {
             Input::Exchange(view) => {
                 let Some(source) = view.members.last().map(|sender| sender.id().name.clone()) else { return Ok(()) };
                 self.raise_own_generation_above(view.members.iter().map(Member::id), effects)?;
-                self.merge_updates(view, &source, is_excluded, effects)?;
+                self.flood.record_state(&source, &view);
+                self.merge_changes(Changes::of(source, view), is_excluded, effects)?;
             }
+            Input::Delivered(to) => self.flood.record_delivery(now, &to),
             Input::Links(links) => {
-                self.own_connections.links = links;
-                self.announce_own_connections();
+                self.own_links.measured = links;
+                self.announce_own_links(now);
             }
             Input::Poll(name) => {
                 if let Some((to, _)) = self.members().find(|(server, _)| server.name == name) {
@@ -344,20 +376,30 @@ impl Pool {
         is_excluded: DatacenterExclusionFn<'_>,
         effects: &mut StepEffects,
     ) -> Result<(), foca::Error> {
-        let (header, mut updates) = decode_gossip(bytes).ok_or(foca::Error::MalformedPacket)?;
-        if is_excluded(&header.src.datacenter) {
+        let (header, mut changes) = match Changes::decode(bytes) {
+            Some(changes) => (None, changes),
+            None => {
+                let (header, updates) = decode_gossip(bytes).ok_or(foca::Error::MalformedPacket)?;
+                let changes = Changes::of(Arc::clone(&header.src.name), updates);
+                (Some(header), changes)
+            }
+        };
+        if is_excluded(datacenter_of(&changes.from)) {
             return Ok(());
         }
         // The message may claim that a server with our name has left the pool. We are running, so raise our generation
         // number to make our own record win. Do not do that if the other record is alive. It may belong to a second
         // server with the same name, and the two would keep outbidding each other forever.
         self.raise_own_generation_above(
-            updates.members.iter().map(Member::id).filter(|server| server.leaves),
+            changes.members.iter().map(Member::id).filter(|server| server.leaves),
             effects,
         )?;
-        updates.members.insert(0, Member::new(header.src.clone(), header.src_incarnation, State::Alive));
-        self.merge_updates(updates, &header.src.name, is_excluded, effects)?;
-        if header.message == Message::Gossip { Ok(()) } else { self.foca.handle_data(&to_bytes(&header), effects) }
+        if let Some(header) = &header {
+            changes.members.insert(0, Member::new(header.src.clone(), header.src_incarnation, State::Alive));
+        }
+        self.merge_changes(changes, is_excluded, effects)?;
+        let probe = header.filter(|header| header.message != Message::Gossip);
+        probe.map_or(Ok(()), |header| self.foca.handle_data(&to_bytes(&header), effects))
     }
 
     /// Makes sure that this server's own record wins over every other record with its name in `known`.
@@ -378,23 +420,30 @@ impl Pool {
         }
     }
 
-    fn merge_updates(
+    fn merge_changes(
         &mut self,
-        updates: PoolUpdates,
-        source: &Arc<str>,
+        Changes { from, members, lists }: Changes,
         is_excluded: DatacenterExclusionFn<'_>,
         effects: &mut StepEffects,
     ) -> Result<(), foca::Error> {
-        self.flood.record_received(&updates, source);
-        for notice in updates.notices {
-            let before = self.directory.neighbors(&notice.of);
-            let lost = before.into_iter().filter(|name| !notice.links.contains_key(name)).collect();
-            if notice.of != self.own_connections.of && self.directory.store_connection_list(notice) {
-                self.routes = None;
-                effects.outputs.push(Output::ConnectionsChanged { lost });
+        let mut lacks_base = false;
+        for change in lists {
+            self.flood.record_received(&from, Fingerprint::of_list(&change.of, change.version));
+            if change.of == self.me().name {
+                continue;
+            }
+            match self.directory.store_change(change) {
+                ChangeOutcome::Stored(lost) => {
+                    self.routes = None;
+                    effects.outputs.push(Output::ConnectionsChanged { lost });
+                }
+                ChangeOutcome::LacksBase => lacks_base = true,
+                ChangeOutcome::Ignored => {}
             }
         }
-        for update in updates.members {
+        effects.outputs.extend(lacks_base.then(|| Output::Sync(Arc::clone(&from))));
+        for update in members {
+            self.flood.record_received(&from, Fingerprint::of_member(&update));
             if let Some(accepted) = self.filter_member_update(update, is_excluded, effects) {
                 self.apply(vec![accepted], effects)?;
             }
@@ -446,13 +495,17 @@ impl Pool {
         Ok(())
     }
 
-    fn announce_own_connections(&mut self) {
+    fn announce_own_links(&mut self, now: Instant) {
         // Other servers accept a connection list only if its version is higher than the last one, even after this
         // server restarts or rejoins. The `life` counter increases on both occasions, so use it as the high bits of the
         // version.
-        self.own_connections.version = self.own_connections.version.saturating_add(1).max(self.me().life << 20);
-        self.directory.store_connection_list(self.own_connections.clone());
-        self.routes = None;
+        let (links, base, first_version) = (self.own_links.take_changes(now), self.own_version, self.me().life << 20);
+        if !links.is_empty() || base < first_version {
+            self.own_version = base.saturating_add(1).max(first_version);
+            let of = Arc::clone(&self.me().name);
+            self.directory.store_change(ListChange { of, base, version: self.own_version, links });
+            (self.routes, self.has_updates) = (None, true);
+        }
     }
 
     fn header(&self, to: &Server, message: Message<Server>) -> Header<Server> {
@@ -500,17 +553,25 @@ impl Pool {
     fn send_batch(&mut self, now: Instant, is_excluded: DatacenterExclusionFn<'_>, effects: &mut StepEffects) {
         // Send updates to every directly connected server, even one that is marked as failed, so that it can learn of
         // that status and refute it.
-        let is_neighbor = |server: &&Server| {
-            self.own_connections.links.contains_key(&server.name) && !is_excluded(&server.datacenter)
-        };
-        let neighbors = self.foca.iter_membership_state().map(Member::id).filter(is_neighbor).cloned().collect();
-        let batch = self.flood.take_updates_for_neighbors(now, &self.full_membership_view(), neighbors);
-        let count = u32::try_from(batch.len()).unwrap_or(u32::MAX).max(1);
-        self.batch_at = now + (BATCH_PAUSE_PER_NEIGHBOR * count).min(BATCH_PAUSE_MAX);
+        let (members, me) = (self.member_records(), Arc::clone(&self.me().name));
+        let servers = members.iter().map(Member::id).filter(|server| !is_excluded(&server.datacenter));
+        let rtt_us = |server: &Server| Some((Arc::clone(&server.name), *self.own_links.measured.get(&server.name)?));
+        let neighbors = servers.filter_map(rtt_us).collect();
+        let view = FloodingView { me: &me, members: &members, directory: &self.directory, neighbors: &neighbors };
+        let batch = self.flood.take_batch(now, view, self.has_left);
+        let count = u32::try_from(members.len()).unwrap_or(u32::MAX);
+        self.batch_at = now + (BATCH_PAUSE_PER_MEMBER * count).clamp(BATCH_PAUSE_MIN, BATCH_PAUSE_MAX);
         self.has_updates = false;
-        for (to, updates) in batch {
-            let messages = encode_gossip(&self.header(&to, Message::Gossip), &updates);
-            effects.outputs.extend(messages.into_iter().map(|bytes| Output::Send { to: to.clone(), bytes }));
+        for Announcement { to, takes_changes, changes } in batch {
+            let messages = match members.iter().map(Member::id).find(|server| !takes_changes && server.name == to) {
+                Some(server) => {
+                    let notices = changes.lists.iter().filter_map(|list| self.directory.connection_list(&list.of));
+                    let updates = PoolUpdates { notices: notices.collect(), members: changes.members, summary: None };
+                    encode_gossip(&self.header(server, Message::Gossip), &updates)
+                }
+                None => vec![changes.encode()],
+            };
+            effects.outputs.extend(messages.into_iter().map(|bytes| Output::Announce { to: Arc::clone(&to), bytes }));
         }
     }
 }

@@ -4,6 +4,7 @@
 //! connection directly.
 
 mod membership;
+mod traffic;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -29,6 +30,8 @@ const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(90);
 enum Event {
     /// A message arrives at the first server in `through`, which forwards the message along the rest of the route.
     Arrive { through: Vec<Name>, bytes: Vec<u8> },
+    /// The first server learns that its announcement has reached the second.
+    Delivered(Name, Name),
     /// A timer for a server's `Pool::deadline`. It is ignored if the deadline has since been postponed.
     Due(Name),
     /// A server observes which of its connections are up.
@@ -57,6 +60,8 @@ struct World {
     cut: BTreeSet<(Name, Name)>,
     /// For each server, the neighbors that it has already detected and synced state with.
     noticed: BTreeMap<Name, BTreeSet<Name>>,
+    /// The pairs of servers that have shaken hands, and of which only the first has noticed the connection.
+    half_open: BTreeSet<(Name, Name)>,
     events: BinaryHeap<Reverse<(Instant, u64)>>,
     contents: BTreeMap<u64, Event>,
     turn: u64,
@@ -67,6 +72,10 @@ struct World {
     wrong: Vec<String>,
     /// The bytes of gossip between datacenters.
     wan_bytes: usize,
+    /// The uplinks of the servers, if their bandwidth is limited.
+    uplinks: Option<traffic::Uplinks>,
+    /// The servers that send no summaries, as those of version 0.10.
+    old: BTreeSet<Name>,
     /// The observed departures. In each pair, the first server has marked the second server as failed or left.
     departures: Vec<(Name, Name)>,
     /// The datacenter that the hub's servers exclude from the WAN pool.
@@ -106,6 +115,14 @@ impl World {
                 }
             }
         }
+        World::with_cables(
+            seed,
+            cables,
+            (0..sites).flat_map(|site| (0..servers).map(move |server| server_name(site, server))),
+        )
+    }
+
+    fn with_cables(seed: u64, cables: BTreeSet<(Name, Name)>, names: impl Iterator<Item = Name>) -> World {
         let mut world = World {
             now: Instant::START,
             random: SplitMix64::new(seed),
@@ -113,6 +130,7 @@ impl World {
             cables,
             cut: BTreeSet::new(),
             noticed: BTreeMap::new(),
+            half_open: BTreeSet::new(),
             events: BinaryHeap::new(),
             contents: BTreeMap::new(),
             turn: 0,
@@ -120,10 +138,11 @@ impl World {
             written: Vec::new(),
             wrong: Vec::new(),
             wan_bytes: 0,
+            uplinks: None,
+            old: BTreeSet::new(),
             departures: Vec::new(),
             excluded: "",
         };
-        let names = (0..sites).flat_map(|site| (0..servers).map(move |server| server_name(site, server)));
         names.for_each(|name| world.start(&name));
         world
     }
@@ -135,7 +154,8 @@ impl World {
     }
 
     fn start(&mut self, name: &Name) {
-        let pool = Pool::new(server(name, self.now), self.random.next_u64());
+        let tags = self.uplinks.as_ref().map(|_| traffic::typical_tags()).unwrap_or_default();
+        let pool = Pool::new(Server { tags, ..server(name, self.now) }, self.random.next_u64());
         self.pools.insert(Arc::clone(name), pool);
         self.schedule_connection_checks(name);
     }
@@ -171,6 +191,7 @@ impl World {
     /// detects which of its connections are up.
     fn schedule_connection_checks(&mut self, name: &Name) {
         self.quiet_since = self.now;
+        self.half_open.retain(|(one, other)| one != name && other != name);
         let ends = self.cables.iter().filter(|(one, other)| one == name || other == name);
         let ends: BTreeSet<Name> = ends.flat_map(|(one, other)| [one.clone(), other.clone()]).collect();
         for end in ends {
@@ -182,8 +203,9 @@ impl World {
     fn step(&mut self, name: &Name, input: Input) {
         let Some(pool) = self.pools.get_mut(name) else { return };
         let is_excluded = |datacenter: &str| name.ends_with(".dc0") && datacenter == self.excluded;
+        let before = pool.deadline();
         let (outputs, result) = pool.step(self.now, input, &is_excluded);
-        if let Some(at) = pool.deadline() {
+        if let Some(at) = pool.deadline().filter(|at| Some(*at) != before || *at <= self.now) {
             self.schedule_event_after(at.saturating_since(self.now), Event::Due(Arc::clone(name)));
         }
         // Ignore errors: the pool rejects messages addressed to an earlier generation of its server, and such messages
@@ -191,7 +213,15 @@ impl World {
         drop(result);
         for output in outputs {
             match output {
-                Output::Send { to, bytes } if self.has_link(name, &to.name) => self.send(name, vec![to.name], bytes),
+                Output::Announce { to, bytes } => {
+                    let delay = self.send(name, vec![Arc::clone(&to)], bytes);
+                    let delay = delay.map_or(Duration::from_secs(5), |delay| delay + self.transmit(&to, name, 0));
+                    self.schedule_event_after(delay, Event::Delivered(Arc::clone(name), to));
+                }
+                Output::Sync(with) => self.exchange_summaries(name, &with),
+                Output::Send { to, bytes } if self.has_link(name, &to.name) => {
+                    _ = self.send(name, vec![to.name], bytes)
+                }
                 Output::Send { to, bytes } => {
                     let pool = self.pools.get_mut(name).expect("it was just stepped");
                     if let Some(route) = pool.route(&to.name) {
@@ -199,22 +229,54 @@ impl World {
                     }
                 }
                 Output::Gone(server) => self.record_and_check_departure(name, &server),
-                Output::Rejoined => {
-                    self.noticed.remove(name);
-                    self.schedule_event_after(Duration::ZERO, Event::Notice(Arc::clone(name)));
-                }
+                Output::Rejoined => self.neighbors(name).iter().for_each(|other| self.exchange_summaries(name, other)),
                 Output::Up(_) | Output::DatacenterPruned(_) | Output::ConnectionsChanged { .. } => {}
             }
         }
     }
 
-    fn send(&mut self, from: &Name, through: Vec<Name>, bytes: Vec<u8>) {
-        let Some(next) = through.first() else { return };
-        if self.has_link(from, next) {
-            let is_remote = from.split('.').nth(1) != next.split('.').nth(1);
-            self.wan_bytes += if is_remote { bytes.len() } else { 0 };
-            let ms = if is_remote { WAN_RTT_MS / 2 } else { 1 } + self.random.next_u64() % 5;
-            self.schedule_event_after(Duration::from_millis(ms), Event::Arrive { through, bytes });
+    /// Returns the time until the message reaches the next server, or `None` if it is lost.
+    fn send(&mut self, from: &Name, through: Vec<Name>, bytes: Vec<u8>) -> Option<Duration> {
+        let next = through.first().filter(|next| self.has_link(from, next))?;
+        let delay = self.transmit(from, next, bytes.len());
+        self.schedule_event_after(delay, Event::Arrive { through, bytes });
+        Some(delay)
+    }
+
+    /// Counts a message, and returns its delay.
+    fn transmit(&mut self, from: &Name, to: &Name, bytes: usize) -> Duration {
+        let jitter = Duration::from_millis(self.random.next_u64() % 5);
+        if datacenter_of(from) == datacenter_of(to) {
+            return Duration::from_millis(1) + jitter;
+        }
+        self.wan_bytes += bytes;
+        let queued = self.uplinks.as_mut().map(|uplinks| uplinks.transmit(self.now, from, to, bytes));
+        Duration::from_millis(WAN_RTT_MS / 2) + queued.unwrap_or(jitter)
+    }
+
+    /// Passes a view through its encoding, as the server `to` would read it.
+    fn deliver_view(&mut self, from: &Name, to: &Name, mut view: PoolUpdates) -> PoolUpdates {
+        if self.old.contains(from) {
+            view = self.pools[from].full_membership_view();
+        }
+        let bytes = view.encode(self.pools[from].digest());
+        self.transmit(from, to, bytes.len());
+        view = PoolUpdates::decode(&bytes).unwrap().0;
+        view.summary.take_if(|_| self.old.contains(to));
+        self.step(to, Input::Exchange(view.clone()));
+        view
+    }
+
+    fn shake_hands(&mut self, name: &Name, other: &Name) {
+        let request = self.deliver_view(name, other, self.pools[name].handshake_view(datacenter_of(other), None));
+        self.deliver_view(other, name, self.pools[other].handshake_view(datacenter_of(name), Some(&request)));
+    }
+
+    fn exchange_summaries(&mut self, name: &Name, other: &Name) {
+        if self.has_link(name, other) {
+            let request = self.deliver_view(name, other, self.pools[name].sync_request(false));
+            let response = self.pools[other].sync_response(request.summary.as_ref(), Some(self.pools[name].digest()));
+            self.deliver_view(other, name, response);
         }
     }
 
@@ -292,9 +354,10 @@ impl World {
                     let here = through.remove(0);
                     match through.is_empty() {
                         true => self.step(&here, Input::Message(bytes)),
-                        false => self.send(&here, through, bytes),
+                        false => _ = self.send(&here, through, bytes),
                     }
                 }
+                Event::Delivered(name, to) => self.step(&name, Input::Delivered(to)),
                 Event::Write(write) => {
                     let here = write.passed.last().expect("somebody has it");
                     match self.pools.contains_key(here) {
@@ -314,12 +377,10 @@ impl World {
                     for other in
                         neighbors.iter().filter(|other| !before.as_ref().is_some_and(|had| had.contains(*other)))
                     {
-                        let (known, told) = (
-                            self.pools[other].full_membership_view(),
-                            self.pools.get(&name).map(Pool::full_membership_view),
-                        );
-                        self.step(&name, Input::Exchange(known));
-                        told.into_iter().for_each(|told| self.step(other, Input::Exchange(told)));
+                        if !self.half_open.remove(&(Arc::clone(other), Arc::clone(&name))) {
+                            self.half_open.insert((Arc::clone(&name), Arc::clone(other)));
+                            self.shake_hands(&name, other);
+                        }
                     }
                     self.step(&name, Input::Links(links));
                 }

@@ -179,8 +179,11 @@ pub(super) mod tests {
             ConnectionList { of: of.into(), version: 1, links }
         };
         let mut pool = Pool::new(server(me), 0);
-        let updates =
-            PoolUpdates { members: SERVERS.map(server).map(Member::alive).into(), notices: SERVERS.map(list).into() };
+        let updates = PoolUpdates {
+            members: SERVERS.map(server).map(Member::alive).into(),
+            notices: SERVERS.map(list).into(),
+            summary: None,
+        };
         for input in [Input::Exchange(updates), Input::Links(list(me).links)] {
             pool.step(Instant::START, input, &|_| false).1.unwrap();
         }

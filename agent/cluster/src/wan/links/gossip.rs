@@ -9,7 +9,7 @@ use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::{Input, Output, PoolUpdates};
 use agent_runtime::silence;
 use agent_uplink::Uplink;
-
+use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::{Links, OpenError, ServerName, ServerPath};
@@ -55,7 +55,7 @@ enum SyncError {
     #[error(transparent)]
     MalformedResponse(#[from] FrameError),
     #[error(transparent)]
-    MalformedView(#[from] postcard::Error),
+    MalformedView(#[from] InvalidPoolState),
 }
 
 impl Links {
@@ -86,7 +86,9 @@ impl Links {
 
     fn perform_pool_action(self: &Arc<Self>, output: Output) {
         match output {
-            Output::Send { to, bytes } => self.send(&to.name, bytes),
+            Output::Send { to, bytes } => self.send(to.name, bytes, false),
+            Output::Announce { to, bytes } => self.send(to, bytes, true),
+            Output::Sync(name) => drop(tokio::spawn(Arc::clone(self).sync_membership_with(name))),
             Output::Up(server) => {
                 tracing::info!(server = %server.name, "server joined the WAN pool");
                 if *server.datacenter != self.identity.datacenter {
@@ -134,7 +136,7 @@ impl Links {
                 changed.mark_unchanged();
             }
             if let Some(name) = self.neighbors().into_iter().max_by_key(|_| self.env.random.u64()) {
-                Arc::clone(&self).sync_membership_with(name).await;
+                self.sync_state(&name, true).await;
             }
         }
     }
@@ -159,45 +161,58 @@ impl Links {
     }
 
     /// Sends a gossip message. If the message is dropped, the state sync makes up for the loss.
-    fn send(&self, to: &str, bytes: Vec<u8>) {
-        let Some(path) = self.direct_path(to).or_else(|| self.best_path_to(to)) else { return };
-        let Ok(permit) = Arc::clone(&self.messages).try_acquire_owned() else { return };
+    fn send(self: &Arc<Self>, to: ServerName, bytes: Vec<u8>, reports_delivery: bool) {
+        let path = self.direct_path(&to).or_else(|| self.best_path_to(&to));
+        let (permit, links) = (Arc::clone(&self.messages).try_acquire_owned().ok(), Arc::downgrade(self));
+        let sending = async move {
+            let _permit = permit?;
+            let mut stream = path?.open(WanRequest::Pool, &bytes).await.ok()?;
+            // The recipient ends the stream once it has the message.
+            stream.read(&mut [0]).await.ok()
+        };
         tokio::spawn(async move {
-            let _ = silence::timeout(MESSAGE_TIMEOUT, path.open(WanRequest::Pool, &bytes)).await;
-            drop(permit);
+            let _ = silence::timeout(MESSAGE_TIMEOUT, sending).await;
+            if let Some(links) = links.upgrade().filter(|_| reports_delivery) {
+                links.handle_gossip_input(Input::Delivered(to));
+            }
         });
     }
 
-    /// This server's whole view of the pool.
-    pub(in crate::wan) fn membership_snapshot(&self) -> PoolUpdates {
-        self.pool().full_membership_view()
+    /// Encodes the view for a handshake; see [`agent_core::wan::Pool::handshake_view`].
+    pub(in crate::wan) fn handshake_view(&self, datacenter: &str, received: Option<&PoolUpdates>) -> Vec<u8> {
+        let pool = self.pool();
+        pool.handshake_view(datacenter, received).encode(pool.digest())
     }
 
-    /// Merges another server's encoded membership state into the pool. Returns the digest of that server's full state,
-    /// if the message includes one.
+    /// Merges another server's encoded view into the pool, and returns the view and its digest.
     pub(in crate::wan) fn merge_pool_state(
         self: &Arc<Self>,
         encoded: &[u8],
-    ) -> Result<Option<[u8; 32]>, InvalidPoolState> {
+    ) -> Result<(PoolUpdates, Option<[u8; 32]>), InvalidPoolState> {
         let (view, digest) = PoolUpdates::decode(encoded).map_err(InvalidPoolState)?;
-        self.handle_gossip_input(Input::Exchange(view));
-        Ok(digest)
+        self.handle_gossip_input(Input::Exchange(view.clone()));
+        Ok((view, digest))
     }
 
-    /// Responds to a state sync. The response is empty if the digests match.
+    /// Responds to a state sync.
     pub(in crate::wan) fn respond_to_state_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
-        let (remote_digest, view) = (self.merge_pool_state(request)?, self.membership_snapshot());
-        let response = if remote_digest == Some(view.digest()) { PoolUpdates::default() } else { view };
-        Ok(response.encode(None))
+        let ((view, digest), pool) = (self.merge_pool_state(request)?, self.pool());
+        Ok(pool.sync_response(view.summary.as_ref(), digest).encode(pool.digest()))
     }
 
-    /// Synchronizes the pool's membership state with a neighbor. The servers compare digests of their states, and
-    /// exchange the full states only if the digests differ. A neighbor that runs version 0.6 always sends its full
-    /// state.
+    /// Exchanges summaries with a neighbor, so that each floods what the other lacks.
     pub(in crate::wan) async fn sync_membership_with(self: Arc<Self>, name: ServerName) {
+        self.sync_state(&name, false).await;
+    }
+
+    /// If a neighbor of version 0.10 has another digest, the two exchange their whole views instead of summaries.
+    async fn sync_state(self: &Arc<Self>, name: &str, wants_repair: bool) {
         let syncing = async {
-            if self.request_sync(&name, PoolUpdates::default()).await? {
-                self.request_sync(&name, self.membership_snapshot()).await?;
+            let request = self.pool().sync_request(wants_repair);
+            let response = self.request_sync(name, request).await?;
+            if !response.is_empty() && response.summary.is_none() && response.digest() != self.pool().digest() {
+                let whole = self.pool().full_membership_view();
+                self.request_sync(name, whole).await?;
             }
             Ok::<(), SyncError>(())
         };
@@ -207,20 +222,14 @@ impl Links {
         }
     }
 
-    /// Sends the membership state `offer` to a neighbor, and merges the state in the response. Returns whether the
-    /// neighbor's state still differs from this server's.
-    async fn request_sync(self: &Arc<Self>, name: &str, offer: PoolUpdates) -> Result<bool, SyncError> {
-        let path = self.direct_path(name).ok_or(SyncError::Closed)?;
-        let mut stream =
-            path.open(WanRequest::Exchange, &offer.encode(Some(self.membership_snapshot().digest()))).await?;
-        let response = read_message(&mut stream).await?;
+    /// Sends `offer` to a neighbor, and merges and returns the response.
+    async fn request_sync(self: &Arc<Self>, name: &str, offer: PoolUpdates) -> Result<PoolUpdates, SyncError> {
+        let (path, request) = (self.direct_path(name).ok_or(SyncError::Closed)?, offer.encode(self.pool().digest()));
+        let response = read_message(&mut path.open(WanRequest::Exchange, &request).await?).await?;
         let (ReplyHead::Done, payload) = split_message::<ReplyHead<'_>>(&response)? else {
             return Err(SyncError::Rejected);
         };
-        let (view, _) = PoolUpdates::decode(&payload)?;
-        let remote_digest = (!view.is_empty()).then(|| view.digest());
-        self.handle_gossip_input(Input::Exchange(view));
-        Ok(remote_digest.is_some_and(|digest| digest != self.membership_snapshot().digest()))
+        Ok(self.merge_pool_state(&payload)?.0)
     }
 
     /// Announces that this server leaves, and waits briefly for the messages to be sent.

@@ -102,7 +102,8 @@ fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
 fn updates_split_across_several_gossip_messages_stay_in_the_foca_format() {
     let member = |number| server(&server_name(number, 0), Instant::START);
     let header = Header { src: member(0), src_incarnation: 0, dst: member(1), message: Message::Gossip };
-    let updates = PoolUpdates { members: (2..3_000).map(member).map(Member::alive).collect(), notices: Vec::new() };
+    let updates =
+        PoolUpdates { members: (2..3_000).map(member).map(Member::alive).collect(), ..PoolUpdates::default() };
     let config = Config { max_packet_size: message::MESSAGE_BYTES_MAX.try_into().unwrap(), ..Config::simple() };
     let mut foca = Foca::new(member(1), config, rand::rngs::StdRng::seed_from_u64(0), PostcardCodec);
     let messages = message::encode_gossip(&header, &updates);

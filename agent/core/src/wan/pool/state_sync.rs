@@ -1,0 +1,81 @@
+//! What a server tells a neighbor in a handshake or a state sync.
+//!
+//! A whole view grows with the square of the pool. So servers exchange summaries, and flooding delivers the rest. Only a
+//! server of version 0.10 gets whole views.
+
+use foca::Member;
+
+use super::Pool;
+use crate::wan::message::{Fingerprint, Summary, digest, to_bytes};
+use crate::wan::{PoolUpdates, Server};
+
+/// A view up to this size is part of a handshake, so that a server of a small pool knows all members at once.
+const SMALL_VIEW_BYTES_MAX: usize = 4 << 10;
+
+impl Pool {
+    /// Returns this server's whole view of the pool.
+    pub fn full_membership_view(&self) -> PoolUpdates {
+        PoolUpdates {
+            members: self.member_records(),
+            notices: self.directory.connection_lists().collect(),
+            summary: None,
+        }
+    }
+
+    /// A digest of the live members and their connections, which is equal at servers that are in sync.
+    pub fn digest(&self) -> [u8; 32] {
+        digest(self.member_records().iter(), self.directory.list_versions())
+    }
+
+    /// The view for a handshake with a server of `datacenter`. `received` is that server's view, if it has dialed.
+    ///
+    /// The view has that datacenter's members, so that the server can outbid a record from its earlier run.
+    pub fn handshake_view(&self, datacenter: &str, received: Option<&PoolUpdates>) -> PoolUpdates {
+        if received.is_some_and(|view| view.summary.is_none()) {
+            return self.full_membership_view();
+        }
+        let is_small = to_bytes(&self.member_records()).len() <= SMALL_VIEW_BYTES_MAX;
+        let whole = is_small.then(|| self.view_with_summary(|_| true, |_| true));
+        whole
+            .filter(|view| to_bytes(view).len() <= SMALL_VIEW_BYTES_MAX)
+            .unwrap_or_else(|| self.view_with_summary(|member| *member.id().datacenter == *datacenter, |_| false))
+    }
+
+    /// The request of a state sync. With `wants_repair`, the response contains everything that this server lacks.
+    pub fn sync_request(&self, wants_repair: bool) -> PoolUpdates {
+        let mut view = self.view_with_summary(|_| false, |_| false);
+        view.summary.iter_mut().for_each(|summary| summary.wants_repair = wants_repair);
+        view
+    }
+
+    /// The response to a state sync. It is empty if the digests match.
+    pub fn sync_response(&self, summary: Option<&Summary>, digest: Option<[u8; 32]>) -> PoolUpdates {
+        match summary {
+            _ if digest == Some(self.digest()) => PoolUpdates::default(),
+            Some(summary) => {
+                let is_wanted = |update| summary.wants_repair && !summary.fingerprints.contains(&update);
+                self.view_with_summary(|member| is_wanted(Fingerprint::of_member(member)), is_wanted)
+            }
+            None => self.full_membership_view(),
+        }
+    }
+
+    /// Returns the selected members and connection lists, this server, and a summary of everything.
+    fn view_with_summary(
+        &self,
+        has_member: impl Fn(&Member<Server>) -> bool,
+        has_list: impl Fn(Fingerprint) -> bool,
+    ) -> PoolUpdates {
+        let mut members = self.member_records();
+        let lists = || self.directory.list_versions().map(|(of, version)| (of, Fingerprint::of_list(of, version)));
+        let fingerprints = members.iter().map(Fingerprint::of_member).chain(lists().map(|(_, list)| list)).collect();
+        members.retain(|member| member.id().name == self.me().name || has_member(member));
+        let notices =
+            lists().filter(|(_, list)| has_list(*list)).filter_map(|(of, _)| self.directory.connection_list(of));
+        PoolUpdates {
+            members,
+            notices: notices.collect(),
+            summary: Some(Summary { fingerprints, wants_repair: false }),
+        }
+    }
+}
