@@ -30,6 +30,15 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of instances used from one remote response.
 const INSTANCES_MAX: usize = 4_096;
 
+/// Who waits for the result of a prepared query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QueryClient {
+    /// It waits for the end of a short outage, as for any other read.
+    Http,
+    /// It gives up after a few seconds.
+    Dns,
+}
+
 /// The result of a query's failover to other datacenters.
 #[derive(Debug, Default)]
 pub struct FailoverResult {
@@ -62,7 +71,12 @@ impl Wan {
     ///
     /// # Errors
     /// See [`FailoverError`].
-    pub async fn execute_failover(&self, query: &Query, token: &str) -> Result<FailoverResult, FailoverError> {
+    pub async fn execute_failover(
+        &self,
+        query: &Query,
+        token: &str,
+        client: QueryClient,
+    ) -> Result<FailoverResult, FailoverError> {
         let (mut found, mut failure) = (FailoverResult::default(), None);
         let nearest = self.trusted_datacenters();
         let others =
@@ -78,7 +92,11 @@ impl Wan {
                 queue.push_back((datacenter, true));
                 continue;
             }
-            let route_wait = if is_deferred || queue.is_empty() { RouteWait::SHORT } else { RouteWait::NONE };
+            let route_wait = match (queue.is_empty(), client) {
+                (true, QueryClient::Http) => RouteWait::LONG,
+                (is_last, _) if is_last || is_deferred => RouteWait::SHORT,
+                _ => RouteWait::NONE,
+            };
             match self.execute_remotely(query, token, &datacenter, route_wait).await {
                 Ok(None) => {}
                 Ok(Some(instances)) if instances.is_empty() => found.datacenter = Some(datacenter),

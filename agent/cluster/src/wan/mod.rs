@@ -95,7 +95,7 @@ pub use cache::RemoteDnsQuery;
 use cache::SharedRemoteCache;
 use connector::JoinRequest;
 pub use connector::StartError;
-pub use failover::FailoverError;
+pub use failover::{FailoverError, QueryClient};
 use links::Links;
 pub use names::RemoteQueryResult;
 pub use peers::{FORWARDED_QUERY_PARAMETERS, PeeringRedeemError};

@@ -4,7 +4,7 @@ use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
 
 use super::Wan;
-use super::failover::{FailoverError, decode_health_instance};
+use super::failover::{FailoverError, QueryClient, decode_health_instance};
 
 /// The result of a prepared query in another datacenter.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ impl Wan {
         token: &str,
     ) -> Result<Option<RemoteQueryResult>, FailoverError> {
         let found = if query.service.failover.peer.is_empty() {
-            let found = self.execute_failover(query, token).await?;
+            let found = self.execute_failover(query, token, QueryClient::Dns).await?;
             let instances = found.instances.iter().map(decode_health_instance).collect();
             RemoteQueryResult {
                 datacenter: found.datacenter.unwrap_or_default(),

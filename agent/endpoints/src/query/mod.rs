@@ -2,6 +2,7 @@
 
 mod body;
 
+use agent_cluster::wan::QueryClient;
 use agent_compat::go::{StrconvError, strconv_error, uuid_error};
 use agent_core::query::{Query, QueryDnsSettings, REDACTED_TOKEN};
 use agent_core::split_mix::shuffle;
@@ -227,8 +228,8 @@ async fn execute_with_failover(api: &ServerApi, request: &Request, asked: &str) 
     let (local, mut found) = (execute_locally(api, request, &query).await?, Vec::new());
     let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
     if local.is_empty() && query.has_failover_targets() {
-        let elsewhere =
-            api.wan.execute_failover(&query, request.authorizer.token()).await.map_err(ApiError::internal)?;
+        let elsewhere = api.wan.execute_failover(&query, request.authorizer.token(), QueryClient::Http).await;
+        let elsewhere = elsewhere.map_err(ApiError::internal)?;
         (found, failovers) = (elsewhere.instances, elsewhere.failovers);
         datacenter = elsewhere.datacenter.unwrap_or(datacenter);
         if api.limits.wan_addresses {
