@@ -3,6 +3,7 @@
 //! ```text
 //! quic.rs              the endpoint, which accepts connections on UDP and TCP
 //! dial.rs              opens connections, and falls back from UDP to TCP
+//! knock.rs             tests cheaply whether a server listens at an address
 //! transport_choice.rs  the transport that the next connection tries first
 //! stall.rs             detects a network path that drops all packets after the handshake
 //! acknowledgments.rs   whether the other side still receives packets
@@ -46,6 +47,7 @@ mod connection;
 mod dial;
 mod error;
 mod hub_failover;
+mod knock;
 mod liveness;
 mod metering;
 mod priority;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
+use agent_core::wan::dialing::Knock;
 use agent_runtime::env::{Env, Stream};
 use agent_tls::WanTls;
 use agent_tls::test_files::Files;
@@ -492,4 +493,21 @@ async fn gossip_does_not_count_as_use_of_a_connection() {
     echo(&site, &hub, 10).await;
 
     assert_eq!([site.stream_activity(), hub.stream_activity()], [20, 20]);
+}
+
+#[tokio::test]
+async fn a_knock_is_answered_over_either_transport_and_only_by_an_allowed_listener() {
+    let [over_udp, over_both] = [false, true].map(|tries_tcp| Knock { repeats: true, tries_tcp });
+    let (server, tcp_only) = (start_endpoint(&[]), TcpListener::bind(ANY_PORT).await.unwrap());
+    let (udp, tcp) = (server.local_address().unwrap(), tcp_only.local_addr().unwrap());
+    let silent = UdpSocket::bind(ANY_PORT).await.unwrap();
+    let [dialer, restricted] =
+        [&[][..], &[Cidr::parse("192.0.2.0/24").unwrap()]].map(|cidrs| start_endpoint(cidrs).dialer());
+    let answers = tokio::join!(
+        dialer.knock(udp, over_udp),
+        dialer.knock(tcp, over_both),
+        dialer.knock(silent.local_addr().unwrap(), over_udp),
+        restricted.knock(udp, over_both),
+    );
+    assert_eq!(answers, (true, true, false, false));
 }

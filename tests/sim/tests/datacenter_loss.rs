@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sim::datacenter_loss::{Connectivity, Fault, Plan, idle_traffic, run};
+use sim::datacenter_loss::{Connectivity, Fault, Plan, idle_traffic, run, scenarios};
 use sim::seeds::Seeds;
 
 fn assert_survives(sizes: [u8; 3], connectivity: Connectivity, fault: Fault, seconds: u64) {
@@ -47,5 +47,28 @@ fn the_idle_traffic_of_a_secondary_does_not_grow_with_pairs_of_servers() {
     for (servers, megabytes_per_month_max) in [(1, 50), (3, 150)] {
         let megabytes = idle_traffic(servers, Duration::from_secs(1_200)).unwrap() * 3 * 24 * 30 / 1_000_000;
         assert!(megabytes <= megabytes_per_month_max, "{servers} servers: {megabytes} MB");
+    }
+}
+
+#[test]
+fn an_idle_pair_sends_frequent_keepalives_only_through_nat_and_fails_over_at_once() {
+    scenarios::idle_pair(Connectivity::Full, 1, 1, 1..5).assert_passed();
+    scenarios::idle_pair(Connectivity::NatFrom(2), 1, 1, 10..20).assert_passed();
+}
+
+#[test]
+fn two_idle_datacenters_of_three_servers_keep_two_connections() {
+    scenarios::idle_pair(Connectivity::Full, 3, 2, 1..15).assert_passed();
+}
+
+#[test]
+fn an_http_query_waits_for_its_last_failover_datacenter() {
+    scenarios::failover_query_in_short_outage().assert_passed();
+}
+
+#[test]
+fn a_datacenter_behind_nat_reconnects_soon_after_a_short_or_long_outage() {
+    for (outage, limit) in [(100, 5), (1_500, 32)] {
+        scenarios::reconnection(Duration::from_secs(outage), Duration::from_secs(limit)).assert_passed();
     }
 }

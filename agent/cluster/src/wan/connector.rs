@@ -11,13 +11,13 @@ use agent_core::digest::Digest;
 use agent_core::fleet::handshake_limit::HandshakeLimit;
 use agent_core::fleet::wire::UPLINK_TEST_CLOSE_REASON;
 use agent_core::state::State;
-use agent_core::wan::dialing::RemoteDatacenter;
-use agent_core::wan::{DialOutcome, DialReason, DialSchedule, DialTarget, Server, datacenter_of};
+use agent_core::wan::dialing::{Knock, NO_ANSWER_ERROR, RemoteDatacenter};
+use agent_core::wan::{DialOutcome, DialReason, DialSchedule, DialStep, DialTarget, Server, datacenter_of};
 use agent_runtime::accept::{ConnectionSlot, ConnectionsPerAddress};
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_tls::{ConfigError, WanTls};
 use agent_uplink::reset_key::ResetKeyError;
-use agent_uplink::{Dialer, EndpointError, IncomingConnection, QuicEndpoint, Uplink, reset_key};
+use agent_uplink::{Dialer, EndpointError, IncomingConnection, QuicEndpoint, Transport, Uplink, reset_key};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::sync::{mpsc, oneshot};
@@ -33,8 +33,8 @@ use super::outage_grace::OutageGrace;
 use super::records::{self, Introduction};
 use super::site_connections::SiteConnections;
 use super::tcp_port::{self, TcpPort};
-use super::{Deps, Wan};
-use crate::gossip::{JoinError, roster};
+use super::{Deps, PORT, Wan, sharing};
+use crate::gossip::{JoinError, resolve, roster};
 
 /// The maximum number of connections to federated datacenters and cluster peers. Connections from fleet sites are
 /// limited by the site registry instead.
@@ -59,8 +59,8 @@ struct PendingJoin {
     reply: oneshot::Sender<Result<String, JoinError>>,
 }
 
-/// The dialed address, and the result of the connection attempt.
-type DialResult = (String, Result<(OutboundPeer, Uplink), ConnectError>);
+/// The dialed address, the keepalive interval, and the result of the connection attempt.
+type DialResult = (String, Duration, Result<(OutboundPeer, Uplink), ConnectError>);
 
 /// The state of the loop that maintains the WAN connections.
 struct Connector {
@@ -71,6 +71,8 @@ struct Connector {
     outage_grace: OutageGrace,
     joining: Vec<PendingJoin>,
     dials: JoinSet<DialResult>,
+    /// Each yields its address, and whether a server has answered.
+    knocks: JoinSet<(String, bool)>,
     /// The inbound handshakes in progress.
     inbound: JoinSet<Option<(InboundPeer, Uplink)>>,
     /// The number of inbound handshakes in progress, by address.
@@ -134,6 +136,8 @@ pub(super) async fn run(
             }
             Some(_) = connector.sites.join_next() => {}
             Some(Ok(result)) = connector.dials.join_next() => connector.finish_dial(result),
+            Some(Ok(result)) = connector.knocks.join_next() => connector.finish_knock(result),
+            () = connector.links.open_paths.has_replacements.notified() => connector.replace_connections(),
             Some(peer) = connector.inbound.join_next() => if let Ok(Some((peer, uplink))) = peer {
                 connector.serve_inbound(peer, uplink);
             },
@@ -167,7 +171,7 @@ impl Connector {
         let quic = QuicEndpoint::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| StartError::Listen { address: settings.bind, error })?;
         tracing::info!(address = %settings.bind, "Started WAN server");
-        let links = Links::new(wan, deps, fleet);
+        let links = Links::new(wan, deps, fleet, quic.dialer());
         let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
         for text in settings.join.iter().filter(|text| Invitation::parse_site_invitation(text).is_none()) {
             schedule.add_address_or_invitation(text, DialReason::Configured)?;
@@ -180,6 +184,7 @@ impl Connector {
         let mut tasks = JoinSet::new();
         tasks.spawn_boxed(Arc::clone(&links).run_timers());
         tasks.spawn_boxed(Arc::clone(&links).sync_periodically());
+        tasks.spawn_boxed(sharing::track_records(Arc::clone(&links)));
         tasks.spawn_boxed(records::track_pool(Arc::clone(&links)));
         tasks.spawn_boxed(Arc::clone(wan).enforce_pool_exclusions(Arc::clone(&links)));
         tasks.spawn_boxed(Arc::clone(&links.fleet).run(Arc::clone(&links)));
@@ -195,6 +200,7 @@ impl Connector {
             outage_grace: OutageGrace::default(),
             joining: Vec::new(),
             dials,
+            knocks: JoinSet::new(),
             inbound,
             handshakes: ConnectionsPerAddress::default(),
             tasks,
@@ -211,23 +217,43 @@ impl Connector {
         self.outage_grace.apply(&self.links, &mut remote);
         self.schedule.set_members(self.links.env.now(), &local, &remote);
         let is_excluded = |datacenter: &str| self.links.pool_exclusion_reason(datacenter).is_some();
-        for target in self.schedule.take_due_targets(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
-            let keep_alive = if local.contains(&target.address) { LOCAL_KEEP_ALIVE } else { self.links.keep_alive };
-            self.dials.spawn_boxed(dial(
-                Arc::clone(&self.links),
-                self.quic.dialer(),
-                Arc::clone(&self.tls),
-                target,
-                keep_alive,
-            ));
+        for step in self.schedule.take_due_targets(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
+            match step {
+                DialStep::Handshake(target) if local.contains(&target.address) => self.dial(*target, LOCAL_KEEP_ALIVE),
+                DialStep::Handshake(target) if self.links.open_paths.is_open(&target.address) => {
+                    self.dial(*target, self.links.open_path_keep_alive);
+                }
+                DialStep::Handshake(target) => self.dial(*target, self.links.keep_alive),
+                DialStep::Knock(address, how) => {
+                    _ = self.knocks.spawn_boxed(knock(Arc::clone(&self.links), address, how))
+                }
+            }
         }
         self.links.failures.store(Arc::new(self.schedule.failures()));
         let next_dial = self.schedule.deadline().map(|at| self.links.env.to_tokio_instant(at));
         next_dial.into_iter().chain(self.outage_grace.deadline()).min()
     }
 
+    fn dial(&mut self, target: DialTarget, keep_alive: Duration) {
+        let (links, tls) = (Arc::clone(&self.links), Arc::clone(&self.tls));
+        self.dials.spawn_boxed(dial(links, self.quic.dialer(), tls, target, keep_alive));
+    }
+
+    /// Dials the addresses whose connections can do with fewer keepalives.
+    fn replace_connections(&mut self) {
+        for address in self.links.open_paths.take_due_replacements() {
+            self.dial(DialTarget { address, invitation: None }, self.links.open_path_keep_alive);
+        }
+    }
+
+    fn finish_knock(&mut self, (address, has_answered): (String, bool)) {
+        if self.schedule.record_knock(self.links.env.now(), &address, has_answered) {
+            tracing::warn!(address, "could not open a WAN connection: {NO_ANSWER_ERROR}");
+        }
+    }
+
     /// Handles the result of an outbound attempt.
-    fn finish_dial(&mut self, (address, result): DialResult) {
+    fn finish_dial(&mut self, (address, keep_alive, result): DialResult) {
         let outcome = match &result {
             Ok((peer, _)) => DialOutcome::Connected(Arc::clone(&peer.server.name)),
             Err(error) => error.outcome(),
@@ -254,7 +280,7 @@ impl Connector {
                 let inviter_ca =
                     uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == new_ca).map(|ca| STANDARD.encode(ca));
                 let introduction = Introduction { dialed: Some(address), inviter_ca, ..self.introduction(&uplink) };
-                self.serve_member(server, uplink, LinkDirection::Outbound, introduction);
+                self.serve_member(server, uplink, LinkDirection::Outbound, introduction, keep_alive);
             }
             Err(cause) if is_new_error => tracing::warn!(address, "could not open a WAN connection: {cause}"),
             Err(cause) => tracing::debug!(address, "could not open a WAN connection: {cause}"),
@@ -269,7 +295,13 @@ impl Connector {
             _ if self.tasks.len() >= LINKS_MAX => uplink.close("this server has too many WAN connections"),
             InboundPeer::Server(server, cluster) => {
                 let introduction = self.introduction(&uplink);
-                self.serve_member(*server, uplink, LinkDirection::Inbound(cluster), introduction);
+                self.serve_member(
+                    *server,
+                    uplink,
+                    LinkDirection::Inbound(cluster),
+                    introduction,
+                    self.links.keep_alive,
+                );
             }
             InboundPeer::Peer(name, peering) => {
                 let links = Arc::clone(&self.links);
@@ -289,7 +321,14 @@ impl Connector {
     }
 
     /// Serves a connection to another server of the WAN federation, until the connection closes.
-    fn serve_member(&mut self, server: Server, uplink: Uplink, direction: LinkDirection, introduction: Introduction) {
+    fn serve_member(
+        &mut self,
+        server: Server,
+        uplink: Uplink,
+        direction: LinkDirection,
+        introduction: Introduction,
+        keep_alive: Duration,
+    ) {
         self.links.add(&server, uplink.clone(), direction);
         if server.is_version_0_6_or_older() {
             self.tasks
@@ -298,7 +337,9 @@ impl Connector {
         if *server.datacenter == self.links.identity.datacenter {
             self.tasks.spawn_boxed(Arc::clone(&self.links.fleet).track_sibling_site_connections(uplink.clone()));
         }
-        self.tasks.spawn_boxed(MemberConnection { links: Arc::clone(&self.links), server, uplink, introduction }.run());
+        self.tasks.spawn_boxed(
+            MemberConnection { links: Arc::clone(&self.links), server, uplink, introduction, keep_alive }.run(),
+        );
     }
 
     /// Starts an inbound handshake if the limits allow it.
@@ -390,11 +431,21 @@ async fn dial(
     keep_alive: Duration,
 ) -> DialResult {
     if links.fleet.is_hub_target(&target.address, target.invitation.as_ref()) {
-        return (target.address, Err(ConnectError::Hub));
+        return (target.address, keep_alive, Err(ConnectError::Hub));
     }
     let initiate = async |uplink: Uplink| handshake::initiate(&links, &uplink, &tls, target.invitation.as_ref()).await;
     let result = handshake::connect(&links, &dialer, (&target.address, keep_alive), initiate).await;
-    (target.address, result)
+    (target.address, keep_alive, result)
+}
+
+async fn knock(links: Arc<Links>, address: String, how: Knock) -> (String, bool) {
+    for to in resolve(&*links.env.network, std::slice::from_ref(&address), PORT).await.0 {
+        let tries_tcp = how.tries_tcp || links.transports.preferred(to) == Transport::Tcp;
+        if links.dialer.knock(to, Knock { tries_tcp, ..how }).await {
+            return (address, true);
+        }
+    }
+    (address, false)
 }
 
 /// Returns the addresses of the local datacenter's servers that this server dials. In each pair of servers, the server

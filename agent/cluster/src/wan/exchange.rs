@@ -61,10 +61,10 @@ pub enum WanRequest<'a> {
     Peer(Box<PeerHandshake>),
     /// A request about site connections, from a server of the same datacenter. It is never relayed.
     Sibling(SiblingRequest),
-    /// A ping, whose payload may be a NAT probe.
+    /// A ping, whose payload may be a NAT probe or a request to knock back.
     Ping,
     /// Subscribes to the receiver's records of other datacenters. After the response, each message has a name, and
-    /// its record as JSON.
+    /// its record as JSON. The payload, and each later message of the subscriber, has the fingerprints of its own.
     Datacenters,
     /// Asks whether a new datacenter may have this name. A hub refuses if one of its sites has it.
     CheckName(String),

@@ -12,11 +12,12 @@ use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::state::tables::Index;
 use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::pool::Status;
+use agent_core::wan::publication::SharedRecords;
 use agent_core::wan::topology::DatacenterLinks;
 use agent_core::wan::{Input, Pool, Server, datacenter_of};
 use agent_runtime::env::{Env, Stream};
 use agent_runtime::silence::ReportingStream;
-use agent_uplink::{StreamError, Uplink};
+use agent_uplink::{Dialer, StreamError, Uplink};
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
@@ -28,6 +29,7 @@ use super::attempts::RequestFailures;
 use super::cache::SharedRemoteCache;
 use super::exchange::{RequestEnvelope, WanRequest, write_message};
 use super::member_connection::SURPLUS_CLOSE_REASON;
+use super::open_paths::OpenPaths;
 use super::peers::Peers;
 use super::site_connections::SiteConnections;
 use super::transports::TransportChoices;
@@ -112,6 +114,13 @@ pub struct Links {
     pub deps: Deps,
     /// `wan.keep_alive`.
     pub(super) keep_alive: Duration,
+    /// The keepalive interval of a path in `open_paths`.
+    pub(super) open_path_keep_alive: Duration,
+    pub(super) open_paths: OpenPaths,
+    /// For knocks. Its certificate is not renewed.
+    pub(super) dialer: Dialer,
+    /// The records that this datacenter sends to others.
+    pub(super) shared_records: watch::Sender<Arc<SharedRecords>>,
     /// The primary datacenter; empty for this one.
     pub(super) primary: String,
     /// The servers and targets that have recently failed a request.
@@ -136,12 +145,16 @@ pub struct Links {
 }
 
 impl Links {
-    pub(super) fn new(wan: &Wan, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Arc<Links> {
+    pub(super) fn new(wan: &Wan, deps: Deps, fleet: Arc<dyn SiteConnections>, dialer: Dialer) -> Arc<Links> {
         Arc::new(Links {
             env: wan.env.clone(),
             own_name: wan.advertised_member_record().name,
             identity: wan.identity.clone(),
             keep_alive: wan.settings.keep_alive,
+            open_path_keep_alive: wan.settings.open_path_keep_alive,
+            open_paths: OpenPaths::default(),
+            dialer,
+            shared_records: watch::Sender::default(),
             primary: wan.settings.primary.clone(),
             request_failures: RequestFailures::default(),
             deps,
@@ -234,8 +247,8 @@ impl Links {
     pub(super) fn connected_servers(&self, datacenter: &str) -> BTreeMap<ServerName, BTreeSet<ServerName>> {
         let pool = self.pool();
         let neighbors_in = |of: &str, datacenter: &str| {
-            let mut neighbors = pool.directory().neighbors(of);
-            neighbors.retain(|name| datacenter_of(name) == datacenter && pool.directory().are_connected(of, name));
+            let mut neighbors = pool.directory().neighbors_in(of, datacenter);
+            neighbors.retain(|name| pool.directory().are_connected(of, name));
             neighbors
         };
         let local = neighbors_in(&self.own_name, &self.identity.datacenter).into_iter().chain([self.own_name.clone()]);

@@ -14,7 +14,7 @@ use super::keep_alive::{self, LOCAL_KEEP_ALIVE};
 use super::links::Links;
 use super::records::{self, Introduction};
 use super::serving::serve;
-use super::sharing;
+use super::{open_paths, sharing};
 
 pub(super) const SURPLUS_CLOSE_REASON: &str = "the two datacenters have enough other connections";
 
@@ -27,12 +27,14 @@ pub(super) struct MemberConnection {
     pub server: Server,
     pub uplink: Uplink,
     pub introduction: Introduction,
+    /// The keepalive interval that this server has dialed with.
+    pub keep_alive: Duration,
 }
 
 impl MemberConnection {
     /// Serves the connection until it closes.
     pub async fn run(self) {
-        let MemberConnection { links, server, uplink, introduction } = &self;
+        let MemberConnection { links, server, uplink, introduction, keep_alive } = &self;
         let (since, is_dialed) = (Instant::now(), introduction.dialed.is_some());
         let is_local = *server.datacenter == links.identity.datacenter;
         let report = |responds| self.report_responsiveness(responds);
@@ -43,15 +45,32 @@ impl MemberConnection {
             cause = Box::pin(rejected) => cause,
             () = self.wait_until_surplus(), if is_dialed && !is_local => SURPLUS_CLOSE_REASON.to_owned(),
             never = uplink.monitor(LOCAL_KEEP_ALIVE, report), if is_local => match never {},
-            never = keep_alive::maintain(links, uplink, is_dialed, report), if !is_local => match never {},
+            cause = Box::pin(self.keep_open(report)), if !is_local => cause,
             never = self.announce_rtt_changes(), if !is_local => match never {},
             never = Box::pin(self.store_records()), if !is_local => match never {},
         };
         uplink.close(&cause);
         if is_dialed {
-            links.transports.record_disconnected(uplink, since.elapsed(), links.keep_alive);
+            links.transports.record_disconnected(uplink, since.elapsed(), *keep_alive);
         }
         links.remove_closed_links(&server.name, &cause);
+    }
+
+    /// Keeps a connection to another datacenter open. Returns only if it must be dialed with another interval.
+    async fn keep_open(&self, report: impl Fn(bool)) -> String {
+        let MemberConnection { links, uplink, introduction, .. } = self;
+        match &introduction.dialed {
+            None => match keep_alive::maintain(links, uplink, false, report).await {},
+            Some(address) if self.keep_alive > links.keep_alive => tokio::select! {
+                biased;
+                never = uplink.monitor(self.keep_alive, report) => match never {},
+                cause = open_paths::wait_until_not_open(links, uplink, address) => cause,
+            },
+            Some(address) => {
+                let replacing = open_paths::replace_if_open(links, uplink, address);
+                match tokio::join!(keep_alive::maintain(links, uplink, true, report), replacing).0 {}
+            }
+        }
     }
 
     fn report_responsiveness(&self, responds: bool) {
@@ -74,7 +93,7 @@ impl MemberConnection {
     }
 
     async fn store_records(&self) -> Infallible {
-        let MemberConnection { links, server, uplink, introduction } = self;
+        let MemberConnection { links, server, uplink, introduction, .. } = self;
         records::store_connected_datacenter(links, &server.datacenter, introduction).await;
         let Err(error) = sharing::subscribe(links, uplink, &server.datacenter, &introduction.own_ca).await;
         // A server of version 0.8 ends the subscription at once.

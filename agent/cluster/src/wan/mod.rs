@@ -4,6 +4,7 @@
 //! connector.rs         dials and accepts connections
 //! member_connection.rs the tasks of one connection, and when it closes
 //! keep_alive.rs        keepalives and NAT probes
+//! open_paths.rs        which connections need no frequent keepalives
 //! handshake.rs         the handshake
 //! admission.rs         redeems invitations, and stores the CAs that they introduce
 //! first_contact.rs     `lictor init` redeems an invitation before the first server has started
@@ -50,6 +51,7 @@ pub mod keep_alive;
 mod links;
 mod member_connection;
 mod names;
+mod open_paths;
 mod outage_grace;
 mod peers;
 pub mod primary;
@@ -98,6 +100,7 @@ pub use connector::StartError;
 pub use failover::{FailoverError, QueryClient};
 use links::Links;
 pub use names::RemoteQueryResult;
+pub use open_paths::OPEN_PATH_KEEP_ALIVE;
 pub use peers::{FORWARDED_QUERY_PARAMETERS, PeeringRedeemError};
 pub use remote::{RemoteError, limit_untrusted_lookup};
 use site_connections::SiteConnections;
@@ -127,6 +130,8 @@ pub struct WanSettings {
     pub primary: String,
     /// The longest time between two keepalives (`wan.keep_alive`).
     pub keep_alive: Duration,
+    /// The same for a connection to a federated datacenter that can also reach this server.
+    pub open_path_keep_alive: Duration,
     /// `retry_interval_wan`: the maximum delay before redialing a server that did not respond.
     pub retry_interval: Duration,
     /// Whether to open the WAN port at startup even if `join` lists no address.
@@ -151,6 +156,7 @@ impl Default for WanSettings {
             sources: Vec::new(),
             primary: String::new(),
             keep_alive: agent_uplink::KEEP_ALIVE_DEFAULT,
+            open_path_keep_alive: OPEN_PATH_KEEP_ALIVE,
             retry_interval: Duration::from_secs(30),
             is_open: false,
             data_dir: None,

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::fleet::trailer;
 use agent_core::wan::Input;
 use agent_http::message::Response;
 use agent_runtime::env::{BoxFuture, Stream};
@@ -19,7 +20,7 @@ use super::exchange::{
     ROUTE_HOPS_MAX, RequestEnvelope, WanRequest, read_message_up_to, refusal_head, split_message, write_message,
 };
 use super::links::Links;
-use super::{admission, keep_alive, sharing};
+use super::{admission, keep_alive, open_paths, sharing};
 use crate::load_shedding::{EvictableStream, ResponseBudget, TunnelSlot, WAN_PATIENCE};
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, ReplyHead};
 
@@ -249,8 +250,13 @@ async fn read_and_dispatch_request(
         WanRequest::Sibling(request) => {
             links.fleet.serve_sibling(request, stream, class).await.map_err(io_error_text)?
         }
-        WanRequest::Ping => _ = keep_alive::answer_ping(&payload, stream).await.map_err(io_error_text)?,
-        WanRequest::Datacenters => sharing::publish(links, stream).await.map_err(io_error_text)?,
+        WanRequest::Ping => match trailer::decode(&payload) {
+            Ok(Some(request)) if peer.is_none() => {
+                open_paths::knock_back(links, uplink, request, stream).await.map_err(io_error_text)?
+            }
+            _ => _ = keep_alive::answer_ping(&payload, stream).await.map_err(io_error_text)?,
+        },
+        WanRequest::Datacenters => sharing::publish(links, &payload, stream).await.map_err(io_error_text)?,
         WanRequest::CheckName(name) => {
             write_message(&mut stream, &admission::check_name(links, &name), &[]).await.map_err(io_error_text)?
         }

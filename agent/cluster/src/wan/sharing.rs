@@ -1,4 +1,5 @@
-//! Exchanges the records of federated datacenters. The rules are in [`agent_core::wan::sharing`].
+//! Exchanges the records of federated datacenters. The rules are in [`agent_core::wan::sharing`] and
+//! [`agent_core::wan::publication`].
 //!
 //! Each end of a connection subscribes to the other's records. A subscription is never relayed, so the connection's
 //! certificate shows which datacenter has sent a record.
@@ -6,20 +7,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::state::State;
+use agent_core::wan::publication::{Publication, RecordFingerprint, SharedRecords};
 use agent_core::wan::records::{self, DatacenterRecord};
-use agent_core::wan::sharing::{RECORDS_MAX, Recipient, is_news, records_to_share};
+use agent_core::wan::sharing::{RECORDS_MAX, Recipient};
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::exchange::{RequestEnvelope, WanRequest, read_message_up_to, split_message, write_message};
 use super::links::Links;
 use super::records::write_with_retries;
-use super::serving::until_closed;
 use crate::rpc::frame::ReplyHead;
 
 /// The size limit of one record, in bytes. It allows for a large CA certificate and all its predecessors' digests.
@@ -28,24 +33,49 @@ const RECORD_BYTES_MAX: usize = 16 << 10;
 /// The minimum time between two passes over the records. A hub's site registry wakes each pass, and changes often.
 const PASS_INTERVAL_MIN: Duration = Duration::from_millis(250);
 
+const REPORT_DELAY: Duration = Duration::from_secs(1);
+
 type Records = BTreeMap<String, DatacenterRecord>;
 
-/// Sends all records, and then each change, until the subscriber disconnects.
-pub(super) async fn publish(links: &Links, mut stream: Box<dyn Stream>) -> io::Result<()> {
-    let (mut sent, mut changed) = (Records::new(), links.deps.store.watch(&records::topics()));
-    write_message(&mut stream, &ReplyHead::Done, &[]).await?;
+/// Keeps [`Links::shared_records`] current.
+pub(super) async fn track_records(links: Arc<Links>) {
+    let mut changed = links.deps.store.watch(&records::topics());
     loop {
-        for (name, record) in links.deps.store.read(|state| records_to_share(state, &links.identity.datacenter)) {
-            if sent.get(&name).is_none_or(|sent| is_news(sent, &record)) {
-                write_message(&mut stream, &name, &serde_json::to_vec(&record)?).await?;
-                sent.insert(name, record);
-            }
-        }
+        let current = Arc::new(links.deps.store.read(|state| SharedRecords::of(state, &links.identity.datacenter)));
+        links
+            .shared_records
+            .send_if_modified(|records| std::mem::replace(records, Arc::clone(&current)).differs_from(&current));
         sleep(PASS_INTERVAL_MIN).await;
+        (&mut changed).await;
+    }
+}
+
+/// Sends the records that the subscriber lacks, until it disconnects. `held` is the payload of its request.
+pub(super) async fn publish(links: &Links, held: &[u8], stream: Box<dyn Stream>) -> io::Result<()> {
+    let is_primary = links.primary.is_empty() || links.primary == links.identity.datacenter;
+    let publication = Mutex::new(Publication::new(&links.identity.datacenter, is_primary));
+    publication.lock().record_held(held);
+    let (mut from, mut to) = tokio::io::split(stream);
+    let mut reading = pin!(async {
+        while let Ok(held) = read_message_up_to(&mut from, RECORDS_MAX * size_of::<RecordFingerprint>()).await {
+            publication.lock().record_held(&held);
+        }
+    });
+    let mut changed = links.shared_records.subscribe();
+    write_message(&mut to, &ReplyHead::Done, &[]).await?;
+    loop {
+        let records = Arc::clone(&changed.borrow_and_update());
+        let due = publication.lock().take_due(links.env.now(), &records);
+        for shared in due {
+            write_message(&mut to, &shared.name, &serde_json::to_vec(&shared.record)?).await?;
+        }
+        drop(records);
+        let next = publication.lock().deadline().map(|at| links.env.to_tokio_instant(at));
         tokio::select! {
             biased;
-            () = until_closed(&mut stream) => return Ok(()),
-            () = &mut changed => {}
+            () = &mut reading => return Ok(()),
+            _ = changed.changed() => {}
+            () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {}
         }
     }
 }
@@ -55,16 +85,52 @@ pub(super) async fn subscribe(links: &Links, uplink: &Uplink, sender: &str, own_
     let (tx, rx) = watch::channel(Records::new());
     let recipient =
         Recipient { name: links.identity.datacenter.clone(), primary: links.primary.clone(), ca: own_ca.to_owned() };
+    let subscribing = async {
+        loop {
+            let stream = uplink.open_stream().await.map_err(io::Error::other)?;
+            let (from, to) = tokio::io::split(stream);
+            tokio::select! {
+                biased;
+                failed = receive(from, &tx) => return failed,
+                result = report_held_records(links, &recipient, sender, to) => result?,
+            }
+        }
+    };
     tokio::select! {
         biased;
-        failed = receive(uplink, &tx) => failed,
+        failed = subscribing => failed,
         never = merge(links, &recipient, sender, rx) => match never {},
     }
 }
 
-async fn receive(uplink: &Uplink, tx: &watch::Sender<Records>) -> io::Result<Infallible> {
-    let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
-    write_message(&mut stream, &RequestEnvelope { through: Vec::new(), asks: WanRequest::Datacenters }, &[]).await?;
+/// Sends the request, and then the fingerprint of each new local record. Returns when one that it has reported is gone,
+/// as after a restore. The caller then subscribes again.
+async fn report_held_records(
+    links: &Links,
+    recipient: &Recipient,
+    sender: &str,
+    mut to: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let mut changed = links.shared_records.subscribe();
+    let mut reported = changed.borrow_and_update().not_wanted_from(sender, recipient);
+    let request = RequestEnvelope { through: Vec::new(), asks: WanRequest::Datacenters };
+    write_message(&mut to, &request, Vec::from_iter(reported.iter().copied()).as_flattened()).await?;
+    while changed.changed().await.is_ok() {
+        // One packet reports several records.
+        sleep(REPORT_DELAY).await;
+        let held = changed.borrow_and_update().not_wanted_from(sender, recipient);
+        if !reported.is_subset(&held) {
+            break;
+        }
+        if held != reported {
+            write_message(&mut to, &(), Vec::from_iter(held.difference(&reported).copied()).as_flattened()).await?;
+        }
+        reported = held;
+    }
+    Ok(())
+}
+
+async fn receive(mut stream: impl AsyncRead + Unpin, tx: &watch::Sender<Records>) -> io::Result<Infallible> {
     read_message_up_to(&mut stream, RECORD_BYTES_MAX).await?;
     loop {
         let message = read_message_up_to(&mut stream, RECORD_BYTES_MAX).await?;

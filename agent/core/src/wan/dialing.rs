@@ -4,6 +4,8 @@
 //! and the addresses of federated datacenters. An address of a federated datacenter, even a configured one, is dialed
 //! only while [`super::topology`] needs it. The caller dials the targets and reports the outcome of each attempt.
 
+mod entry;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,11 +13,13 @@ use std::time::Duration;
 
 use agent_compat::sort::CompactSort;
 
+use self::entry::{Attempt, Demand, DialPhase, Entry};
 use super::datacenter_of;
 use super::pool::DatacenterExclusionFn;
 use super::records::DatacenterRecord;
-use super::redial::{DELAY_MIN, RedialBackoff, optional_delay, unproven_delay};
-use super::topology::{DatacenterLinks, DialNeed};
+use super::redial::{DELAY_MIN, RedialBackoff};
+pub use super::redial::{KNOCK_TIMEOUT, Knock};
+use super::topology::DatacenterLinks;
 use crate::Instant;
 use crate::backoff::with_jitter;
 use crate::ca::invitation::{self, Invitation, InvitationError};
@@ -27,8 +31,11 @@ pub const PORT: u16 = 8302;
 /// The time between the starts of two attempts to reach one datacenter. The first often makes the second unnecessary.
 const ATTEMPT_SPACING: Duration = Duration::from_millis(750);
 
-/// How long an outage must last before an address that has always failed is tried again.
-const UNPROVEN_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The limit on concurrent handshakes with federated datacenters. On a thin uplink, more would all time out.
+const HANDSHAKES_MAX: usize = 4;
+
+/// The error of an address at which no handshake was tried, because it has not answered a knock.
+pub const NO_ANSWER_ERROR: &str = "the server does not respond";
 
 /// A federated datacenter, and the current connections to it.
 #[derive(Clone, Debug)]
@@ -48,6 +55,25 @@ pub struct DialTarget {
     pub address: String,
     /// The invitation to present.
     pub invitation: Option<Invitation>,
+}
+
+/// An attempt that is due.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DialStep {
+    /// Open a connection, and call [`DialSchedule::record_outcome`].
+    Handshake(Box<DialTarget>),
+    /// Test whether a server listens at the address, and call [`DialSchedule::record_knock`].
+    Knock(String, Knock),
+}
+
+impl DialStep {
+    /// The address to try.
+    pub fn address(&self) -> &str {
+        match self {
+            DialStep::Handshake(target) => &target.address,
+            DialStep::Knock(address, _) => address,
+        }
+    }
 }
 
 /// The reason why a target is dialed.
@@ -74,51 +100,6 @@ pub enum DialOutcome {
     Rejected(String),
     /// The remote server did not respond, or could not be verified.
     Failed(String),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum DialPhase {
-    Waiting(Instant),
-    Dialing,
-    Connected,
-    /// The target is not dialed, because its datacenter is excluded from the WAN pool.
-    Suspended,
-}
-
-/// Whether a connection to a target is wanted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Demand {
-    /// The target is a local server, or its datacenter is not known yet.
-    Always,
-    /// The target's datacenter has enough connections.
-    None,
-    Needed {
-        datacenter: String,
-        need: DialNeed,
-        since: Instant,
-    },
-}
-
-#[derive(Clone, Debug)]
-struct Entry {
-    demand: Demand,
-    /// Whether an operator waits for the next attempt.
-    is_awaited: bool,
-    /// Whether an operator has given the address, or a local server has ever connected to it.
-    is_proven: bool,
-    /// The time of the first failure since the last connection.
-    failing_since: Option<Instant>,
-    target: DialTarget,
-    origin: DialReason,
-    phase: DialPhase,
-    /// The server that last accepted a connection at this address.
-    server: Option<Arc<str>>,
-    /// The datacenter at this address, if it is known.
-    datacenter: Option<String>,
-    backoff: RedialBackoff,
-    /// When the last connection was lost.
-    lost_at: Option<Instant>,
-    last_error: Option<String>,
 }
 
 /// Tracks the servers that this server must stay connected to, and when to dial each of them.
@@ -161,7 +142,6 @@ impl DialSchedule {
     }
 
     fn insert(&mut self, target: DialTarget, origin: DialReason) {
-        let phase = DialPhase::Waiting(Instant::START);
         // A datacenter can be excluded from the WAN pool, for example after its removal. Record the target's
         // datacenter, so that the target is not dialed while that is the case. Do not record it for `join -wan`: an
         // operator is waiting for the result, so the attempt must always be made.
@@ -173,27 +153,20 @@ impl DialSchedule {
                 entry.is_awaited = origin == DialReason::Operator;
                 entry.target.invitation = target.invitation.or(entry.target.invitation.take());
                 (entry.datacenter, entry.backoff) = (datacenter, RedialBackoff::default());
-                if matches!(entry.phase, DialPhase::Waiting(_) | DialPhase::Suspended) {
-                    entry.phase = phase;
+                entry.hasten(Instant::START);
+                if entry.phase == DialPhase::Suspended {
+                    entry.phase = DialPhase::Waiting(Instant::START);
                 }
                 if entry.origin == DialReason::Members {
                     entry.origin = origin;
                 }
             }
-            None => self.entries.push(Entry {
-                demand: Demand::Always,
-                is_awaited: origin == DialReason::Operator,
-                is_proven: origin != DialReason::Members,
-                failing_since: None,
-                target,
-                origin,
-                phase,
-                server: None,
-                datacenter,
-                backoff: RedialBackoff::default(),
-                lost_at: None,
-                last_error: None,
-            }),
+            None if origin == DialReason::Members => {
+                // After a simultaneous start, the servers must not all dial the same addresses first.
+                let position = self.random.next_below(self.entries.len() + 1);
+                self.entries.insert(position, Entry::new(target, origin, datacenter));
+            }
+            None => self.entries.push(Entry::new(target, origin, datacenter)),
         }
     }
 
@@ -221,7 +194,7 @@ impl DialSchedule {
             if owners.is_empty() || entry.is_awaited || local.contains(&entry.target.address) {
                 entry.demand = Demand::Always;
             } else {
-                entry.update_demand(now, &owners);
+                entry.update_demand(now, &owners, remote.len());
             }
         }
     }
@@ -249,30 +222,30 @@ impl DialSchedule {
     pub fn retry_now(&mut self) {
         for entry in self.entries.iter_mut().filter(|entry| entry.is_essential()) {
             entry.backoff = RedialBackoff::default();
-            if let DialPhase::Waiting(until) = &mut entry.phase {
-                *until = Instant::START;
-            }
+            entry.hasten(Instant::START);
         }
     }
 
-    /// The targets to dial now, given the connected servers. Report each result to [`DialSchedule::record_outcome`].
+    /// The attempts to start now, given the connected servers.
     pub fn take_due_targets(
         &mut self,
         now: Instant,
         connected: &BTreeSet<Arc<str>>,
         is_excluded: DatacenterExclusionFn<'_>,
-    ) -> Vec<DialTarget> {
-        // Try failed targets last.
-        self.entries
-            .compact_sort_by_key(|entry| if let DialPhase::Waiting(until) = entry.phase { Some(until) } else { None });
-        let mut due = Vec::new();
-        for entry in self.entries.iter_mut().filter(|entry| entry.phase != DialPhase::Dialing) {
+    ) -> Vec<DialStep> {
+        // Try failed and unproven targets last.
+        self.entries.compact_sort_by_key(|entry| {
+            (if let DialPhase::Waiting(until) = entry.phase { Some(until) } else { None }, !entry.is_proven)
+        });
+        let (mut due, mut answered) = (Vec::new(), self.count_in_flight(Attempt::AfterKnock));
+        let mut blind = self.count_in_flight(Attempt::Blind);
+        for entry in self.entries.iter_mut().filter(|entry| !matches!(entry.phase, DialPhase::Trying(_))) {
             if entry.datacenter.as_deref().is_some_and(is_excluded) {
                 (entry.phase, entry.last_error) = (DialPhase::Suspended, None);
             } else if entry.server.as_ref().is_some_and(|server| connected.contains(server)) {
                 // A connection to the target is open. It counts even if the remote server was the one that dialed.
                 (entry.phase, entry.last_error, entry.backoff) = (DialPhase::Connected, None, RedialBackoff::default());
-                entry.is_awaited = false;
+                (entry.is_awaited, entry.has_answered) = (false, false);
             } else if entry.phase == DialPhase::Connected {
                 entry.lost_at = Some(now);
                 entry.phase = DialPhase::Waiting(now + with_jitter(DELAY_MIN / 2, self.random.next_u64()));
@@ -280,24 +253,49 @@ impl DialSchedule {
                 if entry.phase == DialPhase::Suspended {
                     entry.phase = DialPhase::Waiting(now);
                 }
-                if entry.next_dial_at(&self.next_attempts).is_some_and(|at| at <= now) {
-                    entry.phase = DialPhase::Dialing;
-                    due.push(entry.target.clone());
-                    if let Demand::Needed { datacenter, .. } = &entry.demand {
-                        self.next_attempts.insert(datacenter.clone(), now + ATTEMPT_SPACING);
-                    }
+                if entry.next_dial_at(&self.next_attempts, answered < HANDSHAKES_MAX).is_none_or(|at| at > now) {
+                    continue;
+                }
+                // Blind handshakes may all be unanswered, so they hold up none that follows an answered knock.
+                due.push(entry.start_attempt(now, answered + blind < HANDSHAKES_MAX));
+                if let Demand::Needed { datacenter, .. } = &entry.demand {
+                    self.next_attempts.insert(datacenter.clone(), now + ATTEMPT_SPACING);
+                    answered += usize::from(entry.phase == DialPhase::Trying(Attempt::AfterKnock));
+                    blind += usize::from(entry.phase == DialPhase::Trying(Attempt::Blind));
                 }
             }
         }
         due
     }
 
-    /// When the next target is due.
-    pub fn deadline(&self) -> Option<Instant> {
-        self.entries.iter().filter_map(|entry| entry.next_dial_at(&self.next_attempts)).min()
+    fn count_in_flight(&self, attempt: Attempt) -> usize {
+        let limited = self.entries.iter().filter(|entry| entry.demand != Demand::Always);
+        limited.filter(|entry| entry.phase == DialPhase::Trying(attempt)).count()
     }
 
-    /// Records the result of an attempt. Returns whether the result is a new error, which the caller logs.
+    /// When the next target is due.
+    pub fn deadline(&self) -> Option<Instant> {
+        let has_room = self.count_in_flight(Attempt::AfterKnock) < HANDSHAKES_MAX;
+        self.entries.iter().filter_map(|entry| entry.next_dial_at(&self.next_attempts, has_room)).min()
+    }
+
+    /// Records the result of a knock. Returns whether [`NO_ANSWER_ERROR`] is a new error, which the caller logs.
+    pub fn record_knock(&mut self, now: Instant, address: &str, has_answered: bool) -> bool {
+        let mut knocking = self.entries.iter_mut().filter(|entry| entry.phase == DialPhase::Trying(Attempt::Knock));
+        let Some(entry) = knocking.find(|entry| entry.target.address == address) else { return false };
+        if has_answered {
+            (entry.phase, entry.has_answered) = (DialPhase::Waiting(now), true);
+            return false;
+        }
+        let delay = entry.delay_after_failure(now, self.retry_interval);
+        let delay = with_jitter(entry.extend_delay(now, delay), self.random.next_u64());
+        entry.phase = DialPhase::Waiting(now + delay.saturating_sub(KNOCK_TIMEOUT).max(DELAY_MIN));
+        let is_first_error = entry.last_error.is_none();
+        entry.last_error.get_or_insert_with(|| NO_ANSWER_ERROR.to_owned());
+        is_first_error && entry.is_essential()
+    }
+
+    /// Records the result of a handshake. Returns whether the result is a new error, which the caller logs.
     pub fn record_outcome(&mut self, now: Instant, address: &str, outcome: DialOutcome) -> bool {
         let Some(position) = self.entries.iter().position(|entry| entry.target.address == address) else {
             return false;
@@ -332,16 +330,12 @@ impl DialSchedule {
             }
             DialOutcome::Rejected(error) => (entry.backoff.delay_after_rejection(self.retry_interval), error),
             DialOutcome::Failed(error) => {
-                let outage = entry.lost_at.map(|lost_at| now.saturating_since(lost_at));
-                (entry.backoff.delay_after_failure(self.retry_interval, outage), error)
+                let (failing_for, is_essential) = (entry.failing_for(now), entry.is_essential());
+                entry.backoff.start_knocking(now, failing_for, is_essential);
+                (entry.delay_after_failure(now, self.retry_interval), error)
             }
         };
-        let failing_for = now.saturating_since(*entry.failing_since.get_or_insert(now));
-        let delay = match entry.demand {
-            _ if !entry.is_essential() => optional_delay(failing_for),
-            Demand::Needed { since, .. } if !entry.is_proven => delay.max(unproven_delay(now.saturating_since(since))),
-            _ => delay,
-        };
+        let delay = entry.extend_delay(now, delay);
         entry.phase = DialPhase::Waiting(now + with_jitter(delay, self.random.next_u64()));
         entry.last_error.replace(error) != entry.last_error && entry.is_essential()
     }
@@ -350,45 +344,6 @@ impl DialSchedule {
 /// Adds the default port to an IP address without one.
 fn with_port(address: &str) -> String {
     address.parse().map_or_else(|_| address.to_owned(), |ip| SocketAddr::new(ip, PORT).to_string())
-}
-
-impl Entry {
-    /// Whether a server or a datacenter is unreachable without this connection.
-    fn is_essential(&self) -> bool {
-        matches!(self.demand, Demand::Always | Demand::Needed { need: DialNeed { is_urgent: true, .. }, .. })
-    }
-
-    /// Updates the demand from the datacenters that have this address.
-    fn update_demand(&mut self, now: Instant, owners: &[&RemoteDatacenter]) {
-        let address = with_port(&self.target.address);
-        self.is_proven |=
-            owners.iter().flat_map(|owner| &owner.record.dialed).any(|dialed| with_port(dialed) == address);
-        let needs =
-            owners.iter().filter_map(|owner| Some((owner.links.need(&address, self.server.as_deref())?, &owner.name)));
-        let Some((need, datacenter)) = needs.max() else { return self.demand = Demand::None };
-        let is_worth_retrying = match self.demand {
-            Demand::Needed { need: before, .. } if before == need => return,
-            Demand::Needed { need: before, .. } => need.is_urgent && !before.is_urgent || need.life > before.life,
-            Demand::None => need.is_urgent || self.is_proven,
-            Demand::Always => false,
-        };
-        self.demand = Demand::Needed { datacenter: datacenter.clone(), need, since: now };
-        if let (DialPhase::Waiting(until), true) = (&mut self.phase, is_worth_retrying) {
-            *until = if self.is_proven { now } else { now + UNPROVEN_RETRY_DELAY }.min(*until);
-            (self.backoff, self.last_error, self.lost_at) = (RedialBackoff::default(), None, Some(now));
-        }
-    }
-
-    fn next_dial_at(&self, next_attempts: &BTreeMap<String, Instant>) -> Option<Instant> {
-        let DialPhase::Waiting(until) = self.phase else { return None };
-        match &self.demand {
-            Demand::Always => Some(until),
-            Demand::None => None,
-            Demand::Needed { datacenter, need, since } => {
-                Some(until.max(*since + need.delay)).max(next_attempts.get(datacenter).copied())
-            }
-        }
-    }
 }
 
 #[cfg(test)]

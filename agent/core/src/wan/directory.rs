@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use relay::RelayDuties;
 
+use super::datacenter_of;
+
 /// The maximum number of hops in a route. It allows for three relaying datacenters, each with a hop between two of its
 /// servers.
 pub const ROUTE_HOPS_MAX: usize = 9;
@@ -19,7 +21,10 @@ pub const ROUTE_HOPS_MAX: usize = 9;
 const HOP_COST_US: u64 = 1_000;
 
 /// The maximum number of servers, in the directory and in one server's connection list.
-const SERVERS_MAX: usize = 4_096;
+pub const SERVERS_MAX: usize = 4_096;
+
+/// The size below which the directory is not worth compacting.
+const COMPACTION_SIZE_MIN: usize = 256;
 
 /// How many changes of a connection list are remembered. A neighbor that has missed more gets the whole list.
 const REMEMBERED_CHANGES_MAX: usize = 32;
@@ -98,6 +103,8 @@ struct Vertex {
 pub struct ConnectionDirectory {
     slots: BTreeMap<Arc<str>, ServerSlot>,
     servers: Vec<Vertex>,
+    /// The number of servers that the last compaction has left.
+    compacted_size: usize,
 }
 
 /// The best routes from one server, indexed by the destination's position in the directory. They are valid until the
@@ -168,6 +175,11 @@ impl ConnectionDirectory {
         self.servers.iter().filter(|server| server.version > 0).map(|server| (&server.name, server.version))
     }
 
+    /// The version of a server's connection list, if it has announced one.
+    pub(super) fn list_version(&self, of: &str) -> Option<u64> {
+        Some(self.servers[*self.slots.get(of)? as usize].version).filter(|version| *version > 0)
+    }
+
     /// Returns one server's connection list.
     pub fn connection_list(&self, of: &str) -> Option<ConnectionList> {
         Some(self.connection_list_of(&self.servers[*self.slots.get(of)? as usize]))
@@ -176,6 +188,27 @@ impl ConnectionDirectory {
     fn connection_list_of(&self, Vertex { name, version, links, .. }: &Vertex) -> ConnectionList {
         let links = links.iter().map(|(slot, rtt_us)| (self.name(*slot), *rtt_us));
         ConnectionList { of: Arc::clone(name), version: *version, links: links.collect() }
+    }
+
+    /// Whether there is no room for another server.
+    pub(super) fn is_full(&self) -> bool {
+        self.servers.len() >= SERVERS_MAX
+    }
+
+    /// Whether the directory has doubled since its last compaction, or may be full of departed servers.
+    pub(super) fn needs_compaction(&self) -> bool {
+        self.servers.len() >= (2 * self.compacted_size).clamp(COMPACTION_SIZE_MIN, SERVERS_MAX)
+    }
+
+    /// Forgets the servers that are neither in `members` nor in the list of one. This invalidates all routes.
+    pub(super) fn compact(&mut self, members: &BTreeSet<&str>) {
+        let old = std::mem::take(self);
+        let kept = old.servers.iter().filter(|server| members.contains(&*server.name));
+        let listed: BTreeSet<_> = kept.clone().flat_map(|server| server.links.keys()).collect();
+        for server in kept.chain(listed.into_iter().map(|slot| &old.servers[*slot as usize])) {
+            self.store_connection_list(old.connection_list_of(server));
+        }
+        self.compacted_size = self.servers.len();
     }
 
     /// Finds or assigns a server's slot; `None` if the directory is full.
@@ -201,6 +234,13 @@ impl ConnectionDirectory {
     pub fn neighbors(&self, of: &str) -> BTreeSet<Arc<str>> {
         let links = self.slots.get(of).into_iter().flat_map(|slot| self.servers[*slot as usize].links.keys());
         links.map(|slot| self.name(*slot)).collect()
+    }
+
+    /// The servers of `datacenter` in the connection list of the server `of`.
+    pub fn neighbors_in(&self, of: &str, datacenter: &str) -> BTreeSet<Arc<str>> {
+        let links = self.slots.get(of).into_iter().flat_map(|slot| self.servers[*slot as usize].links.keys());
+        let names = links.map(|slot| &self.servers[*slot as usize].name);
+        names.filter(|name| name.ends_with(datacenter) && datacenter_of(name) == datacenter).cloned().collect()
     }
 
     /// Whether both servers report a connection to each other.
@@ -273,6 +313,11 @@ impl ConnectionDirectory {
         }
         routes[me as usize] = None;
         WanRoutes(routes)
+    }
+
+    /// Whether there is a route to a server.
+    pub(super) fn has_route(&self, routes: &WanRoutes, to: &str) -> bool {
+        self.slots.get(to).and_then(|slot| routes.0.get(*slot as usize)).is_some_and(Option::is_some)
     }
 
     /// Looks up the route to one server.

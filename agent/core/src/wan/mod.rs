@@ -13,7 +13,8 @@
 //! sharing.rs         which records and removals a datacenter accepts from another
 //! topology.rs        which connections two datacenters need
 //! dialing.rs         which connections this server opens
-//! redial.rs          when this server dials again
+//! redial.rs          when this server dials again, and when it only knocks
+//! publication.rs     which records a datacenter sends to another
 //! cache.rs           responses of remote datacenters, and when they are written to disk
 //! ```
 //!
@@ -27,6 +28,7 @@ mod member;
 mod message;
 mod own_links;
 pub mod pool;
+pub mod publication;
 pub mod records;
 mod redial;
 pub mod sharing;
@@ -36,7 +38,7 @@ pub mod target;
 pub mod topology;
 mod update_flooder;
 
-pub use dialing::{DialOutcome, DialReason, DialSchedule, DialTarget};
+pub use dialing::{DialOutcome, DialReason, DialSchedule, DialStep, DialTarget};
 pub use directory::{ConnectionDirectory, ConnectionList, WanRoute};
 pub use member::{Server, datacenter_of};
 pub use message::{PoolUpdates, Summary};

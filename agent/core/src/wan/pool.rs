@@ -4,6 +4,7 @@
 //! of connections reaches it. foca's probes are only an infrequent end-to-end check, which keeps an idle pool cheap.
 //! Updates travel only between directly connected servers, called neighbors (`update_flooder.rs`).
 
+mod departed;
 mod state_sync;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,6 +103,8 @@ pub enum Output {
     Gone(Server),
     /// The named datacenter is no longer in the member list, because its last server was pruned.
     DatacenterPruned(Arc<str>),
+    /// The directory has no room for more servers, so these get no route.
+    DirectoryFull,
     /// This server has rejoined the pool under a higher generation number. The caller must sync state with its
     /// neighbors.
     Rejoined,
@@ -138,6 +141,9 @@ pub struct Pool {
     /// The time at which each unreachable member will be marked as failed, by name and generation.
     unreachable: BTreeMap<(Arc<str>, u64), Instant>,
     flood: UpdateFlooder,
+    /// The departures of servers that this server has never known as members.
+    hearsay: BTreeSet<Fingerprint>,
+    is_directory_full: bool,
     /// The earliest time at which the next batch of updates may be sent to the neighbors.
     batch_at: Instant,
     has_updates: bool,
@@ -205,6 +211,8 @@ impl Pool {
             routes: None,
             unreachable: BTreeMap::new(),
             flood: UpdateFlooder::default(),
+            hearsay: BTreeSet::new(),
+            is_directory_full: false,
             batch_at: Instant::START,
             has_updates: false,
             has_left: false,
@@ -257,6 +265,12 @@ impl Pool {
     pub fn route(&mut self, to: &str) -> Option<WanRoute> {
         let routes = self.routes.take().unwrap_or_else(|| self.directory.routes(&self.me().name, &self.live_names()));
         self.directory.route(self.routes.insert(routes), to)
+    }
+
+    /// Whether [`Pool::route`] finds a route.
+    pub fn has_route(&mut self, to: &str) -> bool {
+        let routes = self.routes.take().unwrap_or_else(|| self.directory.routes(&self.me().name, &self.live_names()));
+        self.directory.has_route(self.routes.insert(routes), to)
     }
 
     /// The connections of all servers.
@@ -338,10 +352,11 @@ impl Pool {
         match input {
             Input::Tick => {}
             Input::Message(bytes) => self.receive(&bytes, is_excluded, effects)?,
-            Input::Exchange(view) => {
+            Input::Exchange(mut view) => {
                 let Some(source) = view.members.last().map(|sender| sender.id().name.clone()) else { return Ok(()) };
                 self.raise_own_generation_above(view.members.iter().map(Member::id), effects)?;
                 self.flood.record_state(&source, &view);
+                departed::drop_lists_of_former_members(&mut view);
                 self.merge_changes(Changes::of(source, view), is_excluded, effects)?;
             }
             Input::Delivered(to) => self.flood.record_delivery(now, &to),
@@ -426,6 +441,7 @@ impl Pool {
         is_excluded: DatacenterExclusionFn<'_>,
         effects: &mut StepEffects,
     ) -> Result<(), foca::Error> {
+        self.compact_directory(effects);
         let mut lacks_base = false;
         for change in lists {
             self.flood.record_received(&from, Fingerprint::of_list(&change.of, change.version));
@@ -474,8 +490,11 @@ impl Pool {
             // would reach it, and it would respond by announcing that it is alive. So just ignore the update.
             return is_down.then(|| server.departure_update(true));
         }
-        let is_known = known.is_some_and(|known| known.id() == server);
-        if is_down && is_known && !server.leaves && self.route(&server.name).is_some() {
+        let (is_stranger, is_known) = (known.is_none(), known.is_some_and(|known| known.id() == server));
+        if is_down && is_stranger {
+            self.record_hearsay(&update);
+        }
+        if is_down && is_known && !server.leaves && self.has_route(&server.name) {
             // The update marks `server` as failed, but a route to `server` still exists. The update may come from a
             // partitioned member, which reports all other members as failed. Instead of applying the update, notify
             // `server`, which then refutes the failure and stays available.
@@ -553,7 +572,7 @@ impl Pool {
     fn send_batch(&mut self, now: Instant, is_excluded: DatacenterExclusionFn<'_>, effects: &mut StepEffects) {
         // Send updates to every directly connected server, even one that is marked as failed, so that it can learn of
         // that status and refute it.
-        let (members, me) = (self.member_records(), Arc::clone(&self.me().name));
+        let (members, me) = (self.records_to_pass_on(), Arc::clone(&self.me().name));
         let servers = members.iter().map(Member::id).filter(|server| !is_excluded(&server.datacenter));
         let rtt_us = |server: &Server| Some((Arc::clone(&server.name), *self.own_links.measured.get(&server.name)?));
         let neighbors = servers.filter_map(rtt_us).collect();

@@ -55,11 +55,6 @@ pub fn records_to_share(state: &State, own_name: &str) -> BTreeMap<String, Datac
     state.datacenter_records().into_iter().map(|(name, record)| (name, share(record))).collect()
 }
 
-/// Whether a record must be sent again. New addresses need not be, because the WAN pool spreads them.
-pub fn is_news(sent: &DatacenterRecord, current: &DatacenterRecord) -> bool {
-    (sent.generation, sent.removed, &sent.ca) != (current.generation, current.removed, &current.ca)
-}
-
 impl Recipient {
     /// Returns the writes that merge the record of `name`, which the datacenter `sender` has shared.
     ///

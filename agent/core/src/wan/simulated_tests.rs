@@ -3,6 +3,7 @@
 //! A connection works in both directions while the servers at both ends are running. Only those two servers observe the
 //! connection directly.
 
+mod dialers;
 mod membership;
 mod traffic;
 
@@ -36,6 +37,8 @@ enum Event {
     Due(Name),
     /// A server observes which of its connections are up.
     Notice(Name),
+    /// A step of a server's dialing.
+    Dialer(Name, dialers::DialerEvent),
     /// A write for another datacenter is in flight.
     Write(WriteInTransit),
 }
@@ -74,6 +77,8 @@ struct World {
     wan_bytes: usize,
     /// The uplinks of the servers, if their bandwidth is limited.
     uplinks: Option<traffic::Uplinks>,
+    /// If the servers dial, `cables` has their open connections.
+    dialers: Option<dialers::Dialers>,
     /// The servers that send no summaries, as those of version 0.10.
     old: BTreeSet<Name>,
     /// The observed departures. In each pair, the first server has marked the second server as failed or left.
@@ -139,6 +144,7 @@ impl World {
             wrong: Vec::new(),
             wan_bytes: 0,
             uplinks: None,
+            dialers: None,
             old: BTreeSet::new(),
             departures: Vec::new(),
             excluded: "",
@@ -155,8 +161,9 @@ impl World {
 
     fn start(&mut self, name: &Name) {
         let tags = self.uplinks.as_ref().map(|_| traffic::typical_tags()).unwrap_or_default();
-        let pool = Pool::new(Server { tags, ..server(name, self.now) }, self.random.next_u64());
-        self.pools.insert(Arc::clone(name), pool);
+        let me = Server { tags, address: dialers::address_of(name), ..server(name, self.now) };
+        self.pools.insert(Arc::clone(name), Pool::new(me, self.random.next_u64()));
+        self.start_dialer(name);
         self.schedule_connection_checks(name);
     }
 
@@ -165,6 +172,7 @@ impl World {
         self.noticed.remove(name);
         self.noticed.values_mut().for_each(|links| _ = links.remove(name));
         self.schedule_connection_checks(name);
+        self.stop_dialer(name);
     }
 
     fn has_link(&self, one: &Name, other: &Name) -> bool {
@@ -211,6 +219,7 @@ impl World {
         // Ignore errors: the pool rejects messages addressed to an earlier generation of its server, and such messages
         // are expected.
         drop(result);
+        self.wake_dialer(name, &outputs);
         for output in outputs {
             match output {
                 Output::Announce { to, bytes } => {
@@ -230,6 +239,7 @@ impl World {
                 }
                 Output::Gone(server) => self.record_and_check_departure(name, &server),
                 Output::Rejoined => self.neighbors(name).iter().for_each(|other| self.exchange_summaries(name, other)),
+                Output::DirectoryFull => panic!("the directory of {name} is full"),
                 Output::Up(_) | Output::DatacenterPruned(_) | Output::ConnectionsChanged { .. } => {}
             }
         }
@@ -357,6 +367,7 @@ impl World {
                         false => _ = self.send(&here, through, bytes),
                     }
                 }
+                Event::Dialer(name, event) => self.handle_dialer_event(&name, event),
                 Event::Delivered(name, to) => self.step(&name, Input::Delivered(to)),
                 Event::Write(write) => {
                     let here = write.passed.last().expect("somebody has it");

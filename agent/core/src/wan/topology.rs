@@ -3,6 +3,9 @@
 //! They keep two connections, between different servers where they have several. One connection then survives the loss
 //! of any server, and idle traffic does not grow with the number of servers. The other servers use those connections
 //! through their siblings. Every server may dial, because either side may be behind NAT, but they take turns.
+//!
+//! An unreachable datacenter is *watched* by two servers of the whole federation. They look for it often, and the pool
+//! tells the others of its return.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,8 +13,10 @@ use std::time::Duration;
 
 use agent_compat::sort::CompactSort;
 
+use super::Server;
 use super::pool::{Pool, Status};
-use super::{Server, datacenter_of};
+use crate::fnv;
+use crate::split_mix::mix_bits;
 
 /// The number of servers on each side that hold a connection.
 const REDUNDANCY: usize = 2;
@@ -27,6 +32,12 @@ const SECOND_SIDE_DELAY: Duration = Duration::from_secs(3);
 /// The further delay for a connection that is not the best possible addition.
 const SECOND_CHOICE_DELAY: Duration = Duration::from_secs(6);
 
+/// The time that a handshake occupies the slowest supported link.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
+
+/// How many datacenters may dial the same one at once.
+const SIMULTANEOUS_DIALERS_MAX: usize = 3;
+
 /// A connection between a local and a remote server.
 type Link = (Arc<str>, Arc<str>);
 
@@ -35,6 +46,8 @@ type Link = (Arc<str>, Arc<str>);
 pub struct DialNeed {
     /// Whether the datacenter is unreachable. Otherwise the connection would only add a shorter or a second route.
     pub is_urgent: bool,
+    /// Whether the datacenter is unreachable, and this server is one of those that watch it.
+    pub is_watcher: bool,
     /// How long to wait for another server to open the connection.
     pub delay: Duration,
     /// The generation of the server at the address, or zero. A server that has restarted is worth another attempt.
@@ -45,7 +58,8 @@ pub struct DialNeed {
 struct RemoteServer {
     server: Server,
     is_reachable: bool,
-    neighbors: BTreeSet<Arc<str>>,
+    /// The servers of its own datacenter that it is connected to.
+    siblings: BTreeSet<Arc<str>>,
 }
 
 /// The connections between the local datacenter and one other, as this server sees them.
@@ -59,12 +73,31 @@ pub struct DatacenterLinks {
     /// The connections, in an order on which both sides agree.
     links: Vec<Link>,
     has_smaller_name: bool,
+    /// A hash of the names of both datacenters.
+    pair_hash: u64,
+    is_watcher: bool,
 }
 
 /// Counts the different servers at the ends of `links`, up to [`REDUNDANCY`] on each side.
 fn coverage<'a>(links: impl IntoIterator<Item = &'a Link>) -> usize {
     let (local, remote): (BTreeSet<_>, BTreeSet<_>) = links.into_iter().map(|(local, remote)| (local, remote)).unzip();
     local.len().min(REDUNDANCY) + remote.len().min(REDUNDANCY)
+}
+
+/// Whether this server watches a datacenter. The watchers are among its last neighbors, because those can reach it, or
+/// it can reach them. If none of them is known and reachable, they are among all reachable servers.
+fn is_watcher(pool: &mut Pool, datacenter: &str, servers: &[RemoteServer]) -> bool {
+    let me = Arc::clone(&pool.me().name);
+    let mut candidates: BTreeSet<_> =
+        servers.iter().flat_map(|remote| pool.directory().neighbors(&remote.server.name)).collect();
+    candidates.retain(|name| *name == me || pool.has_route(name));
+    if candidates.is_empty() {
+        candidates = pool.members().map(|(server, _)| Arc::clone(&server.name)).collect();
+        candidates.retain(|name| pool.has_route(name));
+        candidates.insert(Arc::clone(&me));
+    }
+    let rank = |name: &str| mix_bits(fnv::hash(name.bytes().chain(datacenter.bytes())));
+    candidates.contains(&me) && candidates.iter().filter(|name| rank(name) < rank(&me)).count() < REDUNDANCY
 }
 
 impl DatacenterLinks {
@@ -75,16 +108,13 @@ impl DatacenterLinks {
             pool.members().filter(|(server, status)| *server.datacenter == *datacenter && *status != Status::Left);
         let servers: Vec<Server> = members.map(|(server, _)| server.clone()).collect();
         let describe = |server: Server| RemoteServer {
-            is_reachable: pool.route(&server.name).is_some(),
-            neighbors: pool.directory().neighbors(&server.name),
+            is_reachable: pool.has_route(&server.name),
+            siblings: pool.directory().neighbors_in(&server.name, datacenter),
             server,
         };
-        let remote = servers.into_iter().map(describe).collect();
-        let neighbors_in = |of: &str, datacenter: &str| {
-            let mut neighbors = pool.directory().neighbors(of);
-            neighbors.retain(|name| datacenter_of(name) == datacenter);
-            neighbors
-        };
+        let remote: Vec<RemoteServer> = servers.into_iter().map(describe).collect();
+        let is_watcher = !remote.iter().any(|remote| remote.is_reachable) && is_watcher(pool, datacenter, &remote);
+        let neighbors_in = |of: &str, datacenter: &str| pool.directory().neighbors_in(of, datacenter);
         let mut local = neighbors_in(&me, &own);
         local.insert(Arc::clone(&me));
         let links_of = |from: &Arc<str>| std::iter::repeat(Arc::clone(from)).zip(neighbors_in(from, datacenter));
@@ -93,7 +123,15 @@ impl DatacenterLinks {
         if !has_smaller_name {
             links.compact_sort_by(|one, other| one.1.cmp(&other.1));
         }
-        DatacenterLinks { me, local, remote, links, has_smaller_name }
+        let pair_hash = mix_bits(fnv::hash(own.bytes()) ^ fnv::hash(datacenter.bytes()));
+        DatacenterLinks { me, local, remote, links, has_smaller_name, pair_hash, is_watcher }
+    }
+
+    /// How long this pair of datacenters waits before it connects, so that the handshakes of all `datacenters` with one
+    /// that has just returned do not fill its uplink. Both sides get the same time.
+    pub fn turn_among(&self, datacenters: usize) -> Duration {
+        let turns = u32::try_from(datacenters.saturating_sub(SIMULTANEOUS_DIALERS_MAX)).unwrap_or(u32::MAX);
+        HANDSHAKE_TIME * turns / 1_000 * (self.pair_hash % 1_000) as u32
     }
 
     /// Whether any connection leads straight to the other datacenter.
@@ -120,7 +158,7 @@ impl DatacenterLinks {
         );
         let reachable = self.remote.iter().filter(|remote| remote.is_reachable).count();
         if reachable == 0 {
-            return Some(DialNeed { is_urgent: true, delay: URGENT_TURN * turn, life });
+            return Some(DialNeed { is_urgent: true, is_watcher: self.is_watcher, delay: URGENT_TURN * turn, life });
         }
         // An address without a known server may lead to a server that already has a connection.
         let name = target.map(|remote| &remote.server.name).or(self.links.first().map(|(_, remote)| remote));
@@ -132,7 +170,7 @@ impl DatacenterLinks {
         let delay = TURN * (turn + 1)
             + SECOND_SIDE_DELAY * u32::from(!self.has_smaller_name)
             + SECOND_CHOICE_DELAY * u32::from(!is_best);
-        (after > before || is_cut_off).then_some(DialNeed { is_urgent: false, delay, life })
+        (after > before || is_cut_off).then_some(DialNeed { is_urgent: false, is_watcher: false, delay, life })
     }
 
     /// Whether the two datacenters can do without this server's connection to the server `name`.
@@ -140,7 +178,7 @@ impl DatacenterLinks {
         let pairs = self.links.iter().flat_map(|one| self.links.iter().map(move |other| [one, other]));
         let Some(kept) = pairs.min_by_key(|pair| std::cmp::Reverse(coverage(*pair))) else { return false };
         let Some(target) = self.remote.iter().find(|remote| *remote.server.name == *name) else { return false };
-        let stays_reachable = kept.iter().any(|(_, remote)| **remote == *name || target.neighbors.contains(remote));
+        let stays_reachable = kept.iter().any(|(_, remote)| **remote == *name || target.siblings.contains(remote));
         stays_reachable && !kept.iter().any(|(local, remote)| *local == self.me && **remote == *name)
     }
 }
@@ -151,7 +189,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::Instant;
-    use crate::wan::{ConnectionList, Input, PoolUpdates};
+    use crate::wan::{ConnectionList, Input, PoolUpdates, datacenter_of};
 
     const SERVERS: [&str; 7] = ["1.a", "2.a", "3.a", "4.b", "5.b", "6.b", "7.relay"];
 

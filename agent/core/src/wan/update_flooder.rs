@@ -188,9 +188,17 @@ impl UpdateFlooder {
 fn all_items(view: FloodingView<'_>) -> impl Iterator<Item = (&ServerName, Fingerprint, Item<'_>)> {
     let members =
         view.members.iter().map(|member| (&member.id().name, Fingerprint::of_member(member), Item::Member(member)));
-    let lists =
-        view.directory.list_versions().map(|(of, version)| (of, Fingerprint::of_list(of, version), Item::List(of)));
-    members.chain(lists)
+    let lists = lists_of(view.members, view.directory);
+    members.chain(lists.map(|(of, version)| (of, Fingerprint::of_list(of, version), Item::List(of))))
+}
+
+/// The names and versions of the connection lists of the members that have not left. No others are passed on.
+pub(super) fn lists_of<'a>(
+    members: &'a [Member<Server>],
+    directory: &'a ConnectionDirectory,
+) -> impl Iterator<Item = (&'a ServerName, u64)> {
+    let servers = members.iter().map(Member::id).filter(|server| !server.leaves);
+    servers.filter_map(|server| Some((&server.name, directory.list_version(&server.name)?)))
 }
 
 impl Neighbor {

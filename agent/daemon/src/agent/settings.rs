@@ -287,6 +287,11 @@ pub(crate) fn wan_settings(config: &Config) -> WanSettings {
         join: config.wan.join.clone(),
         primary: config.access.primary.clone(),
         keep_alive: config.wan.fleet.keep_alive,
+        open_path_keep_alive: if config.wan.is_keep_alive_set {
+            config.wan.fleet.keep_alive
+        } else {
+            agent_cluster::wan::OPEN_PATH_KEEP_ALIVE
+        },
         retry_interval: config.wan.retry_interval,
         is_open: config.wan.bind.is_some()
             || config.wan.advertise.is_some()

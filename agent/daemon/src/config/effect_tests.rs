@@ -150,6 +150,8 @@ fn specifying_the_documented_default_is_equivalent_to_omitting_the_setting() {
         let mut unset = load_config_with_setting(Some((name, &Value::Null))).unwrap();
         // Stating the WAN port also opens it.
         unset.0.wan.is_port_set |= name == "ports.serf_wan";
+        // A stated keepalive interval also applies to paths without NAT.
+        unset.0.wan.is_keep_alive_set |= name == "wan.keep_alive";
         assert!(
             load_config_with_setting(Some((name, &value))) == Some(unset),
             "the default of {name} is not {literal}"

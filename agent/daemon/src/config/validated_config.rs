@@ -340,6 +340,8 @@ pub struct GossipConfig {
 pub struct WanConfig {
     /// Whether the configuration sets `ports.serf_wan`.
     pub is_port_set: bool,
+    /// Whether the configuration sets `wan.keep_alive`, which then also limits paths without NAT.
+    pub is_keep_alive_set: bool,
     /// The WAN listen address, if it differs from [`NetworkConfig::bind`].
     pub bind: Option<IpAddr>,
     /// The advertised WAN address, if it differs from [`NetworkConfig::advertise`].

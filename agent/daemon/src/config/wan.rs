@@ -64,6 +64,7 @@ pub(super) fn read_wan_settings(reader: &mut SettingsReader<'_>, host: &[Interfa
     let bind = read_single_local_address(reader, host, "serf_wan");
     WanConfig {
         is_port_set: reader.document.int("ports.serf_wan").is_some_and(|port| port > 0),
+        is_keep_alive_set: reader.document.text("wan.keep_alive").is_some_and(|text| !text.is_empty()),
         bind,
         advertise: read_wan_advertise_address(reader, host, bind.unwrap_or(lan_bind)),
         join,

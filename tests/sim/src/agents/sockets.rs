@@ -58,6 +58,14 @@ pub struct HostNetwork {
 }
 
 impl HostNetwork {
+    /// Depends on the time, so that a late datagram for an earlier socket finds no new one.
+    fn free_udp_port(&self) -> u16 {
+        let (inner, first) = (self.net.inner(), 50_000 + (self.net.clock.elapsed_us() / 1_000 % 10_007) as u16);
+        let is_free =
+            |port: &u16| inner.sockets.get(&(self.host.ip(), *port).into()).is_none_or(mpsc::Sender::is_closed);
+        (first..=u16::MAX).find(is_free).expect("a host has few sockets")
+    }
+
     fn bind_udp(&self, address: SocketAddr) -> io::Result<mpsc::Receiver<Datagram>> {
         let reached_at = self.host.reachable_address(address)?;
         let mut inner = self.net.inner();
@@ -93,8 +101,11 @@ impl Network for HostNetwork {
         })
     }
 
-    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
+    fn datagrams(&self, mut address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         Box::pin(async move {
+            if address.port() == 0 {
+                address.set_port(self.free_udp_port());
+            }
             let letters = self.bind_udp(address)?;
             let (net, host) = (self.net.clone(), self.host.clone());
             Ok(Box::new(SimSocket { net, host, address, letters: Mutex::new(letters) }) as Box<dyn DatagramSocket>)

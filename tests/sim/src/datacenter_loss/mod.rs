@@ -5,6 +5,7 @@
 mod checks;
 mod faults;
 mod plan;
+pub mod scenarios;
 pub mod slow_wan;
 
 use std::time::Duration;

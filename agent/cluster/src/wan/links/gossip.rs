@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use agent_core::backoff::Backoff;
 use agent_core::wan::cache::DatacenterLinkKind;
+use agent_core::wan::directory::SERVERS_MAX;
 use agent_core::wan::{Input, Output, PoolUpdates};
 use agent_runtime::silence;
 use agent_uplink::Uplink;
@@ -102,6 +103,10 @@ impl Links {
             }
             Output::DatacenterPruned(datacenter) => _ = self.cache.remove_federated_datacenter(&datacenter),
             Output::ConnectionsChanged { lost } => lost.iter().for_each(|name| self.probe(name)),
+            Output::DirectoryFull => tracing::error!(
+                "the WAN pool has {SERVERS_MAX} servers, and further ones get no route: remove failed servers with \
+                 `lictor force-leave -wan -prune`"
+            ),
             Output::Rejoined => {
                 for name in self.neighbors() {
                     tokio::spawn(Arc::clone(self).sync_membership_with(name));

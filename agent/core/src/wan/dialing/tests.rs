@@ -1,6 +1,7 @@
 //! Tests of the dial schedule and its backoff.
 
 use super::*;
+use crate::wan::dialing::entry::UNPROVEN_RETRY_DELAY;
 use crate::wan::topology::tests::view;
 
 fn instant_at(seconds: u64) -> Instant {
@@ -25,7 +26,7 @@ fn schedule_with_dial_in_flight(origin: DialReason, seed: u64) -> DialSchedule {
 
 fn due_addresses(schedule: &mut DialSchedule, now: Instant, connected: &[&str]) -> Vec<String> {
     let connected = connected.iter().map(|name| Arc::from(*name)).collect();
-    schedule.take_due_targets(now, &connected, &|_| false).into_iter().map(|target| target.address).collect()
+    schedule.take_due_targets(now, &connected, &|_| false).iter().map(|step| step.address().to_owned()).collect()
 }
 
 fn no_response_outcome() -> DialOutcome {
@@ -98,7 +99,8 @@ fn a_server_dials_a_second_server_of_a_remote_datacenter_for_redundancy() {
     let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
     schedule.record_outcome(instant_at(0), "hub", DialOutcome::Connected("4.b".into()));
     set_links(&mut schedule, instant_at(0), &["14"]);
-    assert_eq!(due_addresses(&mut schedule, instant_at(9), &["4.b"]), ["10.0.0.5:8302"]);
+    let due = due_addresses(&mut schedule, instant_at(9), &["4.b"]);
+    assert!(due == ["10.0.0.5:8302"] || due == ["10.0.0.6:8302"], "{due:?}");
 
     set_links(&mut schedule, instant_at(10), &["24", "35"]);
     due_addresses(&mut schedule, instant_at(10), &[]);
@@ -139,4 +141,25 @@ fn dialing_stops_after_a_failed_manual_join_or_after_reaching_our_own_address() 
                 .contains("truncated")
         );
     }
+}
+
+#[test]
+fn a_failed_address_gets_a_handshake_when_it_answers_a_knock_or_an_operator_asks() {
+    let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
+    let next_step = |schedule: &mut DialSchedule| {
+        let now = schedule.deadline().unwrap();
+        (now, matches!(schedule.take_due_targets(now, &BTreeSet::new(), &|_| false)[..], [DialStep::Handshake(_)]))
+    };
+    schedule.record_outcome(instant_at(7), "hub", no_response_outcome());
+    for has_answered in [false, false, true] {
+        let (now, is_handshake) = next_step(&mut schedule);
+        assert!(!is_handshake && !schedule.record_knock(now, "hub", has_answered));
+    }
+    let (now, is_handshake) = next_step(&mut schedule);
+    assert!(is_handshake);
+
+    schedule.record_outcome(now, "hub", no_response_outcome());
+    assert!(!next_step(&mut schedule).1);
+    schedule.add_address_or_invitation("hub", DialReason::Operator).unwrap();
+    assert!(next_step(&mut schedule).1);
 }

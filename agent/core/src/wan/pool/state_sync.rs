@@ -3,10 +3,13 @@
 //! A whole view grows with the square of the pool. So servers exchange summaries, and flooding delivers the rest. Only a
 //! server of version 0.10 gets whole views.
 
+use std::collections::BTreeSet;
+
 use foca::Member;
 
 use super::Pool;
 use crate::wan::message::{Fingerprint, Summary, digest, to_bytes};
+use crate::wan::update_flooder::lists_of;
 use crate::wan::{PoolUpdates, Server};
 
 /// A view up to this size is part of a handshake, so that a server of a small pool knows all members at once.
@@ -35,15 +38,17 @@ impl Pool {
             return self.full_membership_view();
         }
         let is_small = to_bytes(&self.member_records()).len() <= SMALL_VIEW_BYTES_MAX;
-        let whole = is_small.then(|| self.view_with_summary(|_| true, |_| true));
+        let is_theirs = |member: &Member<Server>| *member.id().datacenter == *datacenter;
+        let whole =
+            is_small.then(|| self.view_with_summary(|member, is_shared| is_shared || is_theirs(member), |_| true));
         whole
             .filter(|view| to_bytes(view).len() <= SMALL_VIEW_BYTES_MAX)
-            .unwrap_or_else(|| self.view_with_summary(|member| *member.id().datacenter == *datacenter, |_| false))
+            .unwrap_or_else(|| self.view_with_summary(|member, _| is_theirs(member), |_| false))
     }
 
     /// The request of a state sync. With `wants_repair`, the response contains everything that this server lacks.
     pub fn sync_request(&self, wants_repair: bool) -> PoolUpdates {
-        let mut view = self.view_with_summary(|_| false, |_| false);
+        let mut view = self.view_with_summary(|_, _| false, |_| false);
         view.summary.iter_mut().for_each(|summary| summary.wants_repair = wants_repair);
         view
     }
@@ -54,22 +59,30 @@ impl Pool {
             _ if digest == Some(self.digest()) => PoolUpdates::default(),
             Some(summary) => {
                 let is_wanted = |update| summary.wants_repair && !summary.fingerprints.contains(&update);
-                self.view_with_summary(|member| is_wanted(Fingerprint::of_member(member)), is_wanted)
+                self.view_with_summary(
+                    |member, is_shared| is_shared && is_wanted(Fingerprint::of_member(member)),
+                    is_wanted,
+                )
             }
             None => self.full_membership_view(),
         }
     }
 
-    /// Returns the selected members and connection lists, this server, and a summary of everything.
+    /// Returns the selected members and connection lists, this server, and a summary of everything. `has_member`
+    /// is also told whether the record is one to pass on.
     fn view_with_summary(
         &self,
-        has_member: impl Fn(&Member<Server>) -> bool,
+        has_member: impl Fn(&Member<Server>, bool) -> bool,
         has_list: impl Fn(Fingerprint) -> bool,
     ) -> PoolUpdates {
-        let mut members = self.member_records();
-        let lists = || self.directory.list_versions().map(|(of, version)| (of, Fingerprint::of_list(of, version)));
+        let (mut members, passed_on) = (self.member_records(), self.records_to_pass_on());
+        let lists =
+            || lists_of(&passed_on, &self.directory).map(|(of, version)| (of, Fingerprint::of_list(of, version)));
         let fingerprints = members.iter().map(Fingerprint::of_member).chain(lists().map(|(_, list)| list)).collect();
-        members.retain(|member| member.id().name == self.me().name || has_member(member));
+        let shared: BTreeSet<_> = passed_on.iter().map(|member| &member.id().name).collect();
+        members.retain(|member| {
+            member.id().name == self.me().name || has_member(member, shared.contains(&member.id().name))
+        });
         let notices =
             lists().filter(|(_, list)| has_list(*list)).filter_map(|(of, _)| self.directory.connection_list(of));
         PoolUpdates {

@@ -7,6 +7,7 @@ use super::*;
 use crate::ca::enrollment::{replace_datacenter_ca_ops, trust_datacenter_ca_op};
 use crate::state::test_harness::StateHarness;
 use crate::state::{Command, Reply};
+use crate::wan::publication::{Publication, SharedRecords};
 use crate::wan::records::remove_ops;
 
 struct Member(Recipient, StateHarness);
@@ -106,4 +107,31 @@ fn a_ca_rotation_spreads_and_is_never_undone() {
         east.hear(sender);
         assert_eq!(east.ca_of("north").as_deref(), Some("next"));
     }
+}
+
+/// Returns the names of the records that `sender` sends to `recipient` at once, and of those that it sends later.
+fn published(sender: &Member, recipient: &Member) -> [Vec<String>; 2] {
+    let [records, held] = [sender, recipient].map(|member| SharedRecords::of(&member.1.state, &member.0.name));
+    let mut publication = Publication::new(&sender.0.name, false);
+    publication.record_held(Vec::from_iter(held.not_wanted_from(&sender.0.name, &recipient.0)).as_flattened());
+    [(); 2].map(|()| {
+        let now = publication.deadline().unwrap_or(crate::Instant::START);
+        let names = publication.take_due(now, &records).into_iter().map(|shared| shared.name.clone());
+        names.filter(|name| *name != recipient.0.name).collect()
+    })
+}
+
+#[test]
+fn a_datacenter_sends_only_what_another_lacks_and_lets_the_sponsor_go_first() {
+    let [mut hub, mut east, mut west] = federation();
+    assert_eq!(published(&hub, &east), [[""; 0]; 2]);
+
+    hub.admit("south", "south", 1);
+    east.hear(&hub);
+    assert_eq!(published(&hub, &west), [vec!["south"], vec![]]);
+    assert_eq!(published(&east, &west), [vec![], vec!["south"]]);
+
+    west.hear(&east);
+    assert_eq!(published(&east, &west)[1], [""; 0]);
+    assert_eq!(published(&hub, &west), [vec!["south"], vec![]], "the sponsor confirms the record");
 }

@@ -128,3 +128,36 @@ fn a_server_rejoins_when_a_version_0_6_neighbor_reports_it_as_failed() {
     let response = Input::Message(runtime.to_send().unwrap().1.to_vec());
     assert!(pool.step(world.now, response, &|_| false).0.contains(&Output::Rejoined));
 }
+
+#[test]
+fn a_departed_server_is_forgotten_although_the_others_restart_in_turn() {
+    let (mut world, gone) = (converged_pool_with_hub(4), server_name(3, 0));
+    world.stop(&gone);
+    world.step(&server_name(0, 0), Input::ForceLeave { name: gone.clone(), prune: true });
+    for day in 0..9 {
+        world.run(24 * 3_600 * SECOND);
+        world.stop(&server_name(day % 3, 0));
+        world.start(&server_name(day % 3, 0));
+    }
+    world.run(60 * SECOND);
+    for view in world.pools.values().map(Pool::full_membership_view) {
+        assert_eq!((view.members.len(), view.notices.len()), (3, 3));
+    }
+}
+
+#[test]
+fn a_new_server_gets_a_route_after_thousands_of_others_have_come_and_gone() {
+    let (mut world, hub, observer) = (converged_pool_with_hub(2), server_name(0, 0), server_name(1, 0));
+    let version = world.pools[&observer].directory().connection_list(&hub).unwrap().version;
+    for number in 1..=directory::SERVERS_MAX + 10 {
+        let name = server_name(2, number);
+        let list = |of: &Name, to: &[&Name]| {
+            let links = to.iter().map(|to| (Arc::clone(to), 1)).collect();
+            ConnectionList { of: of.clone(), version: version + number as u64, links }.into()
+        };
+        let lists = vec![list(&hub, &[&observer, &name]), list(&name, &[&hub])];
+        let changes = message::Changes { from: hub.clone(), members: Vec::new(), lists };
+        world.step(&observer, Input::Message(changes.encode()));
+        assert!(world.pools.get_mut(&observer).unwrap().has_route(&name), "{number}");
+    }
+}

@@ -26,16 +26,22 @@ impl Uplinks {
     /// Returns the time that a message spends in the two queues.
     pub fn transmit(&mut self, now: Instant, from: &Name, to: &Name, bytes: usize) -> Duration {
         let bytes = bytes + PACKET_OVERHEAD_BYTES * bytes.div_ceil(1_200).max(1);
-        let mut done = now;
-        for (name, is_outbound) in [(from, true), (to, false)] {
-            let rate = BYTES_PER_SECOND * if self.fast.as_ref() == Some(name) { 100 } else { 1 };
-            let free_at = self.free_at.entry((Arc::clone(name), is_outbound)).or_insert(now);
-            *free_at = now.max(*free_at) + Duration::from_micros(1_000_000 * bytes as u64 / rate);
-            done = done.max(*free_at);
-            *self.bytes.entry(Arc::clone(name)).or_default() += bytes;
-        }
+        let done = self.enqueue(now, from, true, bytes).max(self.enqueue(now, to, false, bytes));
         self.last_used = self.last_used.max(done);
         done.saturating_since(now)
+    }
+
+    /// Counts packets that reach nobody. They go on for as long as a NAT is in the way, and do not count as activity.
+    pub fn send_unanswered(&mut self, now: Instant, from: &Name, bytes: usize) {
+        self.enqueue(now, from, true, bytes);
+    }
+
+    fn enqueue(&mut self, now: Instant, name: &Name, is_outbound: bool, bytes: usize) -> Instant {
+        let rate = BYTES_PER_SECOND * if self.fast.as_ref() == Some(name) { 100 } else { 1 };
+        let free_at = self.free_at.entry((Arc::clone(name), is_outbound)).or_insert(now);
+        *free_at = now.max(*free_at) + Duration::from_micros(1_000_000 * bytes as u64 / rate);
+        *self.bytes.entry(Arc::clone(name)).or_default() += bytes;
+        *free_at
     }
 }
 
@@ -54,10 +60,8 @@ struct Cost {
 
 /// Only the first `public` datacenters accept connections.
 fn federation(public: usize, datacenters: usize) -> World {
-    let pairs = (0..public)
-        .flat_map(|one| (one + 1..datacenters).map(move |other| [one, other].map(|site| server_name(site, 0))));
-    let cables = pairs.map(|[one, other]| (one.clone().min(other.clone()), one.max(other))).collect();
-    let mut world = World::with_cables(1, cables, std::iter::empty());
+    let mut world = World::with_cables(1, BTreeSet::new(), std::iter::empty());
+    world.dialers = Some(dialers::Dialers::new(public, datacenters));
     world.uplinks = Some(Uplinks { fast: (public == 1).then(|| server_name(0, 0)), ..Uplinks::default() });
     world
 }
@@ -100,8 +104,16 @@ fn costs(world: &mut World, datacenters: usize) -> [Cost; 3] {
 
 fn assert_costs(public: usize, limits: [(usize, u64); 3]) {
     let datacenters = number_from_environment("SITES", DATACENTERS);
-    let costs = costs(&mut federation((public * datacenters).div_ceil(DATACENTERS), datacenters), datacenters);
+    let public = (public * datacenters).div_ceil(DATACENTERS);
+    let mut world = federation(public, datacenters);
+    let costs = costs(&mut world, datacenters);
     println!("{costs:?}");
+    assert_eq!(
+        world.cables.len(),
+        (0..public).map(|site| datacenters - 1 - site).sum::<usize>(),
+        "all pairs that can, connect"
+    );
+    assert_eq!(world.dialers.unwrap().timed_out_handshakes, 0);
     let is_within =
         |(cost, (kilobytes, seconds)): (&Cost, (usize, u64))| cost.kilobytes <= kilobytes && cost.seconds <= seconds;
     assert!(costs.iter().zip(limits).all(is_within), "{costs:?}");
@@ -127,4 +139,30 @@ fn servers_that_take_only_whole_lists_learn_every_route() {
     let mut world = federation(3, 12);
     world.old = (0..12).step_by(2).map(|site| server_name(site, 0)).collect();
     costs(&mut world, 12);
+}
+
+#[test]
+fn waiting_for_a_datacenter_is_cheap_and_finds_it_soon_even_if_it_cannot_dial() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let (mut world, absent) = (federation(10, 10), server_name(3, 0));
+    costs(&mut world, 10);
+    world.dialers.as_mut().unwrap().muted = Some(absent.clone());
+    // The servers of the datacenter are reaped during the second absence.
+    for absence in [DAY, 4 * DAY] {
+        world.stop(&absent);
+        world.run(absence);
+        world.uplinks.as_mut().unwrap().bytes.clear();
+        world.run(DAY);
+        let mut monthly =
+            Vec::from_iter(world.uplinks.as_ref().unwrap().bytes.values().map(|bytes| 30 * bytes / 1_000));
+        monthly.sort_unstable();
+        println!("kB a month: {monthly:?}");
+        assert!(monthly[monthly.len() - 3] < 6_000 && monthly[monthly.len() - 1] < 13_000, "{monthly:?}");
+
+        world.start(&absent);
+        world.run(32 * SECOND);
+        assert!(world.pools.iter_mut().all(|(name, pool)| *name == absent || pool.has_route(&absent)));
+        world.run(15 * SECOND);
+        assert_eq!(world.neighbors(&absent).len(), 9);
+    }
 }
