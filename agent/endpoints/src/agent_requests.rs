@@ -139,11 +139,11 @@ impl RpcHandlers for ServerRpcHandlers {
         Box::pin(async move { crate::acl::node_tokens::handle_token_request(&api, node.as_deref(), &request).await })
     }
 
-    fn gossip_key(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+    fn gossip_key(&self, is_from_server: bool, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let api = Arc::clone(&self.api);
-        Box::pin(
-            async move { crate::keyring::handle_key_request(&api, &request).await.map_err(|error| error.to_string()) },
-        )
+        Box::pin(async move {
+            crate::keyring::handle_key_request(&api, is_from_server, &request).await.map_err(|error| error.to_string())
+        })
     }
 
     fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_cluster::gossip::key_recovery::gossips_with_quorum;
 use agent_cluster::gossip::key_transfer::{KeyRequest, KeyResponse, KeyTransfer};
 use agent_cluster::gossip::{decode_key, encode_key};
 use agent_compat::go;
@@ -144,7 +145,8 @@ fn error_from_reasons(reasons: &[String]) -> ApiError {
     ApiError::internal(go::error_list(reasons))
 }
 
-fn key_transfer(api: &Api) -> KeyTransfer<'_> {
+/// This agent's side of the transfer of gossip keys.
+pub fn key_transfer(api: &Api) -> KeyTransfer<'_> {
     let pool = match api {
         Api::Server(server) => &server.servers,
         Api::Client(client) => &client.servers.pool,
@@ -152,20 +154,26 @@ fn key_transfer(api: &Api) -> KeyTransfer<'_> {
     KeyTransfer { gossip: &api.gossip, pool, datacenter: &api.identity.datacenter }
 }
 
-/// Fetches new gossip keys from the servers. Runs until the future is dropped.
-pub async fn fetch_gossip_keys(api: std::sync::Arc<Api>) {
-    key_transfer(&api).fetch_wanted_keys().await;
-}
-
 /// Responds to an agent that offers or fetches a new gossip key.
-pub(crate) async fn handle_key_request(api: &ServerApi, request: &[u8]) -> postcard::Result<Vec<u8>> {
+pub(crate) async fn handle_key_request(
+    api: &ServerApi,
+    is_from_server: bool,
+    request: &[u8],
+) -> postcard::Result<Vec<u8>> {
     let request = postcard::from_bytes(request)?;
     // Without `verify_incoming`, a revoked node could fetch the key too.
     if !api.agent_tls.settings().verify_incoming {
         return postcard::to_allocvec(&KeyResponse::Nothing);
     }
-    let is_current = matches!(request, KeyRequest::Revocations)
+    let is_keyring_request = is_from_server
+        && matches!(request, KeyRequest::Keyring)
+        && gossips_with_quorum(&api.gossip, &api.consensus, &api.identity.datacenter);
+    let is_current = (is_keyring_request || matches!(request, KeyRequest::Revocations))
         && api.consensus.has_leader()
         && api.server().barrier().await.is_ok();
+    if is_keyring_request && is_current {
+        let keys = api.gossip.inspect(|machine| machine.keys().keys().cloned().collect()).await;
+        return postcard::to_allocvec(&keys.map_or(KeyResponse::Unknown, KeyResponse::Keyring));
+    }
     postcard::to_allocvec(&api.store.read(|state| api.offered_keys.respond(state, is_current, request)))
 }

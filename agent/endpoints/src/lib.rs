@@ -113,7 +113,7 @@ pub use fleet::site::diagnostics::node::run as answer_diagnostic_queries;
 pub use fleet::site::forward::at_site::SiteEnd;
 pub use fleet::site::node_status::run as report_node_status;
 pub use fleet::site::node_values::run as report_node_values;
-pub use keyring::fetch_gossip_keys;
+pub use keyring::key_transfer;
 pub use limits::{ApiLimits, MeshSettings};
 pub use lists::ListCache;
 pub use stream::shared::InFlightFetches;

@@ -86,6 +86,8 @@ pub enum Input {
     SyncWith(String),
     /// The key that [`Event::KeyWanted`] asked for.
     KeyFetched(Key),
+    /// Replace the keyring with a server's, after this member has missed a rotation.
+    ReplaceKeys(Vec<Key>),
     /// Report the keys of an unfinished rotation only by their fingerprints, because they may have been installed hidden.
     HideStoredKeys,
     /// Replace the local member's tags.
@@ -192,6 +194,8 @@ pub enum Event {
     UserEvent(Arc<UserEvent>),
     /// The keyring changed and should be persisted.
     KeysChanged(KeyRing),
+    /// An operator has removed the key with this fingerprint.
+    KeyRemoved(Key),
     /// A keyring query needs the key with this fingerprint. Respond with [`Input::KeyFetched`].
     KeyWanted(Key),
     /// A cluster-wide keyring operation completed.

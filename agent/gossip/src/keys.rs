@@ -130,6 +130,12 @@ impl Gossip {
         self.respond_to_key_query(&query, error);
     }
 
+    pub(super) fn replace_keys(&mut self, keys: Vec<Key>) {
+        self.envelope.ring = KeyRing::new(keys);
+        self.hide_stored_keys();
+        self.emit(Event::KeysChanged(self.envelope.ring.clone()));
+    }
+
     pub(super) fn hide_stored_keys(&mut self) {
         if self.envelope.ring.keys().count() > 1 {
             self.key_queries.hidden.extend(self.envelope.ring.keys().cloned());
@@ -211,6 +217,9 @@ impl Gossip {
         }?;
         if self.envelope.ring != before {
             let ring = self.envelope.ring.clone();
+            if let Some(removed) = before.keys().find(|key| ring.keys().all(|kept| kept != *key)) {
+                self.emit(Event::KeyRemoved(removed.fingerprint()));
+            }
             self.emit(Event::KeysChanged(ring));
         }
         Ok(())

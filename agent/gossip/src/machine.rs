@@ -172,6 +172,7 @@ impl Gossip {
             Input::ForceLeave { name, prune } => self.force_leave(now, &name, prune),
             Input::SyncWith(name) => self.sync_with_member(now, &name),
             Input::KeyFetched(key) => self.install_fetched_key(key),
+            Input::ReplaceKeys(keys) => self.replace_keys(keys),
             Input::HideStoredKeys => self.hide_stored_keys(),
             Input::Exclude(names) => self.set_excluded_members(now, names),
             Input::SetTags(tags) => self.set_tags(now, tags),
@@ -576,6 +577,7 @@ impl Gossip {
             | Input::Exclude(_)
             | Input::SyncWith(_)
             | Input::KeyFetched(_)
+            | Input::ReplaceKeys(_)
             | Input::HideStoredKeys
             | Input::SetTags(_)
             | Input::Fire(_)

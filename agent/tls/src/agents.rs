@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 
 use agent_core::ca::identity::{Principal, SubjectAltName, is_client_or_mesh_certificate};
 use agent_core::health::spec::TlsOptions;
+use agent_core::state::tables::UnixMs;
 use agent_runtime::env::{Clock, Network, Stream, SystemClock};
 use agent_runtime::task::spawn_blocking;
 use rustls::pki_types::CertificateDer;
@@ -106,7 +107,9 @@ impl AgentTls {
         issued: Option<IssuedCertificate>,
         clock: Arc<dyn Clock>,
     ) -> Result<AgentTls, ConfigError> {
-        let in_use = build_active_tls(CertificateSources { settings, issued, clock: TlsClock(clock) }).await?;
+        let in_use =
+            build_active_tls(CertificateSources { settings, issued, clock: TlsClock(clock), earlier_start_ms: 0 })
+                .await?;
         if let Some(defect) = &in_use.defect {
             tracing::warn!("this agent's TLS certificate failed validation: {defect}");
         }
@@ -137,11 +140,29 @@ impl AgentTls {
     /// # Errors
     /// The certificate is unusable. The old configuration stays in use.
     pub async fn install_issued_certificate(&self, issued: IssuedCertificate) -> Result<(), ConfigError> {
+        self.install_backdated_certificate(issued, 0).await
+    }
+
+    /// Installs a certificate that this server has issued by a clock that was set back. `earlier_start_ms` is the start
+    /// of its certificate from before that.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`AgentTls::install_issued_certificate`].
+    pub async fn install_backdated_certificate(
+        &self,
+        issued: IssuedCertificate,
+        earlier_start_ms: UnixMs,
+    ) -> Result<(), ConfigError> {
         let _changing = self.changing.lock().await;
-        self.activate_config(
-            build_active_tls(CertificateSources { issued: Some(issued), ..self.active_tls().sources.clone() }).await?,
-        );
+        let sources =
+            CertificateSources { issued: Some(issued), earlier_start_ms, ..self.active_tls().sources.clone() };
+        self.activate_config(build_active_tls(sources).await?);
         Ok(())
+    }
+
+    /// A time that has passed even if the clock is slow: the start of this agent's certificate, or else zero.
+    pub fn last_known_time_ms(&self) -> UnixMs {
+        self.active_tls().last_known_ms
     }
 
     async fn build_and_check_config(&self, settings: &AgentTlsSettings) -> Result<ActiveTls, ConfigError> {
@@ -193,6 +214,11 @@ impl AgentTls {
     /// The built-in CA that this agent trusts, as PEM.
     pub fn built_in_ca(&self) -> Option<String> {
         self.active_tls().sources.issued.as_ref().map(|issued| issued.authority.clone())
+    }
+
+    /// This agent's certificate from the built-in CA, with its secret key.
+    pub fn issued_certificate(&self) -> Option<IssuedCertificate> {
+        self.active_tls().sources.issued.clone()
     }
 
     /// The private key of this agent's certificate from the built-in CA, as PEM. The result is secret.

@@ -1,17 +1,16 @@
 //! Connects to a server whose CA is known only by its digest, as in an invitation.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_core::digest::Digest;
 use agent_core::health::spec::TlsOptions;
+use agent_core::state::tables::UnixMs;
 use agent_runtime::env::{Clock, Stream};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, ClientConfig, Error};
+use rustls::{ClientConfig, Error};
 
-use super::certificate::Certificate;
 use super::clock::TlsClock;
 use super::connector::handshake;
 use super::explain::HandshakeError;
@@ -25,15 +24,13 @@ pub enum PinnedCaError {
     /// rustls rejects the client configuration.
     #[error(transparent)]
     Config(#[from] Error),
-    /// The server's certificate is not valid yet, as happens before the local clock is set.
-    #[error(transparent)]
-    ClockBehind(HandshakeError),
-    /// The handshake failed for another reason.
+    /// The handshake failed.
     #[error(transparent)]
     Handshake(HandshakeError),
 }
 
 /// Performs the TLS handshake with `server_name`. The server's chain must include the CA whose digest is `authority`.
+/// The clock may be slow, but `last_known_ms` has passed.
 ///
 /// # Errors
 /// The handshake or the verification failed.
@@ -42,23 +39,20 @@ pub async fn connect_with_pinned_ca(
     authority: Digest,
     server_name: &str,
     clock: Arc<dyn Clock>,
+    last_known_ms: UnixMs,
 ) -> Result<Box<dyn Stream>, PinnedCaError> {
     let provider = Arc::new(crate::ring_provider());
-    let verifier = Arc::new(PinnedCaVerifier {
-        authority,
-        algorithms: provider.signature_verification_algorithms,
-        is_clock_behind: AtomicBool::new(false),
-    });
+    let verifier =
+        Arc::new(PinnedCaVerifier { authority, algorithms: provider.signature_verification_algorithms, last_known_ms });
     let mut config = ClientConfig::builder_with_provider(provider)
         // Every server supports TLS 1.3, which satisfies any `tls_min_version` and `tls_cipher_suites`.
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(verifier.clone())
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     config.time_provider = Arc::new(TlsClock(clock));
     match handshake(Arc::new(config), stream, server_name, &TlsOptions::default()).await {
         Ok(stream) => Ok(Box::new(stream)),
-        Err(error) if verifier.is_clock_behind.load(Ordering::Relaxed) => Err(PinnedCaError::ClockBehind(error)),
         Err(error) => Err(PinnedCaError::Handshake(error)),
     }
 }
@@ -67,7 +61,7 @@ pub async fn connect_with_pinned_ca(
 struct PinnedCaVerifier {
     authority: Digest,
     algorithms: WebPkiSupportedAlgorithms,
-    is_clock_behind: AtomicBool,
+    last_known_ms: UnixMs,
 }
 
 impl ServerCertVerifier for PinnedCaVerifier {
@@ -83,9 +77,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
         let authority = authority.ok_or_else(|| {
             Error::General("the server's certificate is not signed by the CA in the invitation".to_owned())
         })?;
-        let dates = Certificate::read(sent).map(|certificate| certificate.check_dates(now));
-        self.is_clock_behind.store(dates == Some(Err(CertificateError::NotValidYet)), Ordering::Relaxed);
-        let mut roots = TrustedRoots::none();
+        let mut roots = TrustedRoots::none().allowing_for_slow_clock(self.last_known_ms);
         roots.add(authority)?;
         let trusted =
             TrustedServerVerifier { roots: Arc::new(roots), verifies_name: true, algorithms: self.algorithms };

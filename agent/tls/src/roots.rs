@@ -1,6 +1,7 @@
 //! The trust store: CAs and individually pinned certificates.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 use std::{fs, io};
 
 use agent_compat::go;
@@ -54,12 +55,19 @@ pub struct TrustedRoots {
     digests: BTreeSet<Digest>,
     /// The earliest expiry time of any certificate.
     until_ms: Option<UnixMs>,
+    /// See [`TrustedRoots::allowing_for_slow_clock`].
+    last_known_ms: Option<UnixMs>,
 }
 
 impl TrustedRoots {
     /// Creates an empty trust store.
     pub fn none() -> TrustedRoots {
-        TrustedRoots { authorities: RootCertStore::empty(), digests: BTreeSet::new(), until_ms: None }
+        TrustedRoots {
+            authorities: RootCertStore::empty(),
+            digests: BTreeSet::new(),
+            until_ms: None,
+            last_known_ms: None,
+        }
     }
 
     /// Loads the system roots, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Blocks on file I/O.
@@ -139,6 +147,27 @@ impl TrustedRoots {
         self.until_ms = Certificate::read(certificate).map(|read| read.until_ms).into_iter().chain(self.until_ms).min();
     }
 
+    /// Also accepts a certificate that is not valid yet by the local clock, unless it had expired at `last_known_ms`.
+    /// That is a time that is known to have passed, such as the start of this agent's own certificate.
+    #[must_use]
+    pub(super) fn allowing_for_slow_clock(self, last_known_ms: UnixMs) -> TrustedRoots {
+        TrustedRoots { last_known_ms: Some(last_known_ms), ..self }
+    }
+
+    /// Runs `verify` at `now`. If that fails and the clock may be slow, runs it at the earliest time that it can be.
+    pub(super) fn verify_in_time<T>(
+        &self,
+        sent: &CertificateDer<'_>,
+        now: UnixTime,
+        verify: impl Fn(UnixTime) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        verify(now).or_else(|error| {
+            let earliest_ms = self.last_known_ms.and_then(|known| Some(Certificate::read(sent)?.from_ms.max(known)));
+            let earliest = earliest_ms.map(|ms| UnixTime::since_unix_epoch(Duration::from_millis(ms)));
+            earliest.filter(|earliest| *earliest > now).map_or(Err(error), verify)
+        })
+    }
+
     /// Returns the earliest expiry time of any certificate.
     pub(super) fn earliest_expiry_ms(&self) -> Option<UnixMs> {
         self.until_ms
@@ -156,9 +185,11 @@ impl TrustedRoots {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        self.verify_pinned_or_v1_certificate(sent, now).unwrap_or_else(|| {
-            let (parsed, algorithms) = (ParsedCertificate::try_from(sent)?, webpki::ALL_VERIFICATION_ALGS);
-            verify_server_cert_signed_by_trust_anchor(&parsed, &self.authorities, intermediates, now, algorithms)
+        self.verify_in_time(sent, now, |now| {
+            self.verify_pinned_or_v1_certificate(sent, now).unwrap_or_else(|| {
+                let (parsed, algorithms) = (ParsedCertificate::try_from(sent)?, webpki::ALL_VERIFICATION_ALGS);
+                verify_server_cert_signed_by_trust_anchor(&parsed, &self.authorities, intermediates, now, algorithms)
+            })
         })
     }
 

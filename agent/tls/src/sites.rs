@@ -6,6 +6,7 @@ mod signed_message;
 
 use std::sync::Arc;
 
+use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Clock;
 use rustls::client::Resumption;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
@@ -14,7 +15,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, DistinguishedName, Error, ServerConfig, SupportedProtocolVersion};
+use rustls::{CertificateError, ClientConfig, DistinguishedName, Error, ServerConfig, SupportedProtocolVersion};
 
 use super::clock::now;
 use super::signatures::verifies_signatures;
@@ -50,6 +51,19 @@ pub enum VerifyError {
     /// The trusted roots have expired, so no chain can be verified.
     #[error("every root certificate of the mesh has expired")]
     RootsExpired,
+}
+
+impl VerifyError {
+    /// Whether the certificate has expired, or is not valid yet.
+    pub fn is_about_dates(&self) -> bool {
+        use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+        matches!(
+            self,
+            VerifyError::Rejected(Error::InvalidCertificate(
+                Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }
+            ))
+        )
+    }
 }
 
 /// A server's WAN certificate, and the CAs that the server trusts.
@@ -188,7 +202,7 @@ pub(super) fn client_config_accepting_any_server(
     builder.with_custom_certificate_verifier(anyone).with_client_auth_cert(own.chain.clone(), own.key.clone_key())
 }
 
-/// Verifies a chain against one CA, and returns the leaf's names.
+/// Verifies a chain against one CA, and returns the leaf's names. The clock may be slow, but `last_known_ms` has passed.
 ///
 /// # Errors
 /// The CA has not signed the certificate, or the certificate has expired.
@@ -196,8 +210,9 @@ pub fn verify_chain_with_ca(
     authority: &CertificateDer<'_>,
     chain: &[CertificateDer<'_>],
     clock: &dyn Clock,
+    last_known_ms: UnixMs,
 ) -> Result<Vec<String>, VerifyError> {
-    let mut roots = TrustedRoots::none();
+    let mut roots = TrustedRoots::none().allowing_for_slow_clock(last_known_ms);
     roots.add(authority).map_err(VerifyError::InvalidCa)?;
     verified_leaf_names(&roots, chain, now(clock))
 }

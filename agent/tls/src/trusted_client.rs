@@ -51,12 +51,12 @@ impl ClientCertVerifier for TrustedClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.roots.verify_pinned_or_v1_certificate(sent, now) {
+        self.roots.verify_in_time(sent, now, |now| match self.roots.verify_pinned_or_v1_certificate(sent, now) {
             Some(result) => result.map(|()| ClientCertVerified::assertion()),
             None => {
                 self.paths.as_ref().ok_or(CertificateError::UnknownIssuer)?.verify_client_cert(sent, intermediates, now)
             }
-        }
+        })
     }
 
     verifies_signatures!(algorithms);

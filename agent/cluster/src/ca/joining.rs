@@ -9,34 +9,22 @@ use std::time::Duration;
 use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
+use agent_core::state::tables::UnixMs;
 use agent_raft::ReadError;
 use agent_runtime::env::Env;
 use agent_runtime::silence::{self, bounded_timeout};
 use agent_tls::issue::{CertificateKeyPair, IssuanceError};
-use agent_tls::{AgentTls, CaRolloutStatus, IssuedCertificate, PinnedCaError, connect_with_pinned_ca};
+use agent_tls::{AgentTls, CaRolloutStatus, IssuedCertificate, PinnedCaError, connect_with_pinned_ca, validity_of};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
-use tokio::time::sleep;
 
 use super::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential};
 use crate::rpc::{CallError, enroll};
 
 /// The time limit for connecting to one server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The delay between attempts while the local clock is behind.
-const CLOCK_BEHIND_RETRY_DELAY: Duration = Duration::from_secs(3);
-
-/// What to do if a server's certificate is not valid yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnCertificateNotYetValid {
-    /// Retry until the local clock is set.
-    Wait,
-    /// Fail with the certificate error instead of retrying.
-    Fail,
-}
 
 /// The agent that requests a certificate.
 #[derive(Clone, Debug)]
@@ -79,8 +67,6 @@ pub enum EnrollError {
     Unreachable {
         /// The address and the error of each server.
         reasons: Vec<String>,
-        /// Whether a server's certificate is not valid yet, as happens before the local clock is set.
-        is_clock_behind: bool,
     },
     /// A server rejected the request, with this message.
     #[error("{0}")]
@@ -101,7 +87,6 @@ pub async fn redeem_invitation(
     env: &Env,
     applicant: &Enrollee,
     invitation: &Invitation,
-    on_early_clock: OnCertificateNotYetValid,
 ) -> Result<Credentials, EnrollError> {
     let key = CertificateKeyPair::generate()?;
     let request = EnrollRequest {
@@ -113,32 +98,8 @@ pub async fn redeem_invitation(
     };
     let servers = invitation.servers.iter().map(|server| SocketAddr::new(server.address, server.server_port));
     let servers: Vec<SocketAddr> = servers.collect();
-    let mut has_warned = false;
-    loop {
-        match request_certificate_from_any_server(
-            env,
-            applicant,
-            servers.clone(),
-            ServerVerification::PinnedCa(invitation.authority),
-            &key,
-            &request,
-        )
-        .await
-        {
-            Err(error @ EnrollError::Unreachable { is_clock_behind: true, .. })
-                if on_early_clock == OnCertificateNotYetValid::Wait =>
-            {
-                if !std::mem::replace(&mut has_warned, true) {
-                    tracing::warn!(
-                        error = error.to_string(),
-                        "cannot use the invitation yet because this host's clock is behind; waiting for the system clock to be set"
-                    );
-                }
-                sleep(CLOCK_BEHIND_RETRY_DELAY).await;
-            }
-            result => return result,
-        }
-    }
+    let trust = ServerVerification::PinnedCa(invitation.authority, 0);
+    request_certificate_from_any_server(env, applicant, servers, trust, &key, &request).await
 }
 
 /// Requests a certificate without an invitation (`auto_encrypt`).
@@ -170,8 +131,8 @@ pub(crate) async fn request_auto_encrypt(
 /// How a server is verified.
 #[derive(Clone, Copy)]
 enum ServerVerification<'a> {
-    /// Verifies the server against the CA that has this digest.
-    PinnedCa(Digest),
+    /// Verifies the server against the CA that has this digest. The time is known to have passed.
+    PinnedCa(Digest, UnixMs),
     /// Verifies the server with the agent's TLS settings.
     Configured(&'a AgentTls),
 }
@@ -199,16 +160,9 @@ pub async fn renew_certificate(
         }),
         ..EnrollRequest::default()
     };
-    let authority = certificate_digest(&held.authority)?;
-    request_certificate_from_any_server(
-        env,
-        applicant,
-        servers,
-        ServerVerification::PinnedCa(authority),
-        &key,
-        &request,
-    )
-    .await
+    let (last_known_ms, _) = validity_of(&held.chain).unwrap_or_default();
+    let trust = ServerVerification::PinnedCa(certificate_digest(&held.authority)?, last_known_ms);
+    request_certificate_from_any_server(env, applicant, servers, trust, &key, &request).await
 }
 
 /// Why a connection to one server failed.
@@ -233,25 +187,23 @@ async fn request_certificate_from_any_server(
     request: &EnrollRequest,
 ) -> Result<Credentials, EnrollError> {
     let request = serde_json::to_vec(request).map_err(EnrollError::Encode)?;
-    let (mut reasons, mut is_clock_behind) = (Vec::new(), false);
+    let mut reasons = Vec::new();
     for server in servers {
         let connecting = async {
-            let authority = match trust {
+            let (authority, last_known_ms) = match trust {
                 ServerVerification::Configured(tls) => {
                     return Ok(tls.connect_anonymously(&*env.network, server).await?);
                 }
-                ServerVerification::PinnedCa(authority) => authority,
+                ServerVerification::PinnedCa(authority, last_known_ms) => (authority, last_known_ms),
             };
             let stream = silence::connect(&*env.network, server).await?;
-            Ok(connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone()).await?)
+            Ok(connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone(), last_known_ms)
+                .await?)
         };
         let stream = bounded_timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or(Err(ConnectError::Timeout));
         let answer = match stream {
             Ok(stream) => enroll(stream, request.clone().into()).await,
-            Err(error) => {
-                is_clock_behind |= matches!(error, ConnectError::PinnedTls(PinnedCaError::ClockBehind(_)));
-                Err(CallError::NotSent(error.to_string()))
-            }
+            Err(error) => Err(CallError::NotSent(error.to_string())),
         };
         match answer {
             Ok(answer) => return decode_credentials(&answer, key),
@@ -266,7 +218,7 @@ async fn request_certificate_from_any_server(
     }
     match reasons.is_empty() {
         true => Err(EnrollError::NoServers),
-        false => Err(EnrollError::Unreachable { reasons, is_clock_behind }),
+        false => Err(EnrollError::Unreachable { reasons }),
     }
 }
 

@@ -22,7 +22,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::time::sleep;
 
-use super::joining::{Credentials, EnrollError, Enrollee, OnCertificateNotYetValid, redeem_invitation};
+use super::joining::{Credentials, EnrollError, Enrollee, redeem_invitation};
 use super::site_client::{
     AdmissionDecision, Applicant, Device, HubTrust, SERVERS_MAX, ServerConnection, SiteAdmissionError, SiteMembership,
     on_blocking_thread, store_credentials,
@@ -223,7 +223,7 @@ impl Reenrollment {
     /// Tries to redeem the configured invitation, and stores the new credentials. Returns whether that succeeded.
     async fn try_redeem_invitation(&self, logs_failure: bool) -> bool {
         let Some(invitation) = &self.invitation else { return false };
-        match redeem_invitation(&self.env, &self.applicant, invitation, OnCertificateNotYetValid::Fail).await {
+        match redeem_invitation(&self.env, &self.applicant, invitation).await {
             Ok(credentials) => {
                 self.persist_credentials(None, credentials).await;
                 true

@@ -26,10 +26,7 @@ use tokio::time::sleep;
 
 use super::RenewalTimer;
 use super::certificate_file::CertificateFile;
-use super::joining::{
-    Credentials, EnrollError, Enrollee, OnCertificateNotYetValid, redeem_invitation, renew_certificate,
-    request_auto_encrypt,
-};
+use super::joining::{Credentials, EnrollError, Enrollee, redeem_invitation, renew_certificate, request_auto_encrypt};
 use crate::acl::{AccessControl, TokenPurpose};
 use crate::gossip::{GossipHandle, Roster, roster};
 
@@ -141,8 +138,8 @@ async fn wait_for_new_ca(deps: &Deps, held: Option<&IssuedCertificate>, handled:
 }
 
 /// Tests whether the servers still accept this agent's stored certificate, `held`. The test is a renewal request, and
-/// any certificate that it returns is discarded. Resolves if the servers reject `held`, or if they have a new CA.
-/// Otherwise the future never resolves.
+/// any certificate that it returns is discarded. Resolves if the servers reject `held`, if they have a new CA, or if
+/// their clocks show that it is due for renewal. Otherwise the future never resolves.
 ///
 /// An operator may have revoked this agent, and then configured it with a new invitation. This test makes the agent use
 /// that invitation right after startup. If `held` comes from lictor 0.7, the request also lets the servers record the
@@ -151,6 +148,7 @@ async fn wait_for_certificate_rejection(deps: &Deps, held: Option<&IssuedCertifi
     let mut backoff = BACKOFF;
     while let Some(held) = held {
         match renew_certificate(&deps.env, &deps.applicant, wait_for_live_servers(deps, Some(held)).await, held).await {
+            Ok(issued) if validity_period(held).is_past_half(validity_period(&issued.agent).issued_ms()) => return,
             Ok(issued) if issued.agent.authority == held.authority => break,
             Ok(_) => return,
             Err(EnrollError::Rejected(reason)) if is_certificate_rejection(&reason) => return,
@@ -173,7 +171,7 @@ enum RenewalError {
     Request(EnrollError),
     #[error("cannot request a certificate for this agent because auto_encrypt.tls is no longer set")]
     NoCredential,
-    #[error("the new certificate has expired or is not yet valid: check the clocks of this host and the servers")]
+    #[error("the new certificate has expired: check the clocks of this host and the servers")]
     InvalidDates,
 }
 
@@ -198,7 +196,7 @@ async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> R
         }
     }
     if let Some(invitation) = &deps.invitation
-        && let Ok(issued) = redeem_invitation(env, applicant, invitation, OnCertificateNotYetValid::Fail).await
+        && let Ok(issued) = redeem_invitation(env, applicant, invitation).await
     {
         return Ok(issued);
     }
@@ -233,10 +231,10 @@ fn validity_period(certificate: &IssuedCertificate) -> ValidityPeriod {
     ValidityPeriod { from_ms, until_ms }
 }
 
-/// Rejects a new certificate that is not valid now, so that a server with a wrong clock cannot replace a working
-/// certificate.
+/// Rejects a new certificate that has expired, so that a server with a slow clock cannot replace a working certificate.
+/// One that is not valid yet shows that this host's clock is slow.
 fn check_dates(issued: Credentials, env: &Env) -> Result<Credentials, RenewalError> {
-    match validity_period(&issued.agent).contains(env.clock.wall_ms()) {
+    match env.clock.wall_ms() < validity_period(&issued.agent).until_ms {
         true => Ok(issued),
         false => Err(RenewalError::InvalidDates),
     }

@@ -14,14 +14,14 @@ use super::{RenewalTimer, agent_certificate_names, validity_from_now};
 use agent_core::backoff::Backoff;
 use agent_core::ca::enrollment::AgentCa;
 use agent_core::ca::node_keys::{node_topics, record_server_key_op};
-use agent_core::ca::renewal::jittered_half_lifetime;
+use agent_core::ca::renewal::{ValidityPeriod, jittered_half_lifetime};
 use agent_core::ca::rotation::{FormerCa, current_ca_topic};
 use agent_core::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_tls::issue::CertificateKeyPair;
-use agent_tls::{AgentTls, CaRolloutStatus, IssuedCertificate, issue};
+use agent_tls::{AgentTls, CaRolloutStatus, IssuedCertificate, issue, validity_of};
 use tokio::time::{Instant, sleep};
 
 use crate::Server;
@@ -97,12 +97,10 @@ impl CertificateInputs {
         &self,
         key: &CertificateKeyPair,
         (node, datacenter, domain): (&str, &str, &str),
-        now_ms: u64,
-        lifetime: Duration,
+        validity: issue::Validity,
     ) -> Result<String, OwnCertificateError> {
         let (signer, current_ca) = (read_ca(&self.current)?, &self.current.certificate);
-        let (names, validity) =
-            (agent_certificate_names(node, true, datacenter, domain), validity_from_now(now_ms, lifetime));
+        let names = agent_certificate_names(node, true, datacenter, domain);
         let mut chain = signer.sign(&key.public_key_der(), &names, validity)? + current_ca.as_str();
         // Put the cross-signed certificates before the former CAs, because some verifiers consider only the start of the
         // chain when they build certification paths.
@@ -273,10 +271,20 @@ async fn load_or_generate_key(issuer: &Issuer<'_>) -> Result<CertificateKeyPair,
 
 async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) -> Result<(), OwnCertificateError> {
     let (current_ca, key) = (&inputs.current.certificate, load_or_generate_key(issuer).await?);
+    let file = issuer.data_dir.map(CertificateFile::for_server);
+    let stored = match &file {
+        Some(file) => file.load_or_warn().await,
+        None => None,
+    };
     let now_ms = issuer.server.env.clock.wall_ms();
 
-    let chain =
-        inputs.sign(&key, (issuer.node_name, issuer.server.datacenter, issuer.domain), now_ms, issuer.lifetime)?;
+    // After a clock was set back, the certificate must be valid both by that clock and by those of the other agents.
+    let earlier = stored.as_ref().and_then(|stored| validity_of(&stored.chain));
+    let earlier = earlier.map(|(from_ms, until_ms)| ValidityPeriod { from_ms, until_ms });
+    let earlier = earlier.filter(|earlier| earlier.shows_slow_clock(now_ms));
+    let mut validity = validity_from_now(now_ms, issuer.lifetime);
+    validity.until_ms = validity.until_ms.max(earlier.unwrap_or_default().until_ms);
+    let chain = inputs.sign(&key, (issuer.node_name, issuer.server.datacenter, issuer.domain), validity)?;
     let mut authority = current_ca.clone();
     for former in &inputs.former {
         let certificate = former.ca().certificate;
@@ -292,8 +300,10 @@ async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) 
         }
     }
     let mut issued = IssuedCertificate { chain, key: key.pem(), authority, holders: CaRolloutStatus::InitialServers };
-    issuer.tls.install_issued_certificate(issued.clone()).await?;
-    if let Some(file) = issuer.data_dir.map(CertificateFile::for_server) {
+    issuer.tls.install_backdated_certificate(issued.clone(), earlier.unwrap_or_default().from_ms).await?;
+    // The stored certificate is the only record of the time that has passed.
+    let keeps_stored = earlier.is_some() && stored.is_some_and(|stored| stored.chain.ends_with(current_ca));
+    if let Some(file) = file.filter(|_| !keeps_stored) {
         // The file must end with the current CA, because its last certificate is loaded as the trusted CA.
         if !issued.chain.ends_with(current_ca) {
             issued.chain.push_str(current_ca);
@@ -316,7 +326,8 @@ pub fn issue_without_raft(
 ) -> Result<Option<IssuedCertificate>, OwnCertificateError> {
     let Some(inputs) = CertificateInputs::from_state(state) else { return Ok(None) };
     let key = CertificateKeyPair::generate()?;
-    let (mut chain, authority) = (inputs.sign(&key, names, now_ms, lifetime)?, inputs.current.certificate);
+    let (mut chain, authority) =
+        (inputs.sign(&key, names, validity_from_now(now_ms, lifetime))?, inputs.current.certificate);
     if !chain.ends_with(&authority) {
         chain.push_str(&authority);
     }

@@ -20,6 +20,9 @@ use tokio::sync::watch;
 /// How long peer changes are batched before they are written.
 const PEERS_WRITE_DELAY: Duration = Duration::from_millis(500);
 
+/// How many removed keys are remembered.
+const REMOVED_KEYS_MAX: usize = 64;
+
 /// Why a string is not a gossip key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
@@ -76,6 +79,8 @@ pub(super) struct MembersToRejoin {
 #[derive(Clone, Debug)]
 pub(super) struct GossipFiles {
     keys: PathBuf,
+    /// The fingerprints of the keys that were removed from the keyring, one in each line.
+    removed_keys: PathBuf,
     peers: PathBuf,
 }
 
@@ -83,7 +88,11 @@ impl GossipFiles {
     /// Returns the paths of the keyring and the member list in `data_dir`.
     pub(super) fn in_data_dir(data_dir: &Path) -> GossipFiles {
         let folder = data_dir.join("serf");
-        GossipFiles { keys: folder.join("local.keyring"), peers: folder.join("local.snapshot") }
+        GossipFiles {
+            keys: folder.join("local.keyring"),
+            removed_keys: folder.join("removed-keys"),
+            peers: folder.join("local.snapshot"),
+        }
     }
 
     /// Loads the stored keyring. If there is none, stores and returns the configured key.
@@ -122,6 +131,21 @@ impl GossipFiles {
         let text = serde_json::to_string_pretty(&texts).expect("strings are serializable");
         let stored = mirrored::write(&self.keys, text.as_bytes());
         stored.map_err(|error| KeyringError::Write { path: self.keys.clone(), error })
+    }
+
+    /// Remembers the fingerprint of a removed key.
+    pub(super) fn store_removed_key(&self, fingerprint: &Key) -> Result<(), KeyringError> {
+        let earlier = read_validated_text(&self.removed_keys, |_| true).unwrap_or_default();
+        let newest = encode_key(fingerprint);
+        let lines: Vec<&str> = [&*newest].into_iter().chain(earlier.lines()).take(REMOVED_KEYS_MAX).collect();
+        let stored = mirrored::write(&self.removed_keys, lines.join("\n").as_bytes());
+        stored.map_err(|error| KeyringError::Write { path: self.removed_keys.clone(), error })
+    }
+
+    /// Whether an operator has removed this key from the keyring.
+    pub(super) fn was_removed(&self, key: &Key) -> bool {
+        let (text, line) = (read_validated_text(&self.removed_keys, |_| true), encode_key(&key.fingerprint()));
+        text.is_ok_and(|text| text.lines().any(|removed| removed == line))
     }
 
     /// Loads the peers of the previous run. Returns no peers if the agent left gracefully. If the file is unreadable,

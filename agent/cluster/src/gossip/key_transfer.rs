@@ -34,6 +34,8 @@ pub enum KeyRequest {
     Offer(Key),
     /// Requests the offered key with this fingerprint.
     Fetch(Key),
+    /// Requests the whole keyring. Only a server may ask.
+    Keyring,
 }
 
 /// The response to a [`KeyRequest`].
@@ -47,6 +49,8 @@ pub enum KeyResponse {
     Key(Key),
     /// The server cannot tell whether a node is revoked.
     Unknown,
+    /// The keyring, with the primary key first.
+    Keyring(Vec<Key>),
 }
 
 /// The keys that a server keeps for members to fetch.
@@ -75,7 +79,7 @@ impl OfferedKeys {
                 )
             }
             KeyRequest::Revocations if is_current => KeyResponse::Nothing,
-            KeyRequest::Revocations => KeyResponse::Unknown,
+            KeyRequest::Revocations | KeyRequest::Keyring => KeyResponse::Unknown,
         }
     }
 }
@@ -142,7 +146,7 @@ impl KeyTransfer<'_> {
                 Ok(KeyResponse::Hide(names)) => revoked.get_or_insert_default().extend(names),
                 Ok(KeyResponse::Nothing) => is_known = true,
                 Err(CallError::Refused(_)) => refusals += 1,
-                Ok(KeyResponse::Key(_) | KeyResponse::Unknown) | Err(_) => {}
+                Ok(KeyResponse::Key(_) | KeyResponse::Keyring(_) | KeyResponse::Unknown) | Err(_) => {}
             }
         }
         // Servers of version 0.8 refuse the request.
@@ -186,7 +190,12 @@ impl KeyTransfer<'_> {
             .collect()
     }
 
-    async fn call(&self, server: SocketAddr, request: &KeyRequest, limit: Duration) -> Result<KeyResponse, CallError> {
+    pub(super) async fn call(
+        &self,
+        server: SocketAddr,
+        request: &KeyRequest,
+        limit: Duration,
+    ) -> Result<KeyResponse, CallError> {
         let payload = postcard::to_allocvec(request).expect("key requests are serializable");
         let call = self.pool.call_unary(server, TrafficLane::Requests, &RequestHead::GossipKey, payload.into());
         let response = timeout(limit, call).await.map_err(|error| CallError::Lost(error.to_string()))??;

@@ -17,6 +17,7 @@ pub(super) fn log_event(event: &Event) {
             tracing::debug!(event_name = %event.fired.name, event_id = %id, "new event");
         }
         Event::KeyWanted(_) => tracing::debug!("fetching a new gossip key from the servers"),
+        Event::KeyRemoved(_) => {}
         Event::KeysChanged(_) => tracing::info!("the gossip keyring has changed"),
         Event::KeysAnswered { .. } | Event::Joined { .. } | Event::LeftPool => {}
     }

@@ -12,6 +12,7 @@
 mod addresses;
 mod files;
 mod handle;
+pub mod key_recovery;
 pub mod key_transfer;
 mod latest_value;
 mod log;

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use agent_gossip::{
-    CommandTicket, DATAGRAM_BYTES_MAX, Event, Gossip, Input, KeyOperationReport, KeyRing, Output, RequestId, StreamId,
+    CommandTicket, DATAGRAM_BYTES_MAX, Event, Gossip, Input, KeyOperationReport, Output, RequestId, StreamId,
 };
 use agent_runtime::env::{DatagramSocket, Env};
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::files::{GossipFiles, MembersToRejoin};
+use super::files::{GossipFiles, KeyringError, MembersToRejoin};
 use super::handle::{JoinOutcome, Request, Roster};
 use super::latest_value::LatestValue;
 use super::log;
@@ -229,7 +229,8 @@ impl Task {
                 }
             }
             Event::KeyWanted(fingerprint) => _ = self.published.wanted_key.send_replace(Some(fingerprint)),
-            Event::KeysChanged(ring) => self.save_keyring(ring).await,
+            Event::KeysChanged(ring) => self.save_keys(move |files| files.store_keys(&ring)).await,
+            Event::KeyRemoved(key) => self.save_keys(move |files| files.store_removed_key(&key)).await,
             Event::KeysAnswered { ticket, report } => {
                 if let Some(reply) = self.waiting.keys.remove(&ticket) {
                     let _ = reply.send(report);
@@ -255,9 +256,9 @@ impl Task {
     }
 
     /// Saves the keyring, so that keys are on disk before the change is acknowledged.
-    async fn save_keyring(&self, ring: KeyRing) {
+    async fn save_keys(&self, store: impl FnOnce(&GossipFiles) -> Result<(), KeyringError> + Send + 'static) {
         let Some(files) = self.keys.clone() else { return };
-        let error = match spawn_blocking(move || files.store_keys(&ring)).await {
+        let error = match spawn_blocking(move || store(&files)).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
@@ -292,6 +293,7 @@ fn is_membership_event(event: &Event) -> bool {
         | Event::MemberReaped(_) => true,
         Event::UserEvent(_)
         | Event::KeysChanged(_)
+        | Event::KeyRemoved(_)
         | Event::KeyWanted(_)
         | Event::KeysAnswered { .. }
         | Event::Joined { .. }

@@ -1,20 +1,23 @@
 //! Makes failed members leave if nobody expects them back soon: client agents with `advertise_reconnect_timeout`, and
-//! the servers that a repair has left behind.
+//! the servers that a repair has left behind. Records the members that an operator has pruned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_compat::duration;
+use agent_core::ca::node_keys::prune_node_op;
 use agent_gossip::{Member, Status};
 use tokio::time::{Instant, sleep_until};
 
+use super::Leader;
 use super::servers::Deps;
 
 /// Runs on the leader until the future is dropped.
-pub(super) async fn run(deps: &Deps) {
+pub(super) async fn run(deps: &Deps, leader: Leader) {
     let mut deadlines = BTreeMap::new();
     loop {
         let (roster, now) = (deps.gossip.roster(), Instant::now());
+        record_pruned_members(deps, &leader).await;
         let failed = roster.members.iter().filter(|member| member.status == Status::Failed);
         let expiring = failed.filter_map(|member| {
             let (name, deadline) = (member.profile.name.to_string(), now.checked_add(failed_time_max(deps, member)?)?);
@@ -31,6 +34,21 @@ pub(super) async fn run(deps: &Deps) {
             biased;
             _ = deps.gossip.wait_for_roster_change(roster.version) => {}
             () = sleep_until(next.unwrap_or(now)), if next.is_some() => {}
+        }
+    }
+}
+
+/// If the write fails, the next change of the roster repeats it.
+async fn record_pruned_members(deps: &Deps, leader: &Leader) {
+    let pruned = deps.gossip.inspect(|gossip| {
+        let names = gossip.pruned_members().map(|member| member.name.to_string());
+        names.filter(|name| gossip.member(name).is_none()).collect::<Vec<_>>()
+    });
+    for name in pruned.await.unwrap_or_default() {
+        if let Some(op) = deps.store.read(|state| prune_node_op(state, &name))
+            && let Err(error) = leader.write_documents(vec![op]).await
+        {
+            return tracing::debug!(node = name, %error, "could not record that a node was pruned");
         }
     }
 }

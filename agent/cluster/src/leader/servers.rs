@@ -78,7 +78,7 @@ pub async fn run(deps: Deps) {
     };
     let expiry = async {
         loop {
-            scope.run_for_one_term(|_| super::failed_members::run(&deps)).await;
+            scope.run_for_one_term(|leader| super::failed_members::run(&deps, leader)).await;
         }
     };
     tokio::join!(announce_and_bootstrap(&deps), autopilot, expiry);

@@ -118,7 +118,7 @@ pub trait RpcHandlers: Send + Sync + 'static {
     }
 
     /// Responds to a [`crate::gossip::key_transfer::KeyRequest`].
-    fn gossip_key(&self, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+    fn gossip_key(&self, _is_from_server: bool, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         Box::pin(std::future::ready(Err("this server does not distribute gossip keys".to_owned())))
     }
 
@@ -582,7 +582,8 @@ impl RequestHandler {
                 PendingResponse::Catalog { writes: false, answer: self.serve.node_tokens(node, payload) }
             }
             RequestHead::GossipKey => {
-                PendingResponse::Catalog { writes: false, answer: self.serve.gossip_key(payload) }
+                let answer = self.serve.gossip_key(caller.server_name.get().is_some(), payload);
+                PendingResponse::Catalog { writes: false, answer }
             }
             RequestHead::Enroll => PendingResponse::Enroll(self.serve.enroll(payload)),
             RequestHead::Dns(head) => self.dispatch_dns_question("", &head, &payload),

@@ -89,7 +89,7 @@ pub(super) async fn pin_successor_ca_of_peer(links: &Links, uplink: &Uplink, id:
         let mut peer = state.peers().into_iter().find(|peer| peer.content.known.id == id)?;
         let known = &mut peer.content.known;
         let next = successor_ca(&STANDARD.decode(&known.authority).ok()?, &uplink.chain)?;
-        verify_peer_server(next, &uplink.chain, &known.server_name, &*links.env.clock).ok()?;
+        verify_peer_server(next, &uplink.chain, &known.server_name, links).ok()?;
         known.authority = STANDARD.encode(next);
         Some(put_peering_op(&peer.name, &peer.content, peer.modify_index))
     };

@@ -429,7 +429,7 @@ async fn send_peer_handshake(
     target: &PeerDialTarget,
     secret: &str,
 ) -> Result<PeerInfo, String> {
-    verify_peer_server(&target.peering.authority, &uplink.chain, &target.server_name, &*links.env.clock)?;
+    verify_peer_server(&target.peering.authority, &uplink.chain, &target.server_name, links)?;
     let who = PeerHandshake {
         to: target.peering.peer_id.clone(),
         from: target.peering.id.clone(),
@@ -462,7 +462,7 @@ pub(super) async fn accept_peer_handshake(
 ) -> Result<(String, PeeringIdentity), String> {
     let peering = PeeringIdentity { id: who.to.clone(), peer_id: who.from.clone(), authority: who.authority.clone() };
     pin_successor_ca_of_peer(links, uplink, &who.to).await;
-    let judged = match verify_peer_server(&who.authority, &uplink.chain, &who.server_name, &*links.env.clock) {
+    let judged = match verify_peer_server(&who.authority, &uplink.chain, &who.server_name, links) {
         Ok(()) => links.deps.serve.peer(who).await,
         Err(why) => Err(why),
     };

@@ -2,10 +2,9 @@
 
 use agent_core::ca::identity::{Principal, SubjectAltName};
 use agent_core::digest::Digest;
-use agent_core::state::State;
-use agent_runtime::env::Clock;
 use agent_tls::WanTls;
-use agent_tls::sites::{verify_chain_with_ca, verify_ignoring_dates};
+use agent_tls::mesh::unverified_leaf_names;
+use agent_tls::sites::{VerifyError, verify_chain_with_ca, verify_ignoring_dates};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
@@ -43,26 +42,31 @@ pub(super) fn identify_server_by_certificate(
     tls: &WanTls,
     links: &Links,
 ) -> Result<VerifiedServer, String> {
-    let (ours, clock) = (&links.identity, &*links.env.clock);
-    let by_ours = tls
-        .verify_chain_and_get_names(chain, clock)
+    let (ours, shared) = (&links.identity, tls.verify_chain_and_get_names(chain, &*links.env.clock));
+    let by_ours = shared
+        .clone()
         .map_err(|error| error.to_string())
         .and_then(|names| links.deps.tls.check_peer(chain).map(|()| names).map_err(|error| error.to_string()))
         .and_then(|names| server_from_names(&names, ours));
     let Err(why) = by_ours else { return by_ours };
-    for (datacenter, authority) in links.deps.store.read(State::datacenter_cas) {
-        let Ok(authority) = STANDARD.decode(authority) else { continue };
-        let proven = verify_chain_with_ca(&authority.into(), chain, clock).map(|names| server_from_names(&names, ours));
-        if let Ok(Ok(proven)) = proven
-            && proven.datacenter == datacenter
-        {
-            return Ok(proven);
-        }
+    let claimed = server_from_names(&unverified_leaf_names(chain), ours).ok();
+    let stored =
+        claimed.as_ref().and_then(|claimed| links.deps.store.read(|state| state.datacenter_ca(&claimed.datacenter)));
+    let by_stored = stored.and_then(|ca| STANDARD.decode(ca.authority).ok()).map(|ca| verify_chain(&ca, chain, links));
+    match (by_stored, shared) {
+        (Some(Ok(names)), _) => server_from_names(&names, ours),
+        (Some(Err(error)), _) | (None, Err(error)) if error.is_about_dates() => Err(format!(
+            "the remote server's certificate has expired or is not valid yet ({error}): check the clocks of both servers"
+        )),
+        _ => Err(format!(
+            "could not verify the remote server's certificate with any trusted CA ({why}): datacenters need a shared \
+             CA in ca_file, or an invitation from `lictor invite -wan`"
+        )),
     }
-    Err(format!(
-        "could not verify the remote server's certificate with any trusted CA ({why}): datacenters need a shared \
-         CA in ca_file, or an invitation from `lictor invite -wan`"
-    ))
+}
+
+fn verify_chain(authority: &[u8], chain: &[CertificateDer<'_>], links: &Links) -> Result<Vec<String>, VerifyError> {
+    verify_chain_with_ca(&authority.into(), chain, &*links.env.clock, links.deps.tls.last_known_time_ms())
 }
 
 /// Verifies that `chain` holds a certificate for `server_name` that was issued by the CA `authority`. That CA is
@@ -71,10 +75,9 @@ pub(super) fn verify_peer_server(
     authority: &[u8],
     chain: &[CertificateDer<'_>],
     server_name: &str,
-    clock: &dyn Clock,
+    links: &Links,
 ) -> Result<(), String> {
-    let names =
-        verify_chain_with_ca(&CertificateDer::from(authority), chain, clock).map_err(|error| error.to_string())?;
+    let names = verify_chain(authority, chain, links).map_err(|error| error.to_string())?;
     let below = format!(".{server_name}");
     let wildcard = server_name.replacen("server.", "*.", 1);
     let is_it = |name: &String| {
@@ -97,10 +100,7 @@ pub(super) fn identify_server_by_ca_digest(
 ) -> Result<VerifiedServer, String> {
     let sent = chain.iter().find(|certificate| Digest::of(certificate) == authority);
     let sent = sent.ok_or("the server's certificate is not signed by the CA in the invitation")?;
-    server_from_names(
-        &verify_chain_with_ca(sent, chain, &*links.env.clock).map_err(|error| error.to_string())?,
-        &links.identity,
-    )
+    server_from_names(&verify_chain(sent, chain, links).map_err(|error| error.to_string())?, &links.identity)
 }
 
 /// Verifies that `ca` has issued a server certificate for `datacenter`. Returns the certificate's validity period, but

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID, VersionedRecord, lift_revocation_op, revoke_node_op};
 use super::rotation::put_document_op;
 use crate::digest::Digest;
+use crate::fleet::trailer::is_default;
 use crate::state::State;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::document::DocumentBody;
@@ -38,6 +39,15 @@ struct NodeKeys {
     ca: String,
     /// Whether the node was revoked and invited again.
     reinvited: bool,
+    /// Whether an operator has declared the node gone, with `force-leave -prune`. It can still return.
+    #[serde(skip_serializing_if = "is_default")]
+    pruned: bool,
+}
+
+impl NodeKeys {
+    fn set_certificate(&mut self, is_server: bool, keys: Vec<Digest>, ca: &AgentCa) {
+        (self.server, self.keys, self.ca, self.pruned) = (is_server, keys, ca.fingerprint(), false);
+    }
 }
 
 /// A node's role and public key, as they appear in a certificate.
@@ -168,13 +178,16 @@ impl State {
         !keys.is_empty() && !keys.contains(&key) && !self.is_revoked(node)
     }
 
-    /// The nodes whose latest certificate comes from this CA.
+    /// The nodes whose latest certificate comes from this CA, except those that were pruned and have not returned.
     pub fn nodes_with_certificate_from(&self, ca: &AgentCa) -> Vec<String> {
         let fingerprint = ca.fingerprint();
-        let is_from_ca =
-            |text: &str| DocumentBody::<NodeKeys>::parse(text).is_ok_and(|found| found.known.ca == fingerprint);
+        let is_from_ca = |node: &str, text: &str| {
+            DocumentBody::<NodeKeys>::parse(text).is_ok_and(|DocumentBody { known, .. }| {
+                known.ca == fingerprint && !(known.pruned && self.node(node).value.is_none())
+            })
+        };
         let records = self.documents_with_id_prefix(Collection::Authority, ID_PREFIX);
-        records.filter(|(_, document)| is_from_ca(&document.text)).map(|(node, _)| node.to_owned()).collect()
+        records.filter(|(node, document)| is_from_ca(node, &document.text)).map(|(node, _)| node.to_owned()).collect()
     }
 
     /// The agents in the catalog that have no recorded key.
@@ -198,7 +211,7 @@ pub fn admit_node_ops(state: &State, node: NodeKey<'_>, ca: &AgentCa) -> Vec<Doc
     let is_revoked = state.is_revoked(node.node);
     let record = update_node_record_op(state, node.node, |record| {
         record.reinvited |= is_revoked;
-        (record.server, record.keys, record.ca) = (node.is_server, vec![node.key], ca.fingerprint());
+        record.set_certificate(node.is_server, vec![node.key], ca);
     });
     record.into_iter().chain([lift_revocation_op(node.node)]).collect()
 }
@@ -244,9 +257,7 @@ pub fn certificate_issuance_ops(
         RequestCredential::Token => before.keys.last().copied(),
     };
     let keys = earlier.filter(|key| *key != node.key).into_iter().chain([node.key]).collect();
-    let change = |record: &mut NodeKeys| {
-        (record.server, record.keys, record.ca) = (node.is_server, keys, ca.fingerprint());
-    };
+    let change = |record: &mut NodeKeys| record.set_certificate(node.is_server, keys, ca);
     // Make the write fail if the CA has been rotated since the checks above. The rotation may have withdrawn the CA of
     // the certificate that authorized this renewal.
     let (collection, id) = (Collection::Authority, SIGNING_CA_DOCUMENT_ID.to_owned());
@@ -257,9 +268,13 @@ pub fn certificate_issuance_ops(
 /// Returns the operation with which a server records its own key, or `None` if there is nothing to write.
 pub fn record_server_key_op(state: &State, node: &str, key: Digest) -> Option<DocumentOp> {
     let ca = state.agent_ca().filter(|_| !state.is_expelled(node))?;
-    update_node_record_op(state, node, |record| {
-        (record.server, record.keys, record.ca) = (true, vec![key], ca.fingerprint())
-    })
+    update_node_record_op(state, node, |record| record.set_certificate(true, vec![key], &ca))
+}
+
+/// Returns the operation that marks a node as gone, so that it keeps no former CA in use. Returns `None` if the node
+/// has no recorded key, or is marked already.
+pub fn prune_node_op(state: &State, node: &str) -> Option<DocumentOp> {
+    update_node_record_op(state, node, |record| record.pruned |= !record.keys.is_empty())
 }
 
 /// Returns the operations that revoke a node and delete its recorded keys. This keeps the node out of the cluster.

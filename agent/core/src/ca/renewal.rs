@@ -13,6 +13,9 @@ pub const BACKDATING_MS: u64 = 60 * 60 * 1000;
 /// The earliest plausible wall clock time (2026-01-01). A clock that shows an earlier time has not been set.
 pub const EARLIEST_PLAUSIBLE_TIME_MS: UnixMs = 1_767_225_600_000;
 
+/// How far a plausible clock may be behind. A host without a real-time clock may boot with the date of its disk image.
+const CLOCK_LAG_MS_MAX: u64 = 3 * 365 * 24 * 3_600_000;
+
 /// The validity of a certificate from the built-in CA.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ValidityPeriod {
@@ -39,14 +42,27 @@ impl ValidityPeriod {
     /// validity rather than on the certificate's age. If it were based on the age, a client whose clock is ahead of the
     /// server's would renew every new certificate at once.
     pub fn renewal_delay_after_issuance(self, now_ms: UnixMs, random: u64) -> Duration {
-        jittered_half_lifetime(self.lifetime().min(self.remaining(now_ms)), random)
+        jittered_half_lifetime(self.lifetime().min(self.remaining(now_ms.max(self.from_ms))), random)
+    }
+
+    /// The issue time. If `from_ms` is zero, the backdating was clamped at the Unix epoch.
+    pub fn issued_ms(self) -> UnixMs {
+        if self.from_ms == 0 { 0 } else { self.from_ms.saturating_add(BACKDATING_MS) }
+    }
+
+    /// Whether more than half of the lifetime has passed.
+    pub fn is_past_half(self, now_ms: UnixMs) -> bool {
+        now_ms > self.issued_ms().midpoint(self.until_ms)
+    }
+
+    /// Whether a clock that shows `now_ms` has been set back since this certificate was issued. Otherwise it was the
+    /// earlier clock that was wrong.
+    pub fn shows_slow_clock(self, now_ms: UnixMs) -> bool {
+        now_ms < self.from_ms && (now_ms < EARLIEST_PLAUSIBLE_TIME_MS || self.from_ms - now_ms < CLOCK_LAG_MS_MAX)
     }
 
     fn lifetime(self) -> Duration {
-        // Compute the issue time by undoing the backdating. If `from_ms` is zero, the backdating was clamped at the
-        // Unix epoch, so use zero as the issue time.
-        let issued_ms = if self.from_ms == 0 { 0 } else { self.from_ms.saturating_add(BACKDATING_MS) };
-        Duration::from_millis(self.until_ms.saturating_sub(issued_ms))
+        Duration::from_millis(self.until_ms.saturating_sub(self.issued_ms()))
     }
 
     fn remaining(self, now_ms: UnixMs) -> Duration {
@@ -91,6 +107,7 @@ mod tests {
     fn a_wrong_clock_causes_no_renewal_loop() {
         assert_eq!(as_hours(PERIOD.renewal_delay_after_issuance(1000 * HOUR_MS, u64::MAX)), 55.0);
         assert_eq!(as_hours(PERIOD.renewal_delay_after_issuance(1080 * HOUR_MS, 0)), 9.0);
+        assert_eq!(as_hours(PERIOD.renewal_delay_after_issuance(0, 0)), 45.0);
         let in_1970 = ValidityPeriod { from_ms: 0, until_ms: 70_000 };
         assert!(in_1970.renewal_delay_after_issuance(10_000, 0) > Duration::from_secs(26));
     }

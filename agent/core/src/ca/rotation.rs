@@ -113,7 +113,8 @@ pub enum RotationError {
     /// The former CA has [`CaDependents`].
     #[error(
         "cannot remove the CA, because nodes, sites or invitations still need it: list them with `lictor operator ca \
-         list`, and then reconnect, revoke, remove or cancel them"
+         list`, and then reconnect, revoke, remove or cancel them. For a node that is gone, run `lictor force-leave \
+         -prune NODE` on a server"
     )]
     InUse,
 }

@@ -14,7 +14,7 @@ use agent_runtime::telemetry::collector::Collector;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::{Settings, admin_promotion, announce, gateways, shortages, sidecars};
+use super::{Settings, admin_promotion, announce, gateways, gossip_keys, shortages, sidecars};
 use crate::config::validated_config::ContainersConfig;
 use crate::memory;
 
@@ -47,7 +47,7 @@ impl BackgroundTasks {
         self.spawn_until_stopped(admin_promotion::restore_administrator_origins(Arc::clone(api)));
         self.spawn_metrics_sender(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::acl::node_tokens::run(Arc::clone(api)));
-        self.spawn_until_stopped(agent_endpoints::fetch_gossip_keys(Arc::clone(api)));
+        self.spawn_until_stopped(gossip_keys::keep_current(settings, Arc::clone(api)));
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
         self.spawn_until_stopped(agent_endpoints::answer_diagnostic_queries(Arc::clone(api)));
         self.watch_containers(&settings.config.containers, &api.local);

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use agent_cluster::ca::certificate_file::CertificateFile;
-use agent_cluster::ca::joining::{self, OnCertificateNotYetValid};
+use agent_cluster::ca::joining;
 use agent_cluster::ca::server_certificate;
 use agent_cluster::gossip;
 use agent_core::ca::invitation::Invitation;
@@ -49,9 +49,7 @@ impl Settings {
                 data_dir.display()
             ));
         }
-        let accepted =
-            joining::redeem_invitation(env, &self.enrollment_identity(), invitation, OnCertificateNotYetValid::Wait)
-                .await;
+        let accepted = joining::redeem_invitation(env, &self.enrollment_identity(), invitation).await;
         let credentials = accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
         gossip::save_keyring(data_dir, &credentials.gossip_keys).map_err(|error| error.to_string())?;
         file.store(&credentials.agent).map_err(|error| error.to_string())?;

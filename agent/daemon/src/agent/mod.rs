@@ -18,6 +18,7 @@ pub mod disks;
 mod error;
 pub(crate) mod fleet;
 mod gateways;
+mod gossip_keys;
 mod host_addresses;
 pub mod in_memory;
 mod last_known;

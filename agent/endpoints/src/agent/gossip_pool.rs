@@ -1,6 +1,7 @@
 //! `/v1/agent/members`, `join` and `force-leave`: this agent's view of the gossip pool.
 
 use agent_core::ca::invitation::{Invitation, looks_like_invitation};
+use agent_core::ca::node_keys::prune_node_op;
 use agent_core::filter::{JsonRow, RecordKind};
 use agent_core::wan::datacenter_of;
 use agent_http::message::authorize::{Access, Resource};
@@ -8,6 +9,7 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
 use crate::Api;
+use crate::fleet::site::update_documents_with_retry;
 use crate::migration::force_unmigrated_node_to_leave;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
@@ -95,11 +97,22 @@ async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError>
     };
     if is_wan_member
         || !is_wan_only
-            && (api.gossip.force_leave(name, prune).await? || force_unmigrated_node_to_leave(api, request).await)
+            && (api.gossip.force_leave(name, prune).await?
+                || force_unmigrated_node_to_leave(api, request).await
+                || prune && prune_reaped_node(api, name).await?)
     {
         return Ok(Response::empty(StatusCode::OK));
     }
     Err(ApiError::internal(format!("agent: No node found with name '{name}'")))
+}
+
+/// Marks a node that gossip has long forgotten as gone. Returns whether the servers had a certificate on record for it.
+async fn prune_reaped_node(api: &Api, name: &str) -> Result<bool, ApiError> {
+    let Api::Server(server) = api else { return Ok(false) };
+    if server.store.read(|state| prune_node_op(state, name)).is_none() {
+        return Ok(false);
+    }
+    update_documents_with_retry(server, |state| Ok(Vec::from_iter(prune_node_op(state, name)))).await.map(|()| true)
 }
 
 /// Whether the request is for the WAN pool. An empty `wan` parameter means the LAN pool, as in Consul.

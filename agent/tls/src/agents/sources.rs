@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
+use agent_core::state::tables::UnixMs;
 use rustls::client::Resumption;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, Error, ServerConfig};
 
 use super::{AgentTlsSettings, CaRolloutStatus, ClientAuthRequirement, IssuedCertificate};
+use crate::certificate::Certificate;
 use crate::clock::TlsClock;
 use crate::files::read_certificate_file;
 use crate::sites::verify_chain_with_ca;
@@ -26,6 +28,8 @@ pub(super) struct CertificateSources {
     pub settings: AgentTlsSettings,
     pub issued: Option<IssuedCertificate>,
     pub clock: TlsClock,
+    /// The start of an earlier certificate of this server, if that is later than the start of `issued`.
+    pub earlier_start_ms: UnixMs,
 }
 
 /// How to connect to servers.
@@ -56,6 +60,8 @@ pub(super) struct ActiveTls {
     pub demand: ClientAuthRequirement,
     pub expiry: CertificateExpiry,
     pub defect: Option<CertificateDefect>,
+    /// See [`super::AgentTls::last_known_time_ms`].
+    pub last_known_ms: UnixMs,
     /// A digest of the loaded certificates, for detecting changes.
     pub digest: Option<Digest>,
 }
@@ -69,7 +75,7 @@ impl CertificateSources {
         let own = read_certificate_file(cert_file)?;
         let signer = read_certificate_file(ca_file)?
             .into_iter()
-            .find(|authority| verify_chain_with_ca(authority, &own, &*self.clock.0).is_ok());
+            .find(|authority| verify_chain_with_ca(authority, &own, &*self.clock.0, 0).is_ok());
         signer
             .map(Some)
             .ok_or_else(|| ConfigError::UnknownIssuer { ca_file: ca_file.clone(), cert_file: cert_file.clone() })
@@ -90,13 +96,30 @@ impl CertificateSources {
             authority = authority.or(Some(issued.map_err(RootsError::InvalidPem)?));
         }
         let authority = authority.ok_or(MissingSetting::WanCa)?;
+        let roots = self.roots_for_agents(roots, Some(&own));
         Ok(Some(WanTls::new(own, roots, authority)))
+    }
+
+    fn last_known_ms(&self, own: Option<&OwnCertificate>) -> UnixMs {
+        let leaf = own.and_then(|own| Certificate::read(own.chain.first()?));
+        leaf.map_or(0, |leaf| leaf.from_ms).max(self.earlier_start_ms)
+    }
+
+    /// The built-in CA dates no certificate in the future, so one that seems to be shows a slow clock. Another CA may
+    /// do so on purpose. Its dates are enforced, unless this agent's own certificate is not valid yet either.
+    fn roots_for_agents(&self, roots: TrustedRoots, own: Option<&OwnCertificate>) -> TrustedRoots {
+        let last_known_ms = self.last_known_ms(own);
+        match self.issued.is_some() || self.clock.0.wall_ms() < last_known_ms {
+            true => roots.allowing_for_slow_clock(last_known_ms),
+            false => roots,
+        }
     }
 
     /// Reads the files that the settings name, and builds the configurations.
     pub fn build_active_tls(self) -> Result<ActiveTls, ConfigError> {
         let settings = &self.settings;
-        let (own, roots) = (self.own_certificate()?, self.roots()?);
+        let (own, strict_roots) = (self.own_certificate()?, self.roots()?);
+        let roots = strict_roots.as_deref().map(|roots| Arc::new(self.roots_for_agents(roots.clone(), own.as_ref())));
         // A server without TLS files is allowed to start. It rejects every agent until it has obtained its own
         // certificate.
         let awaits_ca = settings.is_server && !settings.uses_tls_files();
@@ -117,7 +140,7 @@ impl CertificateSources {
         };
         let anonymous =
             roots.as_ref().filter(|_| settings.asks_for_certificate).map(|roots| client(None, roots)).transpose()?;
-        let mut contents = format!("{roots:?}").into_bytes();
+        let mut contents = format!("{strict_roots:?}").into_bytes();
         contents.extend(own.iter().flat_map(|own| &own.chain).flat_map(|certificate| certificate.iter()));
         Ok(ActiveTls {
             incoming: own
@@ -136,11 +159,12 @@ impl CertificateSources {
                 certificate_ms: own.as_ref().and_then(OwnCertificate::expiry_ms),
                 ca_ms: roots.as_ref().and_then(|roots| roots.earliest_expiry_ms()),
             },
-            defect: own.as_ref().and_then(|own| self.find_own_certificate_defect(own, roots.as_ref())),
+            defect: own.as_ref().and_then(|own| self.find_own_certificate_defect(own, strict_roots.as_ref())),
+            last_known_ms: self.last_known_ms(own.as_ref()),
             digest: Some(Digest::of(&contents)),
             checks: settings.for_checks.then(|| {
                 let (protocols, name) = (settings.protocols.clone(), settings.check_server_name.clone());
-                Arc::new(TlsConnector::from_agent_settings(roots, own, protocols, name))
+                Arc::new(TlsConnector::from_agent_settings(strict_roots, own, protocols, name))
             }),
             sources: self,
         })

@@ -122,6 +122,28 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_clock_accepts_a_later_certificate_unless_it_had_expired_at_the_last_known_time() {
+        struct Year(u64);
+        impl agent_runtime::env::Clock for Year {
+            fn wall_ms(&self) -> u64 {
+                two_years_from(self.0).from_ms
+            }
+        }
+        let (root, ca) = create_test_ca("a", &[]);
+        let chain = [issue_leaf_in_year(&ca, 50)];
+        let verify = |root, (clock, last_known)| {
+            crate::sites::verify_chain_with_ca(root, &chain, &Year(clock), two_years_from(last_known).from_ms)
+        };
+        for accepted in [(51, 0), (0, 0), (49, 51), (51, 60)] {
+            assert_eq!(verify(&root, accepted), Ok(vec![NAME.to_owned()]), "{accepted:?}");
+        }
+        for expired in [(53, 0), (0, 53), (49, 53)] {
+            assert!(verify(&root, expired).unwrap_err().is_about_dates(), "{expired:?}");
+        }
+        assert!(verify(&create_test_ca("a", &[]).0, (0, 0)).is_err());
+    }
+
+    #[test]
     fn name_constraints_apply_even_when_dates_are_ignored() {
         for (domain, is_valid) in [("consul", true), ("example", false)] {
             let ((root, first), (_, second)) = (create_test_ca("a", &[domain.to_owned()]), create_test_ca("b", &[]));

@@ -306,7 +306,7 @@ fn dns_returns_servfail_for_a_configured_datacenter_that_was_never_reached() {
 }
 
 #[test]
-fn an_agent_that_boots_in_1970_connects_to_the_hub_once_its_clock_is_set() {
+fn a_client_that_boots_in_1970_joins_at_once_and_a_new_datacenter_once_its_clock_is_set() {
     let hosts = ["hub", "east", "hub"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let [clock, staged] = ["clock", "staged"].map(|name| hosts[0].directory.path().join(name));
@@ -327,17 +327,11 @@ fn an_agent_that_boots_in_1970_connects_to_the_hub_once_its_clock_is_set() {
     };
     let mut east = boot(&hosts[1], &["-server", "-bootstrap", "-node=box", "-retry-join-wan", &hub.invite(&["-wan"])]);
     east.wait_for_line("could not open a WAN connection");
-    let waiting_client = || {
-        let mut client = boot(&hosts[2], &["-node=device", "-retry-join", &hub.invite(&[])]);
-        client.wait_for_line("waiting for the system clock");
-        client
-    };
-    stop(waiting_client());
-    let _client = waiting_client();
+    let client = boot(&hosts[2], &["-node=device", "-retry-join", &hub.invite(&[])]);
+    poll_until(AGENT_TIMEOUT, "the client's read", || get(&client, "catalog/nodes").contains("device").then_some(()));
 
     fs::write(&staged, "+0").and_then(|()| fs::rename(staged, clock)).expect("the directory is writable");
     wait_until_reachable(&hub, "east");
-    poll_until(AGENT_TIMEOUT, "the client's node", || get(&hub, "catalog/nodes").contains("device").then_some(()));
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! the thief becomes the leader of its own cluster. The thief then issues new certificates with the stolen CA key, and
 //! impersonates the hub to sites.
 
+pub mod absence;
 pub mod revocation;
 pub mod rotation;
 

@@ -5,7 +5,7 @@ use std::io;
 
 use agent_cluster::ca::certificate_file::CertificateFile;
 use agent_cluster::ca::first_server::FirstServerCa;
-use agent_cluster::ca::joining::{Enrollee, OnCertificateNotYetValid, redeem_invitation};
+use agent_cluster::ca::joining::{Enrollee, redeem_invitation};
 use agent_cluster::ca::site_client::{self, JoinError, JoinRequest, SiteJoinOutcome};
 use agent_cluster::gossip::save_keyring;
 use agent_cluster::wan::ServerIdentity;
@@ -104,7 +104,7 @@ async fn join_cluster(env: &Env, plan: &Plan, config: &Config, invitation: &Invi
     }
     let (node, server_name) = (plan.node.clone(), config.agent_tls.server_name());
     let enrollee = Enrollee { node, server: plan.kind.is_server(), server_name };
-    let credentials = redeem_invitation(env, &enrollee, invitation, OnCertificateNotYetValid::Fail).await?;
+    let credentials = redeem_invitation(env, &enrollee, invitation).await?;
     let stored = save_keyring(&plan.data_dir, &credentials.gossip_keys).map_err(io::Error::other);
     let stored = stored.and_then(|()| file.store(&credentials.agent).map_err(io::Error::other));
     stored.map_err(InitError::failed_to_write(&plan.data_dir))

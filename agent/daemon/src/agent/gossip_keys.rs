@@ -1,0 +1,30 @@
+//! Fetches gossip keys from the servers: during a rotation, and after one that this agent has missed.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use agent_cluster::gossip::key_recovery::KeyRecovery;
+use agent_endpoints::{Api, key_transfer};
+
+use super::Settings;
+
+/// The default of `ports.server`.
+const SERVER_PORT: u16 = 8300;
+
+/// Runs until the future is dropped.
+pub(super) fn keep_current(settings: &Settings, api: Arc<Api>) -> impl Future<Output = ()> + use<> {
+    let servers = settings.config.gossip.invitation.iter().flat_map(|invitation| &invitation.servers);
+    let invited_by = servers.map(|server| SocketAddr::new(server.address, server.server_port)).collect();
+    let (applicant, server_port) = (settings.enrollment_identity(), settings.config.network.ports.server);
+    let settings = settings.gossip.clone();
+    async move {
+        let consensus = match &*api {
+            Api::Server(server) => Some(&server.consensus),
+            Api::Client(_) => None,
+        };
+        let (transfer, server_port) = (key_transfer(&api), server_port.unwrap_or(SERVER_PORT));
+        let recovery = KeyRecovery { env: &api.env, transfer, settings, applicant, consensus, invited_by, server_port };
+        let transfer = key_transfer(&api);
+        tokio::join!(transfer.fetch_wanted_keys(), recovery.run());
+    }
+}
