@@ -9,7 +9,8 @@ use crate::relay::LoadScheduler;
 
 /// The usage text, printed for invalid arguments.
 pub const USAGE: &str = "usage: bench [--rounds N] [--long-rounds N] [--seconds N] [--soak-seconds N] [--followers N]
-             [--sites N[,N...]] [--nodes N] [--agents N] [--only lictor|consul] [release] [PART...]
+             [--sites N[,N...]] [--nodes N] [--agents N] [--datacenters N]
+             [--only lictor|consul] [release] [PART...]
   LICTOR=path     the agent built from this tree (default: beside this binary)
   EDGE=path       its `edge` binary for this machine
   ARM_EDGE=path   its `edge` binary for aarch64
@@ -96,6 +97,8 @@ pub struct Options {
     pub nodes: u64,
     /// The number of client agents that watch the service in the rolling deployment benchmark.
     pub agents: usize,
+    /// The size of the large federation.
+    pub datacenters: usize,
     /// If set, only this system is measured. `Lictor` also selects the baseline, which is the earlier version of
     /// lictor.
     pub only: Option<SystemKind>,
@@ -126,6 +129,7 @@ impl Options {
                 "--sites" => options.fleet_sizes = parse_fleet_sizes(&value()?)?,
                 "--nodes" => options.nodes = parse_positive_integer(&value()?)?.max(NODES_MIN),
                 "--agents" => options.agents = parse_positive_integer(&value()?)? as usize,
+                "--datacenters" => options.datacenters = parse_positive_integer(&value()?)?.clamp(3, 100) as usize,
                 "--only" => options.only = Some(parse_system_kind(&value()?)?),
                 flag if flag.starts_with('-') => return Err(format!("unknown flag {flag}")),
                 RELEASE_BENCHMARKS_ARGUMENT => options.is_release = true,
@@ -181,6 +185,7 @@ impl Options {
             fleet_sizes: Vec::new(),
             nodes: 5_000,
             agents: 50,
+            datacenters: 30,
             only: None,
             is_release: false,
             parts: Vec::new(),

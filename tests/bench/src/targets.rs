@@ -3,7 +3,7 @@
 use crate::benchmarks::churn::{deployment, edge, reads};
 use crate::benchmarks::instructions::{INSTRUCTIONS, SMALL_SERVICE_HEALTH_LABEL};
 use crate::benchmarks::{
-    backup, catalog, cluster, dns, failover, federation, fleet, idle, key, mesh, mesh_http, ping, plugin, pool,
+    backup, catalog, cluster, dns, failover, federation, federation_scale, fleet, idle, key, mesh, mesh_http, ping, plugin, pool,
     register, restart, script, sites, size, snapshot, soak, start, streams, template, tls, token, watch,
 };
 use crate::options::{RELEASE_BENCHMARK_SITES, SITES_DEFAULT, SystemKind};
@@ -170,6 +170,10 @@ const OTHER_TARGETS: &[(&str, Metric, TargetBound)] = &[
     (federation::DATACENTER_LOSS_LABEL, TIME, TargetBound::AtMost(3000.0)),
     (federation::IDLE_SINGLE_LABEL, federation::MONTHLY_TRAFFIC, TargetBound::AtMost(50.0)),
     (federation::IDLE_CLUSTER_LABEL, federation::MONTHLY_TRAFFIC, TargetBound::AtMost(150.0)),
+    (federation_scale::START_LABEL, federation_scale::EVENT_TRAFFIC, TargetBound::AtMost(500.0)),
+    (federation_scale::RESTART_LABEL, federation_scale::EVENT_TRAFFIC, TargetBound::AtMost(30.0)),
+    (federation_scale::ABSENCE_LABEL, federation_scale::EVENT_TRAFFIC, TargetBound::AtMost(100.0)),
+    (federation_scale::STAYS_OFF_LABEL, federation::MONTHLY_TRAFFIC, TargetBound::AtMost(10.0)),
     (fleet::IDLE_HUB_LABEL, RESIDENT_MEMORY, TargetBound::PerDefaultFleet(400.0)),
     (fleet::IDLE_HUB_LABEL, CPU_PERCENT, TargetBound::PerDefaultFleet(5.0)),
     (fleet::IDLE_HUB_LABEL, fleet::DROPPED_SITES, TargetBound::AtMost(0.0)),

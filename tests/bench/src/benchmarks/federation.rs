@@ -29,7 +29,7 @@ pub const IDLE_CLUSTER_LABEL: &str = "idle secondary, three servers";
 pub const MONTHLY_TRAFFIC: Metric = Metric { name: "WAN traffic", unit: "MB a month" };
 
 /// All datacenters replicate ACLs and config entries from `dc1`.
-const CONFIGURATION: &str = r#"
+pub(super) const CONFIGURATION: &str = r#"
 primary_datacenter = "dc1"
 acl {
   enabled = true
@@ -50,7 +50,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 const PROBING_TIME: Duration = Duration::from_secs(90);
 /// How long the connections get to settle after a server has started.
 const SETTLING_TIME: Duration = Duration::from_secs(45);
-const IDLE_SETTLING_TIME: Duration = Duration::from_secs(180);
+const IDLE_SETTLING_TIME: Duration = Duration::from_secs(300);
 const IDLE_TIME: Duration = Duration::from_secs(600);
 
 /// The hosts at both ends of the link. The servers of `dcN` have addresses in 10.79.N.0/24, and only `dc1` is near.
@@ -122,7 +122,7 @@ impl Testbed<'_> {
     }
 }
 
-fn ip(host: &Host, arguments: &str) -> io::Result<()> {
+pub(super) fn ip(host: &Host, arguments: &str) -> io::Result<()> {
     match host.command(Path::new("ip")).args(arguments.split(' ')).status()?.success() {
         true => Ok(()),
         false => Err(io::Error::other(format!("`ip {arguments}` failed"))),

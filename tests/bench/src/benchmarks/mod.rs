@@ -9,6 +9,7 @@ pub mod deployment;
 pub mod dns;
 pub mod failover;
 pub mod federation;
+pub mod federation_scale;
 pub mod fleet;
 pub mod idle;
 pub mod instructions;
@@ -320,6 +321,16 @@ pub const PARTS: &[BenchmarkPart] = &[
             "the WAN traffic of an idle secondary; needs root",
             ONLY_CONSUL,
             federation::measure_idle_traffic,
+        )
+    },
+    BenchmarkPart {
+        long: true,
+        together: true,
+        ..define_benchmark(
+            "federation-scale",
+            "what a restart or an absence costs each of many datacenters; needs root",
+            ONLY_CONSUL,
+            federation_scale::measure,
         )
     },
     BenchmarkPart {
