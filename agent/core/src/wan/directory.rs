@@ -24,7 +24,10 @@ const HOP_COST_US: u64 = 1_000;
 pub const SERVERS_MAX: usize = 4_096;
 
 /// The size below which the directory is not worth compacting.
-const COMPACTION_SIZE_MIN: usize = 256;
+const COMPACTION_SIZE_MIN: usize = 4 * NEWEST_SERVERS_KEPT;
+
+/// How many of the newest servers a compaction keeps, because a connection list can arrive before its member does.
+const NEWEST_SERVERS_KEPT: usize = 128;
 
 /// How many changes of a connection list are remembered. A neighbor that has missed more gets the whole list.
 const REMEMBERED_CHANGES_MAX: usize = 32;
@@ -200,10 +203,11 @@ impl ConnectionDirectory {
         self.servers.len() >= (2 * self.compacted_size).clamp(COMPACTION_SIZE_MIN, SERVERS_MAX)
     }
 
-    /// Forgets the servers that are neither in `members` nor in the list of one. This invalidates all routes.
+    /// Forgets the servers that are not new, in `members` or in the list of one. This invalidates all routes.
     pub(super) fn compact(&mut self, members: &BTreeSet<&str>) {
         let old = std::mem::take(self);
-        let kept = old.servers.iter().filter(|server| members.contains(&*server.name));
+        let (older, newest) = old.servers.split_at(old.servers.len().saturating_sub(NEWEST_SERVERS_KEPT));
+        let kept = older.iter().filter(|server| members.contains(&*server.name)).chain(newest);
         let listed: BTreeSet<_> = kept.clone().flat_map(|server| server.links.keys()).collect();
         for server in kept.chain(listed.into_iter().map(|slot| &old.servers[*slot as usize])) {
             self.store_connection_list(old.connection_list_of(server));
@@ -267,11 +271,12 @@ impl ConnectionDirectory {
         me: ServerSlot,
         from: ServerSlot,
         relays: &BTreeSet<&str>,
-        is_wanted: impl Fn(ServerSlot) -> bool,
+        is_wanted: impl Fn(ServerSlot, u32) -> bool,
     ) -> impl Iterator<Item = (ServerSlot, u32)> {
         let server = &self.servers[from as usize];
         let is_relay = relays.contains(&*server.name);
-        let links = server.links.iter().map(|(to, rtt_us)| (*to, *rtt_us)).filter(move |(to, _)| is_wanted(*to));
+        let links =
+            server.links.iter().map(|(to, rtt_us)| (*to, *rtt_us)).filter(move |(to, rtt_us)| is_wanted(*to, *rtt_us));
         links.filter(move |(to, _)| from == me || (is_relay && self.servers[*to as usize].links.contains_key(&from)))
     }
 
@@ -281,7 +286,7 @@ impl ConnectionDirectory {
         let (is_reached, mut pending) = (vec![Cell::new(false); self.servers.len()], vec![me]);
         is_reached[me as usize].set(true);
         while let Some(from) = pending.pop() {
-            for (to, _) in self.usable_links(me, from, relays, |to| !is_reached[to as usize].get()) {
+            for (to, _) in self.usable_links(me, from, relays, |to, _| !is_reached[to as usize].get()) {
                 is_reached[to as usize].set(true);
                 pending.push(to);
             }
@@ -295,19 +300,21 @@ impl ConnectionDirectory {
         let mut routes: Vec<Option<CompactRoute>> = vec![None; self.servers.len()];
         let Some(&me) = self.slots.get(me) else { return WanRoutes(routes) };
         routes[me as usize] = Some(CompactRoute { rtt_us: 0, hops: 0, through: [0; ROUTE_HOPS_MAX] });
-        let mut reached = vec![me];
+        let (mut reached, best) = (vec![me], Cell::from_mut(&mut routes[..]).as_slice_of_cells());
         for hops in 0..ROUTE_HOPS_MAX {
             // Extend copies of the previous round's routes, so that each round adds exactly one hop.
-            let frontier: Vec<_> = reached.drain(..).filter_map(|from| Some((from, routes[from as usize]?))).collect();
+            let frontier: Vec<_> =
+                reached.drain(..).filter_map(|from| Some((from, best[from as usize].get()?))).collect();
             for (from, route) in frontier {
-                for (to, rtt_us) in self.usable_links(me, from, relays, |_| true) {
-                    let rtt_us = route.rtt_us + u64::from(rtt_us) + HOP_COST_US;
-                    if routes[to as usize].is_none_or(|known| rtt_us < known.rtt_us) {
-                        let mut through = route.through;
-                        through[hops] = to;
-                        routes[to as usize] = Some(CompactRoute { rtt_us, hops: hops + 1, through });
-                        reached.push(to);
-                    }
+                let total_us = |rtt_us| route.rtt_us + u64::from(rtt_us) + HOP_COST_US;
+                let is_shorter = |to: ServerSlot, rtt_us| {
+                    best[to as usize].get().is_none_or(|known| total_us(rtt_us) < known.rtt_us)
+                };
+                for (to, rtt_us) in self.usable_links(me, from, relays, is_shorter) {
+                    let mut through = route.through;
+                    through[hops] = to;
+                    best[to as usize].set(Some(CompactRoute { rtt_us: total_us(rtt_us), hops: hops + 1, through }));
+                    reached.push(to);
                 }
             }
         }

@@ -37,6 +37,10 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3600);
 /// restarted hub.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The same for a server that has not been reachable yet. When many servers start on thin uplinks, the connection lists
+/// of its route can arrive long after its record. If it has really failed, its former neighbors say so.
+const FIRST_ROUTE_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// How long to pause after a batch of updates, for each member. A batch costs more in a larger pool, and more changes
 /// coincide there.
 const BATCH_PAUSE_PER_MEMBER: Duration = Duration::from_millis(3);
@@ -140,6 +144,8 @@ pub struct Pool {
     routes: Option<WanRoutes>,
     /// The time at which each unreachable member will be marked as failed, by name and generation.
     unreachable: BTreeMap<(Arc<str>, u64), Instant>,
+    /// The servers that were reachable at the last batch.
+    reachable: BTreeSet<Arc<str>>,
     flood: UpdateFlooder,
     /// The departures of servers that this server has never known as members.
     hearsay: BTreeSet<Fingerprint>,
@@ -210,6 +216,7 @@ impl Pool {
             directory: ConnectionDirectory::default(),
             routes: None,
             unreachable: BTreeMap::new(),
+            reachable: BTreeSet::new(),
             flood: UpdateFlooder::default(),
             hearsay: BTreeSet::new(),
             is_directory_full: false,
@@ -561,11 +568,13 @@ impl Pool {
         let mut failed = Vec::new();
         for server in self.foca.iter_members().map(Member::id).filter(|server| !reachable.contains(&server.name)) {
             let key = (Arc::clone(&server.name), server.life);
-            match previous.get(&key).copied().unwrap_or(now + UNREACHABLE_TIMEOUT) {
+            let timeout = if self.reachable.contains(&server.name) { UNREACHABLE_TIMEOUT } else { FIRST_ROUTE_TIMEOUT };
+            match previous.get(&key).copied().unwrap_or(now + timeout) {
                 deadline if deadline <= now => failed.push(Member::down(server.clone())),
                 deadline => _ = self.unreachable.insert(key, deadline),
             }
         }
+        self.reachable = reachable;
         self.apply(failed, effects)
     }
 

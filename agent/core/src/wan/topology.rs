@@ -32,8 +32,8 @@ const SECOND_SIDE_DELAY: Duration = Duration::from_secs(3);
 /// The further delay for a connection that is not the best possible addition.
 const SECOND_CHOICE_DELAY: Duration = Duration::from_secs(6);
 
-/// The time that a handshake occupies the slowest supported link.
-const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
+/// The time between handshakes at which they take a third of an uplink of 64 kbit/s.
+const HANDSHAKE_SPACING: Duration = Duration::from_secs(2);
 
 /// How many datacenters may dial the same one at once.
 const SIMULTANEOUS_DIALERS_MAX: usize = 3;
@@ -131,7 +131,7 @@ impl DatacenterLinks {
     /// that has just returned do not fill its uplink. Both sides get the same time.
     pub fn turn_among(&self, datacenters: usize) -> Duration {
         let turns = u32::try_from(datacenters.saturating_sub(SIMULTANEOUS_DIALERS_MAX)).unwrap_or(u32::MAX);
-        HANDSHAKE_TIME * turns / 1_000 * (self.pair_hash % 1_000) as u32
+        HANDSHAKE_SPACING * turns / 1_000 * (self.pair_hash % 1_000) as u32
     }
 
     /// Whether any connection leads straight to the other datacenter.

@@ -133,6 +133,7 @@ pub fn run_pruned_nodes(seed: u64) -> Report {
         world.restart(&[HUB[0], CLIENT]);
         world.expect_request_to_keep_failing(HUB[0], &removal)?;
         world.request(HUB[0], "", "PUT agent/force-leave/thief?prune", "")?;
+        world.wait_for(HUB[0], "GET operator/ca", RECOVERY_TIMEOUT, |found| found["CAs"][1]["Nodes"] == json!([]))?;
         world.request(HUB[0], "", &removal, "").map(drop)
     })
 }
