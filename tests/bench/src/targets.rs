@@ -3,8 +3,8 @@
 use crate::benchmarks::churn::{deployment, edge, reads};
 use crate::benchmarks::instructions::{INSTRUCTIONS, SMALL_SERVICE_HEALTH_LABEL};
 use crate::benchmarks::{
-    backup, catalog, cluster, dns, failover, federation, federation_scale, fleet, idle, key, mesh, mesh_http, ping, plugin, pool,
-    register, restart, script, sites, size, snapshot, soak, start, streams, template, tls, token, watch,
+    backup, catalog, cluster, dns, failover, federation, federation_scale, fleet, idle, key, mesh, mesh_http, ping,
+    plugin, pool, register, restart, script, sites, size, snapshot, soak, start, streams, template, tls, token, watch,
 };
 use crate::options::{RELEASE_BENCHMARK_SITES, SITES_DEFAULT, SystemKind};
 use crate::report::{

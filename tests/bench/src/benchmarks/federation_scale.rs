@@ -1,18 +1,18 @@
 //! Measures what one event costs each datacenter of a large federation. Every datacenter has one server, with ACLs and a
 //! gossip key, on a host of its own. The hosts form a full mesh without delay.
 
+use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
-use std::{fs, thread};
 
 use real::namespaces::{Host, Network};
 use tokio::time::Instant;
 
 use super::federation::{CONFIGURATION, MONTHLY_TRAFFIC, ip};
 use crate::options::{Options, SystemKind};
-use crate::process_under_test::{LaunchMode, ProcessUnderTest, Role};
+use crate::process_under_test::{LaunchMode, LoadTarget, ProcessUnderTest, Role};
 use crate::report::{Figure, Metric, TIME};
 use crate::wan_link::{run_on_host, wan_join_target};
 
@@ -71,7 +71,7 @@ pub fn measure(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
         federation.wait_until_converged().map(|()| convergence = started.elapsed())
     })?;
     let before = federation.mean_bytes()?;
-    thread::sleep(IDLE_TIME);
+    federation.pause(IDLE_TIME);
     let idle_per_second = (federation.mean_bytes()? - before) / IDLE_TIME.as_secs_f64();
     let restart = federation.measure_event(|federation| {
         let (host, server) = federation.subject();
@@ -79,7 +79,7 @@ pub fn measure(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     })?;
     let absence = federation.measure_event(|federation| {
         federation.power_off()?;
-        thread::sleep(Duration::from_secs(60));
+        federation.pause(Duration::from_secs(60));
         let (host, server) = federation.subject();
         ip(host, &format!("address add {}/24 dev eth0", host.address))?;
         set_static_neighbors(&hosts)?;
@@ -87,16 +87,17 @@ pub fn measure(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     })?;
 
     federation.power_off()?;
-    thread::sleep(LONG_ABSENCE_START);
+    federation.pause(LONG_ABSENCE_START);
     let before = link_bytes(federation.subject().0)?;
-    thread::sleep(LONG_ABSENCE_TIME);
+    federation.pause(LONG_ABSENCE_TIME);
     let sent_to_absent = (link_bytes(federation.subject().0)? - before) as f64 / (hosts.len() - 1) as f64;
 
     let event = |line, (bytes, time): (f64, Duration)| {
         let value = (bytes - idle_per_second * time.as_secs_f64()).max(0.0) / 1e3;
         Figure { line, metric: EVENT_TRAFFIC, value }
     };
-    let monthly = |line, per_second: f64| Figure { line, metric: MONTHLY_TRAFFIC, value: per_second * 30.0 * 86_400.0 / 1e6 };
+    let monthly =
+        |line, per_second: f64| Figure { line, metric: MONTHLY_TRAFFIC, value: per_second * 30.0 * 86_400.0 / 1e6 };
     Ok(vec![
         event(START_LABEL, start),
         Figure { line: START_LABEL, metric: TIME, value: convergence.as_secs_f64() * 1e3 },
@@ -112,20 +113,24 @@ impl<'a> Federation<'a> {
         let mut federation = Federation { options, datacenters: Vec::new() };
         for (number, &host) in (1..).zip(hosts) {
             let tls = if kind == SystemKind::Consul { "" } else { BUILT_IN_TLS };
-            let mut arguments =
-                vec![format!("-datacenter=dc{number}"), format!("-hcl={CONFIGURATION}"), format!("-hcl={SECURITY}{tls}")];
+            let mut arguments = vec![
+                format!("-datacenter=dc{number}"),
+                format!("-hcl={CONFIGURATION}"),
+                format!("-hcl={SECURITY}{tls}"),
+            ];
             if let Some((first, primary)) = federation.datacenters.first_mut() {
                 arguments.push(format!("-retry-join-wan={}", run_on_host(first, || wan_join_target(primary))?));
             }
             let server = run_on_host(host, || {
                 let (role, mode) = (Role::AloneWithArgs(arguments), LaunchMode::FastRaft);
-                let mut server = ProcessUnderTest::start_with_address_and_role(host.address, role, &[], options, kind, mode)?;
+                let mut server =
+                    ProcessUnderTest::start_with_address_and_role(host.address, role, &[], options, kind, mode)?;
                 server.wait_for_response("/v1/acl/policies?dc=dc1", |_| true).map(|()| server)
             })?;
             federation.datacenters.push((host, server));
         }
         federation.wait_until_converged()?;
-        thread::sleep(Duration::from_secs(30 + hosts.len() as u64));
+        federation.pause(Duration::from_secs(30 + hosts.len() as u64));
         Ok(federation)
     }
 
@@ -142,9 +147,13 @@ impl<'a> Federation<'a> {
     fn measure_event(&mut self, event: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<(f64, Duration)> {
         let (before, started) = (self.mean_bytes()?, Instant::now());
         event(self)?;
-        thread::sleep(EVENT_TIME + Duration::from_secs(self.options.datacenters as u64));
+        self.pause(EVENT_TIME + Duration::from_secs(self.options.datacenters as u64));
         self.wait_until_converged()?;
         Ok((self.mean_bytes()? - before, started.elapsed()))
+    }
+
+    fn pause(&self, length: Duration) {
+        self.datacenters[0].1.pause(length);
     }
 
     fn mean_bytes(&self) -> io::Result<f64> {
@@ -169,7 +178,8 @@ impl<'a> Federation<'a> {
 /// The kernel has one small table of learned neighbors for all namespaces, which a mesh of 33 hosts would fill.
 fn set_static_neighbors(hosts: &[&Host]) -> io::Result<()> {
     let mac = |host: &Host| format!("02:00:00:00:00:{:02x}", host.address.octets()[3]);
-    let entry = |host: &&Host| format!("neighbor replace {} lladdr {} dev eth0 nud permanent\n", host.address, mac(host));
+    let entry =
+        |host: &&Host| format!("neighbor replace {} lladdr {} dev eth0 nud permanent\n", host.address, mac(host));
     let entries: String = hosts.iter().map(entry).collect();
     hosts.iter().try_for_each(|host| {
         let mut batch = host.command(Path::new("ip")).args(["-batch", "-"]).stdin(Stdio::piped()).spawn()?;
