@@ -129,7 +129,7 @@ notices:
 
 # Run the slow checks that CI omits: edge lints, the remaining real tests, all simulator seeds, disk faults, fuzzing.
 [group("release")]
-release-check: _api _lint-edge _go plugins (real "--ignore-default-filter" "-E" "not default()") sim-all disk-faults fuzz
+release-check: _api _lint-edge plugins (real "--ignore-default-filter" "-E" "not default()") sim-all disk-faults fuzz
     tests/run
 
 # Check the dependencies for security advisories. Downloads the advisory database; not part of `just ci`.
@@ -452,11 +452,6 @@ _api:
 
 _lint-edge:
     cargo clippy --workspace --exclude features --no-default-features --bin lictor --test suite -- -D warnings
-
-# Installs the Go of the plugin template, which is newer than Debian's. Without micromamba, the tests use the Go on PATH.
-_go:
-    go="${LICTOR_TOOLS:-$HOME/.cache/lictor/tools}/plugin-go"; \
-        [ -x "$go/bin/go" ] || ! command -v micromamba >/dev/null || micromamba create -y -p "$go" -c conda-forge go-nocgo=1.26.3
 
 # Runs one simulator test on all cores, without nextest's time limit.
 _seeds TEST COUNT FIRST:

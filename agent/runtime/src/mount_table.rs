@@ -64,7 +64,8 @@ impl MountTable {
         MountTable::parse(&String::from_utf8_lossy(&bytes)).ok_or_else(|| io::Error::other("its format is unknown"))
     }
 
-    pub(crate) fn parse(mountinfo: &str) -> Option<MountTable> {
+    /// Parses the content of `/proc/ID/mountinfo`.
+    pub fn parse(mountinfo: &str) -> Option<MountTable> {
         let lines: Vec<Line<'_>> = mountinfo.lines().map(Line::parse).collect::<Option<_>>()?;
         let is_sandboxed = lines
             .iter()

@@ -5,9 +5,11 @@
 //! when it compiles a file. To detect whether a file has a checksum, this module computes the image's size from the ELF
 //! header: the image ends with its section table.
 
-use ring::digest::{SHA256, digest};
+use std::io::{self, Read, Write};
 
-use crate::LoadError;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
+
+use crate::{COMPILED_BYTES_MAX, LoadError};
 
 /// Adds the checksum to an image.
 pub(crate) fn append_checksum(mut image: Vec<u8>) -> Vec<u8> {
@@ -18,17 +20,33 @@ pub(crate) fn append_checksum(mut image: Vec<u8>) -> Vec<u8> {
 
 /// Returns the ELF image in a precompiled file, after verifying the checksum if the file has one.
 pub(crate) fn verify(file: &[u8]) -> Result<&[u8], LoadError> {
-    match elf_image_size(file).and_then(|size| file.split_at_checked(size)) {
-        Some((image, checksum)) if checksum.is_empty() || checksum == digest(&SHA256, image).as_ref() => Ok(image),
-        _ => Err(LoadError::DamagedPrecompiled),
-    }
+    copy_image(&mut &file[..], &mut io::sink()).map(|size| &file[..size]).map_err(|_| LoadError::DamagedPrecompiled)
 }
 
-/// Returns the size of a 64-bit little-endian ELF image, which ends with its section table.
-fn elf_image_size(file: &[u8]) -> Option<usize> {
-    let half = |at: usize| Some(usize::from(u16::from_le_bytes(*file.get(at..)?.first_chunk()?)));
-    let table = usize::try_from(u64::from_le_bytes(*file.get(40..)?.first_chunk()?)).ok()?;
-    table.checked_add(half(58)? * half(60)?)
+/// Copies the ELF image in a precompiled file, and returns its size. The copy is valid only if this succeeds.
+pub(crate) fn copy_image(file: &mut dyn Read, out: &mut dyn Write) -> io::Result<usize> {
+    let damaged = || io::Error::new(io::ErrorKind::InvalidData, LoadError::DamagedPrecompiled);
+    let (header, size) = read_header(file).ok_or_else(damaged)?;
+    let (mut file, mut hash, mut buffer) = (header.chain(file), Context::new(&SHA256), vec![0; 64 << 10]);
+    for start in (0..size).step_by(buffer.len()) {
+        let length = buffer.len().min(size - start);
+        file.read_exact(&mut buffer[..length])?;
+        hash.update(&buffer[..length]);
+        out.write_all(&buffer[..length])?;
+    }
+    let mut checksum = Vec::new();
+    file.take(SHA256_OUTPUT_LEN as u64 + 1).read_to_end(&mut checksum)?;
+    if checksum.is_empty() || checksum == hash.finish().as_ref() { Ok(size) } else { Err(damaged()) }
+}
+
+/// Reads the header of a 64-bit little-endian ELF image, and returns it with the image's size.
+pub(crate) fn read_header(file: &mut dyn Read) -> Option<([u8; 64], usize)> {
+    let mut header = [0; 64];
+    file.read_exact(&mut header).ok()?;
+    let half = |at: usize| usize::from(u16::from_le_bytes([header[at], header[at + 1]]));
+    let table = usize::try_from(u64::from_le_bytes(*header[40..].first_chunk()?)).ok()?;
+    let size = table.checked_add(half(58) * half(60)).filter(|size| *size as u64 <= COMPILED_BYTES_MAX)?;
+    Some((header, size))
 }
 
 #[cfg(test)]

@@ -10,10 +10,12 @@
 //!   fails, the loader reads the code from the same descriptor. Files are replaced by renaming, never written in place.
 //!   An attacker who can modify this user's open files can already trace the process.
 //! - [`load_trusted_code`] takes code that the operator trusts; see [`crate::Host::load_trusted_file`].
+//! - [`CodeCache::keep_precompiled`] makes a cache entry of such code, so that the original file is never mapped.
 
 #![allow(unsafe_code)]
 
 use crate::log::LogLevel;
+use crate::precompiled::PrecompiledFile;
 use agent_core::digest::Digest;
 use parking_lot::{Mutex, MutexGuard};
 #[cfg(feature = "compiler")]
@@ -27,8 +29,9 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use wasmtime::Engine;
+use std::sync::atomic::{AtomicU64, Ordering};
 use wasmtime::component::Component;
+use wasmtime::{Engine, Module, Precompiled};
 
 /// The maximum number of unused cache entries. An entry is unused if no loaded plugin needs it. Beyond this limit, the
 /// oldest unused entries are removed.
@@ -36,22 +39,82 @@ const UNUSED_CACHE_ENTRIES_MAX: usize = 64;
 /// The size of a MAC and of the MAC key, in bytes.
 const MAC_BYTES: usize = 32;
 const SUFFIX: &str = ".cwasm";
+/// Ends the name of a copy of precompiled code. It is quickly made again, so it is not kept once it is unused.
+const COPY_SUFFIX: &str = "-copy.cwasm";
+/// Smaller precompiled code stays in memory, which is cheaper than wear of the flash.
+const COPIED_BYTES_MIN: u64 = 4 << 20;
 
 /// The callback for cache log messages.
 pub(crate) type LogCallback<'a> = &'a dyn Fn(LogLevel, &str);
 
+/// Loaded machine code.
+pub(crate) enum Code {
+    Component(Component),
+    Module(Module),
+}
+
 /// Loads precompiled code that the operator trusts.
-pub(crate) fn load_trusted_code(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
+pub(crate) fn load_trusted_code(engine: &Engine, code: &[u8]) -> wasmtime::Result<Code> {
     // SAFETY: the code comes from a caller of `Host::load_trusted_file` or `check_precompiled`. That caller guarantees
     // that this program compiled the code.
-    unsafe { Component::deserialize(engine, code) }
+    unsafe { deserialize(engine, code) }
 }
 
 /// Loads code that this process has just compiled.
 #[cfg(feature = "compiler")]
-pub(crate) fn load_freshly_compiled_code(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
-    // SAFETY: `host::compile` passes the output of `Engine::precompile_component`.
-    unsafe { Component::deserialize(engine, code) }
+pub(crate) fn load_freshly_compiled_code(engine: &Engine, code: &[u8]) -> wasmtime::Result<Code> {
+    // SAFETY: `host::compile` passes the output of the compiler.
+    unsafe { deserialize(engine, code) }
+}
+
+/// # Safety
+/// The code must be the unchanged output of wasmtime's compiler.
+unsafe fn deserialize(engine: &Engine, code: &[u8]) -> wasmtime::Result<Code> {
+    // SAFETY: the caller guarantees the code's origin.
+    unsafe {
+        match Engine::detect_precompiled(code) {
+            Some(Precompiled::Module) => Module::deserialize(engine, code).map(Code::Module),
+            _ => Component::deserialize(engine, code).map(Code::Component),
+        }
+    }
+}
+
+/// An open cache entry whose MAC is valid.
+pub(crate) struct VerifiedFile(File);
+
+impl VerifiedFile {
+    /// Maps the code. Fails if the file system is mounted `noexec`, or if `/proc` is missing.
+    pub(crate) fn map(&self, engine: &Engine) -> wasmtime::Result<Code> {
+        let same = format!("/proc/self/fd/{}", self.0.as_raw_fd());
+        // SAFETY: the MAC proves that this program wrote this open file, and the file is mapped through its descriptor.
+        // See the module documentation.
+        unsafe {
+            match Engine::detect_precompiled_file(&same)? {
+                Some(Precompiled::Module) => Module::deserialize_file(engine, same).map(Code::Module),
+                _ => Component::deserialize_file(engine, same).map(Code::Component),
+            }
+        }
+    }
+
+    fn read(mut self, engine: &Engine) -> wasmtime::Result<Code> {
+        let mut bytes = Vec::new();
+        self.0.rewind().and_then(|()| self.0.read_to_end(&mut bytes))?;
+        // SAFETY: these bytes come from the open file whose MAC was verified.
+        unsafe { deserialize(engine, &bytes) }
+    }
+}
+
+/// Writes a cache entry, and computes its MAC.
+struct EntryWriter(File, hmac::Context);
+
+impl Write for EntryWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).inspect(|length| self.1.update(&bytes[..*length]))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// A directory of compiled code for one engine version and configuration.
@@ -68,7 +131,7 @@ impl CodeCache {
     }
 
     /// Loads a component's cached code, if it is present and intact. A corrupt entry is removed.
-    pub(crate) fn load(&self, digest: Digest, engine: &Engine, log: LogCallback<'_>) -> Option<Component> {
+    pub(crate) fn load(&self, digest: Digest, engine: &Engine, log: LogCallback<'_>) -> Option<Code> {
         let name = self.entry_file_name(digest);
         match self.open(&name, engine) {
             Ok(code) => Some(code),
@@ -91,12 +154,48 @@ impl CodeCache {
         engine: &Engine,
         code: &[u8],
         log: LogCallback<'_>,
-    ) -> Option<Component> {
+    ) -> Option<Code> {
         let name = self.entry_file_name(digest);
-        let kept = self.write(&name, code).and_then(|()| self.open(&name, engine));
+        let kept = self.write(&name, &|entry| entry.write_all(code)).and_then(|()| self.open(&name, engine));
         self.remove_stale_entries(digest, log);
         kept.inspect_err(|error| log(LogLevel::Warn, &format!("could not cache compiled code in file {name}: {error}")))
             .ok()
+    }
+
+    /// Returns a copy of trusted precompiled code that can be mapped. Returns `None` if the code is small, or if the
+    /// file system forbids execution or is nearly full. The caller must then load the code from memory.
+    pub(crate) fn keep_precompiled(
+        &self,
+        digest: Digest,
+        file: &PrecompiledFile,
+        log: LogCallback<'_>,
+    ) -> Option<VerifiedFile> {
+        let size = file.image_size().filter(|size| *size >= COPIED_BYTES_MIN)?;
+        let name = format!("{}{COPY_SUFFIX}", digest.hex());
+        if let Ok(copy) = self.open_verified(&name) {
+            return Some(copy);
+        }
+        self.remove_stale_entries(digest, log);
+        let copy = || {
+            create_private_directory(&self.folder)?;
+            let disk = rustix::fs::statvfs(&self.folder)?;
+            if disk.f_flag.contains(rustix::fs::StatVfsMountFlags::NOEXEC) {
+                return Err(io::Error::other("the file system is mounted noexec"));
+            }
+            // The agent's data must keep its room.
+            if disk.f_bavail.saturating_mul(disk.f_frsize) < 3 * size {
+                return Err(io::Error::other("the disk is nearly full"));
+            }
+            self.write(&name, &|entry| file.copy_image(entry)).and_then(|()| self.open_verified(&name))
+        };
+        let failed = |error: &io::Error| {
+            let (size, folder) = (crate::failure::format_size(size), self.folder.display());
+            log(
+                LogLevel::Warn,
+                &format!("{size} of plugin code stay in memory, because {folder} cannot hold them: {error}"),
+            );
+        };
+        copy().inspect_err(failed).ok()
     }
 
     pub(crate) fn set_in_use(&self, digest: Digest, used: bool) {
@@ -119,32 +218,28 @@ impl CodeCache {
         format!("{}-{}{SUFFIX}", digest.hex(), self.engine)
     }
 
-    fn open(&self, name: &str, engine: &Engine) -> io::Result<Component> {
+    fn open(&self, name: &str, engine: &Engine) -> io::Result<Code> {
+        let file = self.open_verified(name)?;
+        file.map(engine).or_else(|_| file.read(engine)).map_err(|error| io::Error::other(format!("{error:#}")))
+    }
+
+    fn open_verified(&self, name: &str) -> io::Result<VerifiedFile> {
         let mut file = open_private_file(&self.folder.join(name))?;
-        let key = self.load_mac_key(false)?;
-        check_mac(&key, name, &mut file)?;
-        let same = format!("/proc/self/fd/{}", file.as_raw_fd());
-        // SAFETY: the MAC proves that this program wrote this open file, and the file is mapped through its descriptor.
-        // See the module documentation.
-        let code = unsafe { Component::deserialize_file(engine, same) }.or_else(|_| {
-            // Mapping the file failed, so read it into memory. This happens if the file system is mounted `noexec`, or
-            // if `/proc` is missing.
-            let mut bytes = Vec::new();
-            file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
-            // SAFETY: these bytes come from the open file whose MAC was verified above.
-            unsafe { Component::deserialize(engine, bytes) }
-        });
-        code.map_err(|error| io::Error::other(format!("{error:#}")))
+        check_mac(&self.load_mac_key(false)?, name, &mut file)?;
+        Ok(VerifiedFile(file))
     }
 
     /// Writes an entry atomically.
-    fn write(&self, name: &str, code: &[u8]) -> io::Result<()> {
-        let key = self.load_mac_key(true)?;
-        let mut mac = hmac::Context::with_key(&key);
+    fn write(&self, name: &str, write_code: &dyn Fn(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+        let mut mac = hmac::Context::with_key(&self.load_mac_key(true)?);
         mac.update(name.as_bytes());
-        mac.update(code);
-        let temporary = self.folder.join(format!("{name}.{}.new", std::process::id()));
-        let written = write_private_file(&temporary, &[code, mac.sign().as_ref()]);
+        let temporary = temporary_path(&self.folder.join(name));
+        let written = create_private_file(&temporary).and_then(|file| {
+            let mut entry = EntryWriter(file, mac);
+            write_code(&mut entry)?;
+            let EntryWriter(mut file, mac) = entry;
+            file.write_all(mac.sign().as_ref()).and_then(|()| file.sync_all())
+        });
         let renamed = written.and_then(|()| fs::rename(&temporary, self.folder.join(name)));
         match renamed {
             Ok(()) => File::open(&self.folder)?.sync_all(),
@@ -197,15 +292,15 @@ impl CodeCache {
         let mut unused = Vec::new();
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name.ends_with(SUFFIX) && !used.iter().any(|digest| name.starts_with(digest.as_str())) {
-                let modified = entry.metadata().ok().and_then(|metadata| metadata.modified().ok());
-                unused.push((modified, name));
-            } else if name.ends_with(".new") && !name.ends_with(&own) {
+            let is_unused = name.ends_with(SUFFIX) && !used.iter().any(|digest| name.starts_with(digest.as_str()));
+            if is_unused && name.ends_with(COPY_SUFFIX) || name.ends_with(".new") && !name.ends_with(&own) {
                 unused.push((None, name));
+            } else if is_unused {
+                unused.push((entry.metadata().and_then(|metadata| metadata.modified()).ok(), name));
             }
         }
         unused.sort();
-        let dead = unused.iter().filter(|(_, name)| name.ends_with(".new")).count();
+        let dead = unused.iter().filter(|(modified, _)| modified.is_none()).count();
         let old = (unused.len() - dead).saturating_sub(UNUSED_CACHE_ENTRIES_MAX);
         for (_, name) in unused.iter().take(dead + old) {
             if let Err(error) = fs::remove_file(self.folder.join(name)) {
@@ -224,7 +319,7 @@ fn engine_fingerprint(engine: &Engine) -> String {
     hash.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Returns a placeholder, because a build without the compiler caches nothing.
+/// Returns a placeholder, because a build without the compiler has only copies of precompiled code.
 #[cfg(not(feature = "compiler"))]
 fn engine_fingerprint(_: &Engine) -> String {
     "none".to_owned()
@@ -272,12 +367,14 @@ fn open_private_file(path: &Path) -> io::Result<File> {
     }
 }
 
-fn write_private_file(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-    for part in parts {
-        file.write_all(part)?;
-    }
-    file.sync_all()
+fn create_private_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+/// Returns a name beside `path` that no other thread or process uses.
+fn temporary_path(path: &Path) -> PathBuf {
+    static WRITES: AtomicU64 = AtomicU64::new(0);
+    path.with_added_extension(format!("{}.{}.new", WRITES.fetch_add(1, Ordering::Relaxed), std::process::id()))
 }
 
 /// Creates a new MAC key for the code cache, which invalidates all existing cache entries.
@@ -286,8 +383,8 @@ fn create_mac_key_file(path: &Path) -> io::Result<Vec<u8>> {
     let random = ring::rand::SystemRandom::new();
     ring::rand::SecureRandom::fill(&random, &mut bytes)
         .map_err(|_| io::Error::other("could not get random bytes from the system"))?;
-    let temporary = path.with_extension(format!("{}.new", std::process::id()));
-    write_private_file(&temporary, &[&bytes])?;
+    let temporary = temporary_path(path);
+    create_private_file(&temporary).and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()))?;
     let linked = fs::hard_link(&temporary, path);
     fs::remove_file(&temporary)?;
     match linked {

@@ -2,6 +2,7 @@
 
 use crate::LoadError;
 use crate::bindings::exports::lictor::plugin::about;
+use crate::bindings::exports::lictor::plugin::wanted_grants::Want;
 use agent_core::plugin::Schema;
 
 /// The maximum length, in characters, of a plugin's summary and of each entry in its `RequestedGrants`.
@@ -34,12 +35,23 @@ pub struct RequestedGrants {
     pub directories: Vec<String>,
     /// Environment variables.
     pub environment: Vec<String>,
+    /// Single files.
+    pub files: Vec<String>,
+    /// Serial ports.
+    pub serial: Vec<String>,
+    /// Hosts to ping.
+    pub icmp: Vec<String>,
 }
 
-pub(crate) fn validate_description(said: about::Description) -> Result<PluginDescription, LoadError> {
+pub(crate) fn validate_description(
+    said: about::Description,
+    further: Vec<Want>,
+) -> Result<PluginDescription, LoadError> {
     let about::Description { name, version, summary, config_schema, wants } = said;
     let about::Wants { network, urls, directories, environment } = wants;
-    let wants = RequestedGrants { network, urls, directories, environment };
+    let wanted = |key: &str| further.iter().filter(|want| want.key == key).map(|want| want.text.clone()).collect();
+    let [files, serial, icmp] = ["files", "serial", "icmp"].map(wanted);
+    let wants = RequestedGrants { network, urls, directories, environment, files, serial, icmp };
     let bad = |field, why: String| Err(LoadError::BadDescription { field, why });
     if !(1..=64).contains(&name.len()) || !name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
         return bad("name", format!("must be 1 to 64 characters of a-z, 0-9 and -, not {:?}", clip_for_message(&name)));
@@ -60,8 +72,8 @@ pub(crate) fn validate_description(said: about::Description) -> Result<PluginDes
         Ok(schema) => schema,
         Err(error) => return bad("config-schema", format!("is not usable: {error}")),
     };
-    let RequestedGrants { network, urls, directories, environment } = &wants;
-    for wishes in [network, urls, directories, environment] {
+    let RequestedGrants { network, urls, directories, environment, files, serial, icmp } = &wants;
+    for wishes in [network, urls, directories, environment, files, serial, icmp] {
         if wishes.len() > REQUESTED_GRANTS_MAX || !wishes.iter().all(|wish| is_printable_line(wish)) {
             return bad(
                 "wants",

@@ -14,7 +14,7 @@ pub struct HostError(pub(crate) String);
 /// An error from loading a component. A failed load leaves no state behind.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
-    /// The file is not a component. It may be a core module, a text file or a truncated file. Holds a description.
+    /// The file is not a component. It may be a text file or a truncated file. Holds a description.
     #[error("not a WebAssembly component: {0}")]
     NotAComponent(String),
     /// The file exceeds this size limit, in bytes.
@@ -40,6 +40,21 @@ pub enum LoadError {
     /// The plugin has an import that neither WASI 0.2 nor lictor's interfaces provide. Holds the import's name.
     #[error("the plugin imports {0}, but this agent provides only WASI 0.2 and lictor:plugin")]
     MissingImport(String),
+    /// A module has an import that WASI 0.1 does not define. Holds the import's name.
+    #[error(
+        "the module imports {0}, but a module gets only WASI 0.1, which has no sockets and no threads: build it for \
+         wasip1, wasm32-wasi or wasm32-wasip2"
+    )]
+    MissingModuleImport(String),
+    /// A module is a library.
+    #[error("the module is not a program, because it exports no function _start: build it with a main function")]
+    NotAProgram,
+    /// The plugin is valid WebAssembly that the engine cannot run. Holds the compiler's error.
+    #[error(
+        "the plugin uses an unsupported feature of WebAssembly ({0}): build it without exceptions, garbage collection \
+         and threads"
+    )]
+    UnsupportedFeature(String),
     /// The plugin is built for WASI 0.3.
     #[error("the plugin uses WASI 0.3, which is unsupported: build it for WASI 0.2 (wasm32-wasip2)")]
     UnsupportedWasi,

@@ -8,6 +8,8 @@ use std::time::Duration;
 use agent_core::plugin::notification::RetryTiming;
 use parking_lot::Mutex;
 
+use crate::limits::MEMORY_BYTES_MAX;
+
 /// A failed run. If a limit or a missing grant caused the failure, the message names the setting to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{kind}{}{}{found}", denials_suffix(.denied), if .found.is_empty() { "" } else { "\n" })]
@@ -38,13 +40,18 @@ pub enum FailureKind {
     /// The run exceeded this `timeout` of its check, which is shorter than the plugin's limit.
     #[error("the plugin did not finish within {}; raise the check's timeout", format_duration(*.0))]
     CheckTimedOut(Duration),
-    /// The run requested more memory than its limit allows, and did not recover from the failed allocation. Holds the
-    /// limit, in bytes.
-    #[error("the plugin requested more than its {} of memory; raise limits.memory", format_size(*.0))]
-    OutOfMemory(u64),
-    /// This single run needs more memory than the limit shared by all plugins. Holds that limit, in bytes.
-    #[error("the plugin needs more than the shared memory limit of {}; raise plugin_memory_max", format_size(*.0))]
-    HostOutOfMemory(u64),
+    /// The run requested more memory than its limit allows, and did not recover from the failed allocation.
+    #[error(
+        "the plugin requested more than its {} of memory; raise limits.memory, for example to {}",
+        format_size(.0.limit), .0.sufficient_limit()
+    )]
+    OutOfMemory(MemoryExcess),
+    /// This single run needs more memory than the limit shared by all plugins.
+    #[error(
+        "the plugin needs more than the shared memory limit of {}; raise plugin_memory_max, for example to {}",
+        format_size(.0.limit), .0.sufficient_limit()
+    )]
+    HostOutOfMemory(MemoryExcess),
     /// Other runs held the memory that this run needed. The host retries the run, so callers never see this failure.
     #[error("the run was stopped because other plugins were using the shared memory")]
     Starved,
@@ -58,6 +65,9 @@ pub enum FailureKind {
     /// its result is discarded. Holds the cause, as a clause like those in [`Failure::denied`].
     #[error("the plugin {0}")]
     PathUnavailable(String),
+    /// A plain program was not started, because its queries are invalid or have failed.
+    #[error("{0}")]
+    Input(String),
     /// The renderer returned this error, truncated to 4 KiB.
     #[error("the renderer reported an error: {0}")]
     Renderer(String),
@@ -67,6 +77,23 @@ pub enum FailureKind {
     /// The plugin does not export the requested function.
     #[error("{0}")]
     WrongWorld(String),
+}
+
+/// A request for more memory than a limit allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryExcess {
+    /// The limit, in bytes.
+    pub limit: u64,
+    /// The memory that the run would have had after the request, in bytes.
+    pub wanted: u64,
+}
+
+impl MemoryExcess {
+    /// A setting that allows the request, and leaves room for more.
+    fn sufficient_limit(self) -> String {
+        let mebibytes = self.wanted.div_ceil(1 << 20);
+        format!("\"{}MiB\"", (mebibytes + mebibytes / 2).next_power_of_two().min(MEMORY_BYTES_MAX >> 20))
+    }
 }
 
 fn denials_suffix(denied: &[String]) -> String {
@@ -101,9 +128,7 @@ pub(crate) struct Denials(Mutex<DenialRecords>);
 struct DenialRecords {
     clauses: Vec<String>,
     unavailable_path: Option<String>,
-    memory_limit: bool,
-    memory_budget: bool,
-    budget: u64,
+    exceeded_memory: Option<FailureKind>,
     is_starved: bool,
     is_denied_by_system: bool,
 }
@@ -130,15 +155,9 @@ impl Denials {
         self.lock().unavailable_path.clone()
     }
 
-    pub(crate) fn record_memory_limit_exceeded(&self) {
-        self.lock().memory_limit = true;
-    }
-
-    /// Records that an allocation exceeded the host's shared budget of `max` bytes.
-    pub(crate) fn record_memory_budget_exceeded(&self, max: u64) {
-        let mut denied = self.lock();
-        denied.memory_budget = true;
-        denied.budget = max;
+    /// Records the failure that the run has if it does not recover from a denied allocation.
+    pub(crate) fn record_exceeded_memory(&self, failure: FailureKind) {
+        self.lock().exceeded_memory = Some(failure);
     }
 
     /// Sets whether the run must be retried for lack of memory. This happens when other runs are using the memory that
@@ -161,15 +180,8 @@ impl Denials {
         self.lock().is_starved
     }
 
-    pub(crate) fn shared_memory_limit_bytes(&self) -> u64 {
-        self.lock().budget
-    }
-
-    /// Returns two flags: whether an allocation exceeded the run's own memory limit, and whether an allocation exceeded
-    /// the host's shared budget.
-    pub(crate) fn exceeded_memory_limits(&self) -> (bool, bool) {
-        let denied = self.lock();
-        (denied.memory_limit, denied.memory_budget)
+    pub(crate) fn exceeded_memory(&self) -> Option<FailureKind> {
+        self.lock().exceeded_memory.clone()
     }
 
     pub(crate) fn denial_messages(&self) -> Vec<String> {

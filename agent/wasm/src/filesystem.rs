@@ -6,6 +6,7 @@
 //! service's sandbox hides.
 
 mod mounts;
+pub(crate) mod streams;
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -28,7 +29,7 @@ use crate::capability::describe_io_error;
 use crate::run_log::sanitize_line;
 use crate::state::RunState;
 
-type Handle = Resource<Descriptor>;
+pub(crate) type Handle = Resource<Descriptor>;
 
 impl RunState {
     fn mount(&self, handle: &Handle) -> Option<Mount> {
@@ -89,6 +90,32 @@ impl RunState {
         }
     }
 
+    async fn open_below(
+        &mut self,
+        base: &Handle,
+        links: PathFlags,
+        path: String,
+        mode: OpenFlags,
+        access: DescriptorFlags,
+    ) -> FsResult<Handle> {
+        let borrow = || Handle::new_borrow(base.rep());
+        let clause = |cause: &str| format!("could not open {}: {cause}", sanitize_line(&path));
+        match self.filesystem().stat_at(borrow(), links, path.clone()).await {
+            // Opening it would occupy a thread until another program writes to it.
+            Ok(found) if found.type_ == DescriptorType::Fifo => {
+                self.denials.add(|| clause("it is a named pipe"));
+                return Err(ErrorCode::Unsupported.into());
+            }
+            // The SDK explains this error itself.
+            Err(error) if self.command.is_some() && error.downcast_ref() == Some(&ErrorCode::NotPermitted) => {
+                self.denials
+                    .add(|| clause("its link is absolute or leaves the granted directory, so add it to allow.files"));
+            }
+            _ => {}
+        }
+        self.filesystem().open_at(borrow(), links, path, mode, access).await
+    }
+
     fn is_granted_file(&self, handle: &Handle, path: &str) -> bool {
         path == "." && matches!(self.mount(handle), Some(Mount::File(_)))
     }
@@ -140,7 +167,12 @@ impl HostDescriptor for RunState {
         access: DescriptorFlags,
     ) -> FsResult<Handle> {
         match self.is_granted_file(&handle, &path) {
-            false => delegate!(self, handle, &path, open_at(links, path, mode, access)),
+            false => {
+                let base = self.open_base(&handle, &path, OFlags::PATH).await?;
+                let opened = self.open_below(&base, links, path, mode, access).await;
+                self.table.delete(base)?;
+                opened
+            }
             true if mode.contains(OpenFlags::DIRECTORY) => Err(ErrorCode::NotDirectory.into()),
             true if mode != OpenFlags::empty() || access.contains(DescriptorFlags::WRITE) => {
                 Err(ErrorCode::NotPermitted.into())
@@ -226,7 +258,10 @@ impl HostDescriptor for RunState {
     fn read_via_stream(&mut self, handle: Handle, offset: u64) -> FsResult<Resource<DynInputStream>> {
         match self.mount(&handle) {
             Some(_) => Err(ErrorCode::IsDirectory.into()),
-            None => self.filesystem().read_via_stream(handle, offset),
+            None => {
+                let stream = self.filesystem().read_via_stream(handle, offset)?;
+                Ok(self.mark_as_file_stream(stream)?)
+            }
         }
     }
 

@@ -7,26 +7,19 @@ use std::io::Read;
 use flate2::read::GzDecoder;
 
 use crate::error::LoadError;
+use crate::file_kind::FileKind;
 use crate::load::{COMPONENT_BYTES_MAX, check_component_header};
 
-/// The first bytes of a gzip file.
-const MAGIC: [u8; 2] = [0x1f, 0x8b];
-
-/// Whether a file starts like a gzip file.
-pub fn is_compressed(file: &[u8]) -> bool {
-    file.starts_with(&MAGIC)
-}
-
-/// Returns the component in `file`, which may be compressed. Compressed native code is rejected.
+/// Returns the component or module in `file`, which may be compressed. Compressed native code is rejected.
 pub fn decompress(file: &[u8]) -> Result<Cow<'_, [u8]>, LoadError> {
-    if !is_compressed(file) {
+    if FileKind::of(file) != FileKind::Compressed {
         return Ok(Cow::Borrowed(file));
     }
     let mut component = Vec::new();
     match GzDecoder::new(file).take(COMPONENT_BYTES_MAX + 1).read_to_end(&mut component) {
         Err(error) if error.kind() == std::io::ErrorKind::OutOfMemory => Err(LoadError::NoSystemMemory),
         Err(error) => Err(LoadError::NotAComponent(format!("the gzip file is damaged: {error}"))),
-        Ok(_) if is_compressed(&component) || crate::Host::is_compiled(&component) => {
+        Ok(_) if matches!(FileKind::of(&component), FileKind::Compressed | FileKind::Precompiled) => {
             Err(LoadError::NotAComponent("a gzip file must contain a .wasm file".to_owned()))
         }
         Ok(_) => check_component_header(&component).map(|()| Cow::Owned(component)),

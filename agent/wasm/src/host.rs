@@ -1,15 +1,20 @@
 //! The plugin host: the engine, linker, memory budget and code cache that all plugins in a process share.
 
+use crate::capability::lasting_state::LastingStates;
 use crate::checksum;
-use crate::compiled::{self, CodeCache};
+use crate::compiled::{self, Code, CodeCache};
 use crate::engine::{self, Ticker};
 use crate::error::{HostError, LoadError, is_out_of_memory};
+use crate::file_kind::FileKind;
 use crate::gzip;
 use crate::limits::MemoryBudget;
-use crate::load::{self, LinkedComponent};
-use crate::log::{LogLine, PluginLog};
+use crate::load::{self, LinkedCode};
+use crate::log::{LogLevel, LogLine, PluginLog};
 use crate::lookup::NameResolver;
 use crate::plugin::Plugin;
+use crate::precompiled::PrecompiledFile;
+use crate::preview1;
+use crate::program::Program;
 use crate::responder::HttpResponder;
 use crate::run::OUT_OF_MEMORY_BACKOFF;
 use crate::state::{self, RunState};
@@ -17,13 +22,14 @@ use agent_core::digest::Digest;
 use agent_runtime::crash_guard;
 use agent_runtime::task::spawn_blocking;
 use agent_tls::proxy::ProxySettings;
+use bytes::Bytes;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use wasmtime::Engine;
-use wasmtime::component::{Component, Linker};
+use wasmtime::component::Linker;
 
 /// The configuration of the plugin host.
 #[derive(Clone)]
@@ -39,6 +45,8 @@ pub struct HostSettings {
     pub log: Arc<dyn PluginLog>,
     /// The DNS resolver, which is [`crate::SystemResolver`] outside tests.
     pub lookup: Arc<dyn NameResolver>,
+    /// The state that plugins keep across a restart. Saving it is up to the caller.
+    pub lasting_states: Arc<LastingStates>,
 }
 
 /// Loads plugins and bounds their total resource usage. Clones share one host.
@@ -75,6 +83,24 @@ impl EngineWithLinker {
         let linker = state::build_linker(&engine)?;
         Ok(EngineWithLinker { engine, linker })
     }
+
+    fn link(&self, code: &Code) -> Result<(Engine, LinkedCode), LoadError> {
+        let linked = match code {
+            Code::Component(component) => load::link_component(&self.engine, &self.linker, component)?,
+            Code::Module(module) => {
+                let linker = preview1::build_linker(&self.engine);
+                let linker = linker.map_err(|error| LoadError::WrongType(format!("{error:#}")))?;
+                LinkedCode::Program(Program::link_module(&linker, module)?)
+            }
+        };
+        Ok((self.engine.clone(), linked))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Encoding {
+    WebAssembly,
+    Precompiled { is_deflated: bool },
 }
 
 /// The target of ahead-of-time compilation.
@@ -131,13 +157,13 @@ impl Host {
         self.shared.responder.get_or_init(|| responder);
     }
 
-    /// Loads a component (`.wasm` or `.wasm.gz`). Compiles it on a blocking thread or loads it from the cache, calls
-    /// its `describe` function without grants, and validates the description. Rejects precompiled files, because their
-    /// origin is unknown.
-    pub async fn load(&self, component: Vec<u8>) -> Result<Plugin, LoadError> {
-        load::check_component_header(&component)?;
-        let (begun, (digest, template)) = self.load_code(component, HostState::load_component).await?;
-        self.build_plugin(digest, self.shared.native.engine.clone(), template, begun).await
+    /// Loads a component or module (`.wasm` or `.wasm.gz`). Compiles it on a blocking thread or loads it from the cache,
+    /// calls its `describe` function without grants, and validates the description. Rejects precompiled files, because
+    /// their origin is unknown.
+    pub async fn load(&self, file: impl Into<Bytes>) -> Result<Plugin, LoadError> {
+        let file = file.into();
+        load::check_component_header(&file)?;
+        self.load_plugin(file, Encoding::WebAssembly).await
     }
 
     /// Loads a plugin like [`Host::load`], but also accepts the output of [`Host::compile`] (`.cwasm`). The caller
@@ -146,45 +172,49 @@ impl Host {
     /// A precompiled file is native code with all the privileges of this process, regardless of the sandbox. Call this
     /// only for a path from the operator's own configuration, or for a file whose signature was verified against a
     /// trusted key.
-    pub async fn load_trusted_file(&self, file: Vec<u8>) -> Result<Plugin, LoadError> {
+    pub async fn load_trusted_file(&self, file: impl Into<Bytes>) -> Result<Plugin, LoadError> {
+        let file = file.into();
         match Self::is_compiled(&file) {
-            true => self.load_compiled(file).await,
+            true if file.len() as u64 > load::COMPILED_BYTES_MAX => Err(LoadError::TooLarge(load::COMPILED_BYTES_MAX)),
+            true => self.load_plugin(file, Encoding::Precompiled { is_deflated: false }).await,
             false => self.load(file).await,
         }
     }
 
-    async fn load_compiled(&self, compiled: Vec<u8>) -> Result<Plugin, LoadError> {
-        if compiled.len() as u64 > load::COMPILED_BYTES_MAX {
-            return Err(LoadError::TooLarge(load::COMPILED_BYTES_MAX));
-        }
-        let (begun, (digest, (engine, template))) = self.load_code(compiled, HostState::load_precompiled).await?;
-        self.build_plugin(digest, engine, template, begun).await
+    /// Loads a variant from a release: the output of [`Host::compile`], compressed with DEFLATE. The caller guarantees
+    /// its origin, as for [`Host::load_trusted_file`].
+    pub async fn load_trusted_variant(&self, variant: Bytes) -> Result<Plugin, LoadError> {
+        self.load_plugin(variant, Encoding::Precompiled { is_deflated: true }).await
     }
 
-    /// Runs `load` on a blocking thread, retrying while the system is out of memory. Returns the time at which the
-    /// successful attempt started, the file's digest and the result of `load`.
-    async fn load_code<T: Send + 'static>(
-        &self,
-        file: Vec<u8>,
-        load: fn(&HostState, Digest, &[u8]) -> Result<T, LoadError>,
-    ) -> Result<(Instant, (Digest, T)), LoadError> {
-        let file = Arc::new(file);
+    /// Loads the code on a blocking thread, and retries while the system is out of memory.
+    async fn load_plugin(&self, file: Bytes, encoding: Encoding) -> Result<Plugin, LoadError> {
         loop {
-            let one = self.shared.acquire_compile_permit(&file).await;
-            let (begun, shared, file) = (Instant::now(), self.shared.clone(), file.clone());
+            let one = self.shared.acquire_compile_permit(encoding).await;
+            let (begun, shared, bytes) = (Instant::now(), self.shared.clone(), file.clone());
             let loaded = load_on_blocking_thread(move || {
-                // Hold the compile permit until `load` returns, even if the caller has been canceled.
+                // Hold the compile permit until the code is loaded, even if the caller has been canceled.
                 let _one = one;
-                let digest = Digest::of(&file);
+                let digest = Digest::of(&bytes);
                 crash_guard::check_not_quarantined(digest)?;
                 let _running = crash_guard::attribute_crashes_to(digest);
-                Ok((digest, load(&shared, digest, &file)?))
+                let linked = match encoding {
+                    Encoding::WebAssembly => shared.native.link(&shared.load_from_cache_or_compile(digest, &bytes)?),
+                    Encoding::Precompiled { is_deflated } => {
+                        shared.load_precompiled(digest, &PrecompiledFile { bytes, is_deflated })
+                    }
+                };
+                Ok((digest, linked?))
             });
             match loaded.await {
                 Err(LoadError::NoSystemMemory) => {
                     self.shared.budget.queue.delay_job(OUT_OF_MEMORY_BACKOFF.maximum()).await
                 }
-                loaded => return Ok((begun, loaded?)),
+                loaded => {
+                    let (digest, (engine, code)) = loaded?;
+                    let description = load::fetch_description(&self.shared, digest, &engine, &code).await?;
+                    return Ok(Plugin::new(self.shared.clone(), digest, engine, code, description, begun.elapsed()));
+                }
             }
         }
     }
@@ -205,7 +235,7 @@ impl Host {
 
     /// Whether a file is precompiled (`.cwasm`), based on its first bytes.
     pub fn is_compiled(file: &[u8]) -> bool {
-        Engine::detect_precompiled(file) == Some(wasmtime::Precompiled::Component)
+        FileKind::of(file) == FileKind::Precompiled
     }
 
     /// Precompiles a component for a target. This takes seconds for large components, so call it on a blocking thread.
@@ -213,17 +243,6 @@ impl Host {
     pub fn compile(component: &[u8], target: CompileTarget) -> Result<Vec<u8>, LoadError> {
         load::check_component_header(component)?;
         compile_ahead_of_time(&gzip::decompress(component)?, target).map(checksum::append_checksum)
-    }
-
-    async fn build_plugin(
-        &self,
-        digest: Digest,
-        engine: Engine,
-        template: LinkedComponent,
-        begun: Instant,
-    ) -> Result<Plugin, LoadError> {
-        let description = load::fetch_description(&self.shared, digest, &engine, &template).await?;
-        Ok(Plugin::new(self.shared.clone(), digest, engine, template, description, begun.elapsed()))
     }
 
     /// Returns a watch channel with the number of runs that have waited for memory for more than a second.
@@ -239,38 +258,45 @@ impl Host {
 
 impl HostState {
     /// Waits for the compilation permit. Precompiled files do not need it.
-    async fn acquire_compile_permit(&self, file: &[u8]) -> Option<OwnedSemaphorePermit> {
-        if Host::is_compiled(file) { None } else { self.compiling.clone().acquire_owned().await.ok() }
+    async fn acquire_compile_permit(&self, encoding: Encoding) -> Option<OwnedSemaphorePermit> {
+        if encoding == Encoding::WebAssembly { self.compiling.clone().acquire_owned().await.ok() } else { None }
     }
 
-    fn load_component(&self, digest: Digest, component: &[u8]) -> Result<LinkedComponent, LoadError> {
-        load::link_component(
-            &self.native.engine,
-            &self.native.linker,
-            &self.load_from_cache_or_compile(digest, component)?,
-        )
-    }
-
-    fn load_precompiled(&self, _: Digest, file: &[u8]) -> Result<(Engine, LinkedComponent), LoadError> {
-        let image = checksum::verify(file)?;
-        let (code, machine) = match compiled::load_trusted_code(&self.native.engine, image) {
-            Ok(code) => (code, &self.native),
-            Err(error) => {
-                let machine = self.get_or_init_portable_engine()?;
-                let failed = |second: wasmtime::Error| match is_out_of_memory(&error) || is_out_of_memory(&second) {
-                    true => LoadError::NoSystemMemory,
-                    false => LoadError::IncompatiblePrecompiled(error.root_cause().to_string()),
-                };
-                (compiled::load_trusted_code(&machine.engine, image).map_err(failed)?, machine)
+    fn load_precompiled(&self, digest: Digest, file: &PrecompiledFile) -> Result<(Engine, LinkedCode), LoadError> {
+        let log = |level, message: &str| self.log(level, message);
+        let copy = self.cache.as_ref().and_then(|cache| cache.keep_precompiled(digest, file, &log));
+        let (code, machine) = match copy.map(|copy| self.load_on_matching_engine(&|engine| copy.map(engine))) {
+            Some(Ok(mapped)) => mapped,
+            _ => {
+                let image = file.image()?;
+                self.load_on_matching_engine(&|engine| compiled::load_trusted_code(engine, &image))?
             }
         };
-        Ok((machine.engine.clone(), load::link_component(&machine.engine, &machine.linker, &code)?))
+        machine.link(&code)
     }
 
-    fn load_from_cache_or_compile(&self, digest: Digest, component: &[u8]) -> Result<Component, LoadError> {
-        let log = |level, message: &str| {
-            self.settings.log.line(&LogLine { plugin: "-", subject: "", level, message });
+    fn load_on_matching_engine(
+        &self,
+        load: &dyn Fn(&Engine) -> wasmtime::Result<Code>,
+    ) -> Result<(Code, &EngineWithLinker), LoadError> {
+        let error = match load(&self.native.engine) {
+            Ok(code) => return Ok((code, &self.native)),
+            Err(error) => error,
         };
+        let machine = self.get_or_init_portable_engine()?;
+        let failed = |second: wasmtime::Error| match is_out_of_memory(&error) || is_out_of_memory(&second) {
+            true => LoadError::NoSystemMemory,
+            false => LoadError::IncompatiblePrecompiled(error.root_cause().to_string()),
+        };
+        Ok((load(&machine.engine).map_err(failed)?, machine))
+    }
+
+    fn log(&self, level: LogLevel, message: &str) {
+        self.settings.log.line(&LogLine { plugin: "-", subject: "", level, message });
+    }
+
+    fn load_from_cache_or_compile(&self, digest: Digest, component: &[u8]) -> Result<Code, LoadError> {
+        let log = |level, message: &str| self.log(level, message);
         if let Some(cache) = &self.cache
             && let Some(code) = cache.load(digest, &self.native.engine, &log)
         {
@@ -307,16 +333,12 @@ impl HostState {
 /// Compiles a component and passes the code to `keep`, which caches it. Returns the file-backed code from `keep`, or
 /// the in-memory code if caching failed.
 #[cfg(feature = "compiler")]
-fn compile(
-    engine: &Engine,
-    component: &[u8],
-    keep: impl FnOnce(&[u8]) -> Option<Component>,
-) -> Result<Component, LoadError> {
+fn compile(engine: &Engine, component: &[u8], keep: impl FnOnce(&[u8]) -> Option<Code>) -> Result<Code, LoadError> {
     let failed = |error: wasmtime::Error| match is_out_of_memory(&error) {
         true => LoadError::NoSystemMemory,
         false => compilation_error(component, &error),
     };
-    let code = engine.precompile_component(component).map_err(failed)?;
+    let code = precompile(engine, component).map_err(failed)?;
     match keep(&code) {
         Some(kept) => Ok(kept),
         None => compiled::load_freshly_compiled_code(engine, &code).map_err(failed),
@@ -324,7 +346,7 @@ fn compile(
 }
 
 #[cfg(not(feature = "compiler"))]
-fn compile(_: &Engine, _: &[u8], _: impl FnOnce(&[u8]) -> Option<Component>) -> Result<Component, LoadError> {
+fn compile(_: &Engine, _: &[u8], _: impl FnOnce(&[u8]) -> Option<Code>) -> Result<Code, LoadError> {
     Err(LoadError::NeedsCompiler)
 }
 
@@ -333,7 +355,16 @@ fn compile_ahead_of_time(component: &[u8], target: CompileTarget) -> Result<Vec<
     let failed = |error: wasmtime::Error| compilation_error(component, &error);
     let config = engine::config(Some(engine::target_triple(target))).map_err(failed)?;
     let engine = Engine::new(&config).map_err(failed)?;
-    engine.precompile_component(component).map_err(failed)
+    precompile(&engine, component).map_err(failed)
+}
+
+#[cfg(feature = "compiler")]
+fn precompile(engine: &Engine, file: &[u8]) -> wasmtime::Result<Vec<u8>> {
+    if FileKind::of(file) == FileKind::Module {
+        engine.precompile_module(file)
+    } else {
+        engine.precompile_component(file)
+    }
 }
 
 #[cfg(not(feature = "compiler"))]
@@ -343,7 +374,14 @@ fn compile_ahead_of_time(_: &[u8], _: CompileTarget) -> Result<Vec<u8>, LoadErro
 
 #[cfg(feature = "compiler")]
 fn compilation_error(component: &[u8], error: &wasmtime::Error) -> LoadError {
-    load::check_wasi_version(component).err().unwrap_or_else(|| LoadError::DoesNotCompile(format!("{error:#}")))
+    let mut validator = wasmparser::Validator::new_with_features(wasmparser::WasmFeatures::all());
+    match load::check_wasi_version(component) {
+        Err(unsupported) => unsupported,
+        Ok(()) if validator.validate_all(component).is_ok() => {
+            LoadError::UnsupportedFeature(error.root_cause().to_string())
+        }
+        Ok(()) => LoadError::DoesNotCompile(format!("{error:#}")),
+    }
 }
 
 async fn load_on_blocking_thread<T: Send + 'static>(

@@ -1,5 +1,5 @@
 //! The plugin host, which runs checks, renderers, notifiers and discoverers. These plugins are WASI 0.2 components that
-//! implement the worlds in `wit/`. A check can also be a plain `wasi:cli` command.
+//! implement the worlds in `wit/`. A check or renderer can also be a plain program of WASI 0.1 or 0.2.
 //!
 //! [`Host`] owns the engine and loads a component as a [`Plugin`]. The caller supplies the configuration, the schedule
 //! and the catalog. Start with `host.rs`, then `run.rs`.
@@ -30,6 +30,7 @@ mod discover;
 mod engine;
 mod error;
 mod failure;
+mod file_kind;
 mod filesystem;
 mod grants;
 mod gzip;
@@ -44,6 +45,10 @@ mod notify;
 mod outcome;
 mod platform;
 mod plugin;
+mod precompiled;
+mod preview1;
+pub mod proc_files;
+mod program;
 mod quotas;
 mod responder;
 mod results;
@@ -53,15 +58,17 @@ mod sockets;
 mod state;
 
 pub use bindings::exports::lictor::plugin::validator::Problem;
+pub use capability::lasting_state::LastingStates;
 pub use capability::machine::explain_hidden_mounts;
 pub use description::{PluginDescription, RequestedGrants};
 pub use error::{HostError, LoadError};
-pub use failure::{Failure, FailureKind};
+pub use failure::{Failure, FailureKind, MemoryExcess};
+pub use file_kind::FileKind;
 pub use grants::{
     DirectoryGrant, GrantError, GrantedHosts, Grants, NetworkGrant, UrlGrant, parse_environment_grant,
     parse_exact_path_grant, parse_multicast_grant,
 };
-pub use gzip::{decompress, is_compressed};
+pub use gzip::decompress;
 pub use host::{CompileTarget, Host, HostSettings};
 pub use limits::Limits;
 pub use load::{COMPILED_BYTES_MAX, COMPONENT_BYTES_MAX};

@@ -5,12 +5,15 @@
 //! cancellation. `run.rs` enforces the time limits.
 
 use crate::engine::RUN_STACK_BYTES;
-use crate::failure::Denials;
+use crate::failure::{Denials, FailureKind, MemoryExcess};
 use agent_runtime::fair_queue::{FairQueue, GrowPermitError, Permit};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use wasmtime::{Engine, ResourceLimiter};
+
+/// The highest value of `limits.memory`.
+pub(crate) const MEMORY_BYTES_MAX: u64 = 1 << 30;
 
 /// The resource limits of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +25,12 @@ pub struct Limits {
     /// The CPU time limit for plugins that run as interpreted (portable) bytecode. It applies instead of `cpu`.
     /// Defaults to 2 s, and has the same range as `cpu`.
     pub portable_cpu: Duration,
+    /// The memory limit of a plain program, instead of `memory_bytes`. Defaults to 32 MiB, because Zig reserves 16 MiB
+    /// for the stack.
+    pub program_memory_bytes: u64,
+    /// The CPU time limit of a plain program, instead of `cpu`. Defaults to 1 s, because each run of such a program
+    /// starts its language's runtime.
+    pub program_cpu: Duration,
     /// The wall time, including waits. Defaults to 10 s; ranges from 10 ms to 1 hour.
     pub wall: Duration,
     /// The size of a check's output, in bytes. Longer output is truncated at a character boundary. Defaults to 4 KiB;
@@ -40,6 +49,8 @@ impl Default for Limits {
             memory_bytes: 16 << 20,
             cpu: Duration::from_millis(100),
             portable_cpu: Duration::from_secs(2),
+            program_memory_bytes: 32 << 20,
+            program_cpu: Duration::from_secs(1),
             wall: Duration::from_secs(10),
             output_bytes: 4 << 10,
             files_bytes: 1 << 20,
@@ -52,11 +63,17 @@ impl Limits {
     /// Checks that every limit is within its range. The error names the limit and its range. Call this before using the
     /// limits, because a plugin run does not validate them.
     pub fn check(&self) -> Result<(), String> {
-        let Limits { memory_bytes, cpu, portable_cpu, wall, output_bytes, files_bytes, sockets } = self;
+        let Limits { memory_bytes, cpu, portable_cpu, program_memory_bytes, program_cpu, .. } = self;
+        let Limits { wall, output_bytes, files_bytes, sockets, .. } = self;
         let within = |ok: bool, text: &str| if ok { Ok(()) } else { Err(text.to_owned()) };
-        within((64 << 10..=1 << 30).contains(memory_bytes), "limits.memory must be between 64 KiB and 1 GiB")?;
         within(
-            [cpu, portable_cpu].iter().all(|cpu| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(*cpu)),
+            [memory_bytes, program_memory_bytes].iter().all(|bytes| (64 << 10..=MEMORY_BYTES_MAX).contains(*bytes)),
+            "limits.memory must be between 64 KiB and 1 GiB",
+        )?;
+        within(
+            [cpu, portable_cpu, program_cpu]
+                .iter()
+                .all(|cpu| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(*cpu)),
             "limits.cpu must be between 1 ms and 1 minute, such as \"100ms\"",
         )?;
         within(
@@ -68,10 +85,11 @@ impl Limits {
         within(*sockets <= 256, "limits.sockets must be at most 256")
     }
 
-    /// Returns a copy of these limits for a run on `engine`. If `engine` runs portable code, `cpu` is replaced by
-    /// `portable_cpu`.
-    pub(crate) fn for_engine(&self, engine: &Engine) -> Limits {
-        Limits { cpu: if engine.is_pulley() { self.portable_cpu } else { self.cpu }, ..self.clone() }
+    /// Returns these limits with the `cpu` and `memory_bytes` that apply to a run on `engine`.
+    pub(crate) fn for_run(&self, engine: &Engine, is_program: bool) -> Limits {
+        let (cpu, memory_bytes) =
+            if is_program { (self.program_cpu, self.program_memory_bytes) } else { (self.cpu, self.memory_bytes) };
+        Limits { cpu: if engine.is_pulley() { self.portable_cpu } else { cpu }, memory_bytes, ..self.clone() }
     }
 }
 
@@ -131,7 +149,8 @@ impl MemoryMeter {
         expected: u64,
         max: u64,
     ) -> MemoryMeter {
-        let permit = budget.queue.acquire(job, bytes_to_kib(expected.min(max).max(budget.run_bytes_min))).await;
+        let reserved = expected.min(max).min(budget.max).max(budget.run_bytes_min);
+        let permit = budget.queue.acquire(job, bytes_to_kib(reserved)).await;
         MemoryMeter { budget, permit, denials, max, used: 0, table_elements: 0 }
     }
 
@@ -141,10 +160,11 @@ impl MemoryMeter {
     }
 
     fn grow(&mut self, by: u64) -> bool {
-        let Some(wanted) = self.used.checked_add(by).filter(|sum| *sum <= self.max) else {
-            self.denials.record_memory_limit_exceeded();
+        let wanted = self.used.saturating_add(by);
+        if wanted > self.max {
+            self.denials.record_exceeded_memory(FailureKind::OutOfMemory(MemoryExcess { limit: self.max, wanted }));
             return false;
-        };
+        }
         let grown = self.permit.grow_to(bytes_to_kib(wanted));
         match grown {
             Ok(()) => {
@@ -152,7 +172,10 @@ impl MemoryMeter {
                 self.used = wanted;
             }
             Err(GrowPermitError::Busy) => self.denials.set_starved_of_memory(true),
-            Err(GrowPermitError::TooLarge) => self.denials.record_memory_budget_exceeded(self.budget.max),
+            Err(GrowPermitError::TooLarge) => {
+                let excess = MemoryExcess { limit: self.budget.max, wanted };
+                self.denials.record_exceeded_memory(FailureKind::HostOutOfMemory(excess));
+            }
         }
         grown.is_ok()
     }

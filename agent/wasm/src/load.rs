@@ -1,10 +1,14 @@
-//! Loads a component: validates its format, world, interface versions and description, and prepares it for
+//! Loads a plugin: validates its format, world, interface versions and description, and prepares it for
 //! instantiation.
 
-use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifier, renderer, repeater, validator};
+use crate::bindings::exports::lictor::plugin::{
+    about, check, discoverer, notifier, renderer, repeater, validator, wanted_grants,
+};
 use crate::description::{self, PluginDescription};
 use crate::error::LoadError;
-use crate::host::{Host, HostState};
+use crate::file_kind::FileKind;
+use crate::host::HostState;
+use crate::program::Program;
 use crate::run::{PluginRun, RunParams, retry_until_memory_is_available};
 use crate::state::RunState;
 use crate::{Failure, Grants, Limits, RunReport};
@@ -21,17 +25,23 @@ pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
 pub const COMPILED_BYTES_MAX: u64 = 256 << 20;
 
 /// The interface version that this agent provides.
-const INTERFACE_VERSION: &str = "1.2.0";
+const INTERFACE_VERSION: &str = "1.3.0";
 const PLUGIN_PACKAGE_PREFIX: &str = "lictor:plugin/";
 /// The WASI packages that are linked. Any 0.2 release is accepted.
 const LINKED_WASI_PACKAGES: [&str; 7] =
     ["wasi:cli/", "wasi:clocks/", "wasi:filesystem/", "wasi:http/", "wasi:io/", "wasi:random/", "wasi:sockets/"];
 
-/// A linked and type-checked component, which each run instantiates.
+/// Linked code, which each run instantiates.
+pub(crate) enum LinkedCode {
+    Plugin(LinkedComponent),
+    Program(Program),
+}
+
+/// A component that exports interfaces of `wit/`.
 pub(crate) struct LinkedComponent {
     pub(crate) pre: InstancePre<RunState>,
-    about: Option<about::GuestIndices>,
-    pub(crate) command: Option<CommandIndices>,
+    about: about::GuestIndices,
+    wanted_grants: Option<wanted_grants::GuestIndices>,
     pub(crate) check: Option<check::GuestIndices>,
     pub(crate) notifier: Option<notifier::GuestIndices>,
     pub(crate) repeater: Option<repeater::GuestIndices>,
@@ -40,24 +50,20 @@ pub(crate) struct LinkedComponent {
     pub(crate) validator: Option<validator::GuestIndices>,
 }
 
-/// Checks the size and the header of a component file. A compressed file is checked again after it is decompressed.
+/// Checks the size and the header of a WebAssembly file. A compressed file is checked again after it is decompressed.
 pub(crate) fn check_component_header(bytes: &[u8]) -> Result<(), LoadError> {
     let not = |what: &str| Err(LoadError::NotAComponent(what.to_owned()));
     if bytes.len() as u64 > COMPONENT_BYTES_MAX {
         return Err(LoadError::TooLarge(COMPONENT_BYTES_MAX));
     }
-    if Host::is_compiled(bytes) {
-        return Err(LoadError::Precompiled);
-    }
-    match bytes {
-        [] => not("the file is empty"),
-        _ if crate::gzip::is_compressed(bytes) => Ok(()),
-        [0, b'a', b's', b'm', 1, 0, 0, 0, ..] => {
-            not("the file is a plain WebAssembly module instead of a component; build it for wasm32-wasip2")
+    match FileKind::of(bytes) {
+        FileKind::Component | FileKind::Module | FileKind::Compressed => Ok(()),
+        FileKind::Precompiled => Err(LoadError::Precompiled),
+        FileKind::Unknown if bytes.is_empty() => not("the file is empty"),
+        FileKind::Unknown if bytes.starts_with(b"\0asm") => {
+            not("the file is truncated or has an unknown WebAssembly version")
         }
-        [0, b'a', b's', b'm', _, _, 1, 0, ..] => Ok(()),
-        [0, b'a', b's', b'm', ..] => not("the file is truncated or has an unknown WebAssembly version"),
-        _ => not("the file does not start with the WebAssembly header"),
+        FileKind::Unknown => not("the file does not start with the WebAssembly header"),
     }
 }
 
@@ -66,7 +72,7 @@ pub(crate) fn link_component(
     engine: &Engine,
     linker: &Linker<RunState>,
     component: &Component,
-) -> Result<LinkedComponent, LoadError> {
+) -> Result<LinkedCode, LoadError> {
     let ty = component.component_type();
     let exports: Vec<String> = ty.exports(engine).map(|(name, _)| name.to_owned()).collect();
     let imports: Vec<String> = ty.imports(engine).map(|(name, _)| name.to_owned()).collect();
@@ -92,9 +98,16 @@ pub(crate) fn link_component(
     }
     let wrong = |error: wasmtime::Error| LoadError::WrongType(format!("{error:#}"));
     let pre = linker.instantiate_pre(component).map_err(|error| classify_link_error(&error, wrong))?;
-    Ok(LinkedComponent {
-        about: is_plugin.then(|| about::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
-        command: is_command.then(|| CommandIndices::new(&pre)).transpose().map_err(wrong)?,
+    if is_command {
+        let export = CommandIndices::new(&pre).map_err(wrong)?;
+        return Ok(LinkedCode::Program(Program::Component(pre, export)));
+    }
+    Ok(LinkedCode::Plugin(LinkedComponent {
+        about: about::GuestIndices::new(&pre).map_err(wrong)?,
+        wanted_grants: has("wanted-grants")
+            .then(|| wanted_grants::GuestIndices::new(&pre))
+            .transpose()
+            .map_err(wrong)?,
         check: has("check").then(|| check::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         notifier: has("notifier").then(|| notifier::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         repeater: has("repeater").then(|| repeater::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
@@ -102,7 +115,7 @@ pub(crate) fn link_component(
         validator: has("validator").then(|| validator::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         renderer: renders.then(|| renderer::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         pre,
-    })
+    }))
 }
 
 /// Fails if the bytes name an interface of WASI 0.3. They can be a whole component, whose types the compiler rejects.
@@ -144,7 +157,7 @@ fn is_import_provided(name: &str, renders: bool) -> bool {
         Some("catalog") => renders,
         Some("delivery" | "http") => !renders,
         Some("device" | "icmp" | "serial" | "unix" | "tls" | "udp" | "state" | "system") => !renders,
-        Some("gateway" | "key-derivation" | "machine" | "bound-icmp" | "progress") => !renders,
+        Some("gateway" | "key-derivation" | "machine" | "bound-icmp" | "progress" | "lasting-state") => !renders,
         // These interfaces appear as imports only because another interface `use`s their types. Types need no host
         // support.
         Some("about" | "check" | "renderer" | "notifier" | "discoverer") => true,
@@ -169,14 +182,17 @@ pub(crate) async fn fetch_description(
     shared: &Arc<HostState>,
     digest: Digest,
     engine: &Engine,
-    template: &LinkedComponent,
+    code: &LinkedCode,
 ) -> Result<(PluginDescription, u64), LoadError> {
-    let report =
-        retry_until_memory_is_available(shared, || fetch_description_once(shared, digest, engine, template)).await;
-    Ok((
-        description::validate_description(report.result.map_err(LoadError::Describe)?)?,
-        report.usage.memory_bytes_peak,
-    ))
+    let ((said, further_wants), initial_bytes) = match code {
+        LinkedCode::Program(program) => ((crate::command::description(), Vec::new()), program.initial_bytes()),
+        LinkedCode::Plugin(template) => {
+            let fetch = || fetch_description_once(shared, digest, engine, template);
+            let report = retry_until_memory_is_available(shared, fetch).await;
+            (report.result.map_err(LoadError::Describe)?, report.usage.memory_bytes_peak)
+        }
+    };
+    Ok((description::validate_description(said, further_wants)?, initial_bytes))
 }
 
 async fn fetch_description_once(
@@ -184,7 +200,7 @@ async fn fetch_description_once(
     digest: Digest,
     engine: &Engine,
     template: &LinkedComponent,
-) -> RunReport<Result<about::Description, Failure>> {
+) -> RunReport<Result<(about::Description, Vec<wanted_grants::Want>), Failure>> {
     let limits = Limits {
         memory_bytes: 128 << 20,
         cpu: Duration::from_secs(5),
@@ -218,10 +234,9 @@ async fn fetch_description_once(
             template.repeater.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             template.discoverer.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             template.renderer.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
-            template.command.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
-            let Some(about) = &template.about else { return Ok(crate::command::description()) };
-            let about = about.load(&mut *store, &instance)?;
-            about.call_describe(store).await
+            let said = template.about.load(&mut *store, &instance)?.call_describe(&mut *store).await?;
+            let Some(export) = &template.wanted_grants else { return Ok((said, Vec::new())) };
+            Ok((said, export.load(&mut *store, &instance)?.call_wanted(store).await?))
         })
         .await;
     run.finish(ended)

@@ -4,10 +4,11 @@ use crate::bindings::exports::lictor::plugin::renderer;
 use crate::bindings::exports::lictor::plugin::validator::Problem;
 use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
-use crate::command::{self, Invocation};
+use crate::command::{Invocation, queries};
 use crate::description::PluginDescription;
 use crate::host::HostState;
-use crate::load::LinkedComponent;
+use crate::load::{LinkedCode, LinkedComponent};
+use crate::program::Program;
 use crate::run::{Interruption, PluginRun, RunParams, report_for_failed_start, retry_until_memory_is_available};
 use crate::run_log::sanitize_line;
 use crate::{
@@ -16,11 +17,12 @@ use crate::{
 use agent_core::digest::Digest;
 use agent_core::plugin::discovery::DiscoveredService;
 use agent_core::plugin::notification::{Notification, RepeatedAlert};
+use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use wasmtime::Engine;
-use wasmtime_wasi::p2::bindings::CommandIndices;
 
 /// The WIT worlds defined in `wit/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +62,7 @@ pub struct Plugin {
 struct Inner {
     shared: Arc<HostState>,
     engine: Engine,
-    template: LinkedComponent,
+    template: LinkedCode,
     name: Arc<str>,
     digest: Digest,
     description: PluginDescription,
@@ -80,7 +82,7 @@ impl Plugin {
         shared: Arc<HostState>,
         digest: Digest,
         engine: Engine,
-        template: LinkedComponent,
+        template: LinkedCode,
         (description, initial_bytes): (PluginDescription, u64),
         loaded_in: Duration,
     ) -> Plugin {
@@ -119,20 +121,28 @@ impl Plugin {
         WitWorld::ALL.into_iter().find(|world| self.supports(*world)).expect("a loaded plugin exports a world")
     }
 
-    /// Whether the plugin exports this world. One component can be a check, a notifier and a discoverer.
+    /// The kind of plugin that `config` is meant for. A plain program is a renderer if its config has queries.
+    pub fn world_for(&self, config: &str) -> WitWorld {
+        if self.is_command() && queries::are_declared(config) { WitWorld::TemplateRenderer } else { self.world() }
+    }
+
+    /// Whether the plugin exports this world. One component can be a check, a notifier and a discoverer. A plain program
+    /// can be a check and a renderer.
     pub fn supports(&self, world: WitWorld) -> bool {
-        let template = &self.inner.template;
+        let LinkedCode::Plugin(template) = &self.inner.template else {
+            return matches!(world, WitWorld::HealthCheck | WitWorld::TemplateRenderer);
+        };
         match world {
-            WitWorld::HealthCheck => template.check.is_some() || self.is_command(),
+            WitWorld::HealthCheck => template.check.is_some(),
             WitWorld::TemplateRenderer => template.renderer.is_some(),
             WitWorld::Notifier => template.notifier.is_some(),
             WitWorld::Discoverer => template.discoverer.is_some(),
         }
     }
 
-    /// Whether the plugin is a plain `wasi:cli` command, which has no name or version of its own.
+    /// Whether the plugin is a plain program, which has no name or version of its own.
     pub fn is_command(&self) -> bool {
-        self.inner.template.command.is_some()
+        matches!(self.inner.template, LinkedCode::Program(_))
     }
 
     /// The plugin's self-description.
@@ -177,12 +187,14 @@ impl Plugin {
         config: &str,
         alerts: &[RepeatedAlert],
     ) -> Result<Option<Duration>, Failure> {
-        let Some(export) = &self.inner.template.repeater else { return Ok(None) };
+        let LinkedCode::Plugin(LinkedComponent { pre, repeater: Some(export), .. }) = &self.inner.template else {
+            return Ok(None);
+        };
         let alerts = &alerts.iter().map(notify::convert_repeated_alert).collect::<Vec<_>>();
         let repeat_once = || async move {
             let (mut run, key) = self.prepare_run(WitWorld::Notifier, grants, limits, subject, config).await;
             let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
-                let instance = self.inner.template.pre.instantiate_async(&mut run.store).await?;
+                let instance = pre.instantiate_async(&mut run.store).await?;
                 let export = export.load(&mut run.store, &instance)?;
                 export.call_repeat(&mut run.store, config, alerts).await
             });
@@ -217,16 +229,54 @@ impl Plugin {
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
-        retry_until_memory_is_available(&self.inner.shared, || {
-            self.render_once(grants, limits, subject, request.clone(), Arc::clone(&catalog))
-        })
-        .await
+        if !self.is_command() {
+            let render = || self.render_once(grants, limits, subject, request.clone(), Arc::clone(&catalog));
+            return retry_until_memory_is_available(&self.inner.shared, render).await;
+        }
+        let queries = match queries::parse(&request.config) {
+            Ok(queries) => queries,
+            Err(mistake) => return report_for_failed_start(FailureKind::Input(mistake).into()),
+        };
+        let report = match tokio::time::timeout(limits.wall, queries::build_input(&request, &queries, &*catalog)).await
+        {
+            Ok(Ok(input)) => self.render_input(grants, limits, subject, &request.config, input.into()).await,
+            Ok(Err(cause)) => report_for_failed_start(FailureKind::Input(cause).into()),
+            Err(_) => report_for_failed_start(FailureKind::TimedOut(limits.wall).into()),
+        };
+        RunReport { reads: BTreeSet::from_iter(queries.into_values()).into_iter().collect(), ..report }
+    }
+
+    /// Runs a plain program once as a renderer, with `input` in place of the results of its queries.
+    pub async fn render_input(
+        &self,
+        grants: &Grants,
+        limits: &Limits,
+        subject: &str,
+        config: &str,
+        input: Bytes,
+    ) -> RunReport<Result<Vec<File>, Failure>> {
+        let LinkedCode::Program(program) = &self.inner.template else {
+            let mistake = format!("the plugin {} is not a plain program, and reads no input", self.inner.name);
+            return report_for_failed_start(FailureKind::WrongWorld(mistake).into());
+        };
+        let render = || async {
+            let invocation = Arc::new(Invocation::of_renderer(config, limits, input.clone()));
+            let ran =
+                self.run_program(program, self.build_run_params(grants, limits, subject, None), &invocation).await;
+            ran.map(|is_success| Ok(vec![invocation.rendered_file(is_success)?]))
+        };
+        retry_until_memory_is_available(&self.inner.shared, render).await
     }
 
     /// Asks the plugin for a mistake in a config or template, without any grants. Returns `None` if the plugin finds
     /// none, or exports no validator.
     pub async fn validate(&self, limits: &Limits, config: &str, template: &str) -> Result<Option<Problem>, Failure> {
-        let LinkedComponent { pre, validator: Some(export), .. } = &self.inner.template else { return Ok(None) };
+        if self.is_command() {
+            return Ok(queries::parse(config).err().map(|message| Problem { message, line: None }));
+        }
+        let LinkedCode::Plugin(LinkedComponent { pre, validator: Some(export), .. }) = &self.inner.template else {
+            return Ok(None);
+        };
         let mut run = PluginRun::prepare(self.build_run_params(&Grants::default(), limits, "validate", None)).await;
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
@@ -245,10 +295,17 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
-        if let Some(export) = &self.inner.template.command {
-            return self.run_command(export, self.build_run_params(grants, limits, subject, None), config).await;
+        if let LinkedCode::Program(program) = &self.inner.template {
+            if queries::are_declared(config) {
+                let mistake = "config.queries is only for templates: remove it from the check".to_owned();
+                return report_for_failed_start(FailureKind::Input(mistake).into());
+            }
+            let invocation = Arc::new(Invocation::of_check(config, limits));
+            let ran =
+                self.run_program(program, self.build_run_params(grants, limits, subject, None), &invocation).await;
+            return ran.map(|is_success| Ok(invocation.outcome(is_success)));
         }
-        let LinkedComponent { pre, check: Some(export), .. } = &self.inner.template else {
+        let LinkedCode::Plugin(LinkedComponent { pre, check: Some(export), .. }) = &self.inner.template else {
             return report_for_failed_start(self.unsupported_world_error(WitWorld::HealthCheck));
         };
         let (mut run, key) = self.prepare_run(WitWorld::HealthCheck, grants, limits, subject, config).await;
@@ -261,21 +318,18 @@ impl Plugin {
         self.finish_run(run, key, ended).map(|outcome| Ok(results::validate_check_outcome(outcome, limits)))
     }
 
-    async fn run_command(
+    /// Returns whether the program has succeeded.
+    async fn run_program(
         &self,
-        export: &CommandIndices,
+        program: &Program,
         params: RunParams<'_>,
-        config: &str,
-    ) -> RunReport<Result<CheckOutcome, Failure>> {
-        let (invocation, wall) = (Invocation::new(config, params.limits), params.limits.wall);
+        invocation: &Arc<Invocation>,
+    ) -> RunReport<Result<bool, Failure>> {
+        let wall = params.limits.wall;
         let mut run = PluginRun::prepare(RunParams { command: Some(invocation.clone()), ..params }).await;
-        let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, wall, async {
-            let instance = self.inner.template.pre.instantiate_async(&mut run.store).await?;
-            let export = export.load(&mut run.store, &instance)?;
-            command::is_success(export.wasi_cli_run().call_run(&mut run.store).await)
-        });
-        let ended = ended.await;
-        run.finish(ended).map(|is_success| Ok(invocation.outcome(is_success)))
+        let ended =
+            run.clock.clone().run_within_limits(&self.inner.shared.ticker, wall, program.run(&mut run.store)).await;
+        run.finish(ended)
     }
 
     async fn notify_once(
@@ -286,7 +340,7 @@ impl Plugin {
         config: &str,
         notification: &Notification,
     ) -> RunReport<Result<(), Failure>> {
-        let LinkedComponent { pre, notifier: Some(export), .. } = &self.inner.template else {
+        let LinkedCode::Plugin(LinkedComponent { pre, notifier: Some(export), .. }) = &self.inner.template else {
             return report_for_failed_start(self.unsupported_world_error(WitWorld::Notifier));
         };
         let (mut run, key) = self.prepare_run(WitWorld::Notifier, grants, limits, subject, config).await;
@@ -311,7 +365,7 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
-        let LinkedComponent { pre, discoverer: Some(export), .. } = &self.inner.template else {
+        let LinkedCode::Plugin(LinkedComponent { pre, discoverer: Some(export), .. }) = &self.inner.template else {
             return report_for_failed_start(self.unsupported_world_error(WitWorld::Discoverer));
         };
         let (mut run, key) = self.prepare_run(WitWorld::Discoverer, grants, limits, subject, config).await;
@@ -332,7 +386,7 @@ impl Plugin {
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
-        let LinkedComponent { pre, renderer: Some(export), .. } = &self.inner.template else {
+        let LinkedCode::Plugin(LinkedComponent { pre, renderer: Some(export), .. }) = &self.inner.template else {
             return report_for_failed_start(self.unsupported_world_error(WitWorld::TemplateRenderer));
         };
         let mut run = PluginRun::prepare(self.build_run_params(grants, limits, subject, Some(catalog))).await;
@@ -360,7 +414,9 @@ impl Plugin {
         let mut run = PluginRun::prepare(self.build_run_params(grants, limits, subject, None)).await;
         let key = grants.state.then(|| StateKey::new(world, subject, config));
         if let Some(key) = &key {
-            run.store.data_mut().capabilities.state = self.inner.states.get(key);
+            let capabilities = &mut run.store.data_mut().capabilities;
+            capabilities.state = self.inner.states.get(key);
+            capabilities.lasting_state = self.inner.shared.settings.lasting_states.get(&self.inner.name, key);
         }
         (run, key)
     }
@@ -373,12 +429,17 @@ impl Plugin {
         ended: Result<wasmtime::Result<T>, Interruption>,
     ) -> RunReport<Result<T, Failure>> {
         let capabilities = &mut run.store.data_mut().capabilities;
-        let state = match ended {
-            Ok(Ok(_)) => Some(std::mem::take(&mut capabilities.state)),
-            _ => capabilities.fallback_state.take(),
+        let (state, lasting_state) = match ended {
+            Ok(Ok(_)) => (Some(std::mem::take(&mut capabilities.state)), capabilities.next_lasting_state.take()),
+            _ => (capabilities.fallback_state.take(), None),
         };
-        if let (Some(key), Some(state), false) = (key, state, run.is_starved_of_memory()) {
-            self.inner.states.set(key, state);
+        if let (Some(key), false) = (key, run.is_starved_of_memory()) {
+            if let Some(state) = state {
+                self.inner.states.set(key, state);
+            }
+            if let Some(state) = lasting_state {
+                self.inner.shared.settings.lasting_states.set(&self.inner.name, &key, &state);
+            }
         }
         run.finish(ended)
     }

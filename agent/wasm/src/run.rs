@@ -31,6 +31,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wasmtime::component::ResourceTable;
 use wasmtime::{Engine, FrameInfo, Store, Trap, UpdateDeadline, WasmBacktrace};
+use wasmtime_wasi::p2::pipe::MemoryInputPipe;
 use wasmtime_wasi::{I32Exit, WasiCtx};
 use wasmtime_wasi_http::WasiHttpCtx;
 
@@ -82,7 +83,7 @@ impl PluginRun {
             start;
         let (denials, job) = (Arc::new(Denials::default()), format!("{plugin}/{subject}"));
         let capabilities = Capabilities::new(job.as_str().into());
-        let limits = &limits.for_engine(engine);
+        let limits = &limits.for_run(engine, command.is_some());
         let meter =
             MemoryMeter::acquire(shared.budget.clone(), denials.clone(), job, initial_bytes, limits.memory_bytes).await;
         let started = Instant::now();
@@ -119,6 +120,8 @@ impl PluginRun {
             catalog,
             command,
             reads: BTreeSet::new(),
+            file_streams: Default::default(),
+            descriptors: Default::default(),
         };
         let clock = Arc::new(CpuClock::new(digest, limits.cpu));
         let store = create_store(engine, state, limits, &clock);
@@ -232,7 +235,9 @@ fn build_wasi_context(
 ) -> WasiCtx {
     let mut wasi = WasiCtx::builder();
     wasi.max_random_size(RANDOM_BYTES_MAX);
-    wasi.args(command.map_or(&[][..], |command| &command.args));
+    if let Some(command) = command {
+        wasi.args(&command.args).stdin(MemoryInputPipe::new(command.stdin.clone()));
+    }
     wasi.stdout(GuestOutput::new(lines.clone(), command.map(|command| command.stdout.clone())));
     wasi.stderr(GuestOutput::new(lines.clone(), command.map(|command| command.stderr.clone())));
     if !grants.network.is_empty() {
@@ -265,10 +270,8 @@ fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Den
     if trap == Some(&Trap::Interrupt) {
         return FailureKind::OutOfCpu(limits.cpu);
     }
-    match denials.exceeded_memory_limits() {
-        (true, _) => return FailureKind::OutOfMemory(limits.memory_bytes),
-        (false, true) => return FailureKind::HostOutOfMemory(denials.shared_memory_limit_bytes()),
-        (false, false) => {}
+    if let Some(failure) = denials.exceeded_memory() {
+        return failure;
     }
     let text = error.root_cause().to_string();
     // wasmtime does not export the type of the error for a host call with too much data, so match the error's message.

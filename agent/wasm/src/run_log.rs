@@ -20,7 +20,7 @@ const RECENT_LINES_MAX: usize = 32;
 /// The maximum total size of the recent output lines, in bytes. The lines must fit into a check's output.
 const RECENT_OUTPUT_BYTES_MAX: usize = 3 * LINE_BYTES_MAX;
 /// The maximum size of one write to standard output or error, in bytes.
-const WRITE_BYTES_MAX: usize = 64 << 10;
+pub(crate) const WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// The log of one run.
 pub(crate) struct RunLog {
@@ -123,6 +123,9 @@ impl GuestOutput {
     fn append_output(&self, bytes: &[u8]) {
         if let Some(captured) = &self.captured {
             captured.append(bytes);
+            if captured.is_rendered_file {
+                return;
+            }
         }
         let mut partial = self.partial.lock();
         for piece in bytes.split_inclusive(|b| *b == b'\n') {

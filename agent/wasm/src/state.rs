@@ -5,10 +5,12 @@ use crate::capability::{self, Capabilities};
 use crate::catalog::{Catalog, DataDependency};
 use crate::command::Invocation;
 use crate::failure::Denials;
+use crate::filesystem::streams::{self, FileStreams};
 use crate::http::HttpClient;
 use crate::limits::MemoryMeter;
 use crate::log::LogLevel;
 use crate::lookup::NameResolver;
+use crate::preview1::DescriptorTable;
 use crate::quotas::SocketQuotas;
 use crate::responder::ResponderHooks;
 use crate::run_log::RunLog;
@@ -46,9 +48,12 @@ pub(crate) struct RunState {
     pub(crate) capabilities: Capabilities,
     pub(crate) lines: Arc<RunLog>,
     pub(crate) catalog: Option<Arc<dyn Catalog>>,
-    /// Set if the plugin is a `wasi:cli` command.
+    /// Set if the plugin is a plain program.
     pub(crate) command: Option<Arc<Invocation>>,
     pub(crate) reads: BTreeSet<DataDependency>,
+    pub(crate) file_streams: FileStreams,
+    /// Empty unless the plugin is a module.
+    pub(crate) descriptors: DescriptorTable,
 }
 
 /// Links the WASI 0.2 command interfaces, outgoing HTTP and lictor's interfaces. The linker holds no permissions: they
@@ -78,6 +83,7 @@ pub(crate) fn build_linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>
     ip_name_lookup::add_to_linker::<RunState, HasSockets>(all, RunState::restricted_sockets)?;
     filesystem::preopens::add_to_linker::<RunState, HasSelf<RunState>>(all, |state| state)?;
     filesystem::types::add_to_linker::<RunState, HasSelf<RunState>>(all, |state| state)?;
+    streams::add_to_linker(all)?;
     logging::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
     catalog::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
     capability::add_to_linker(&mut linker)?;

@@ -48,6 +48,7 @@ struct EchoReplyStats {
 lictor_plugin::check! {
     summary: "Pings a host and checks packet loss and round-trip time.",
     schema: include_str!("../config.schema.json"),
+    wants: { icmp: ["the host to ping"] },
     run: run,
 }
 

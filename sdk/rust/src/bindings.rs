@@ -11,7 +11,7 @@
 /// The `about` interface, which every plugin exports to describe itself.
 pub mod about {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-about { export lictor:plugin/about@1.2.0; }",
+        inline: "package lictor:sdk; world of-about { export lictor:plugin/about@1.3.0; }",
         path: "wit",
         world: "lictor:sdk/of-about",
         generate_all,
@@ -20,10 +20,22 @@ pub mod about {
     });
 }
 
+/// The interface with the rest of a plugin's wanted grants.
+pub mod wanted_grants {
+    wit_bindgen::generate!({
+        inline: "package lictor:sdk; world of-wanted-grants { export lictor:plugin/wanted-grants@1.3.0; }",
+        path: "wit",
+        world: "lictor:sdk/of-wanted-grants",
+        generate_all,
+        pub_export_macro: true,
+        export_macro_name: "export_wanted_grants",
+    });
+}
+
 /// The interface that a check plugin exports, and the `logging` interface that every plugin can import.
 pub mod check {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-check { import lictor:plugin/logging@1.2.0; export lictor:plugin/check@1.2.0; }",
+        inline: "package lictor:sdk; world of-check { import lictor:plugin/logging@1.3.0; export lictor:plugin/check@1.3.0; }",
         path: "wit",
         world: "lictor:sdk/of-check",
         generate_all,
@@ -35,7 +47,7 @@ pub mod check {
 /// The interface that a renderer plugin exports, and the `catalog` interface that only renderers can import.
 pub mod renderer {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-renderer { import lictor:plugin/catalog@1.2.0; export lictor:plugin/renderer@1.2.0; }",
+        inline: "package lictor:sdk; world of-renderer { import lictor:plugin/catalog@1.3.0; export lictor:plugin/renderer@1.3.0; }",
         path: "wit",
         world: "lictor:sdk/of-renderer",
         generate_all,
@@ -47,7 +59,7 @@ pub mod renderer {
 /// The interface that a notifier exports, and the interface that it imports to control retries.
 pub mod notifier {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-notifier { import lictor:plugin/delivery@1.2.0; export lictor:plugin/notifier@1.2.0; }",
+        inline: "package lictor:sdk; world of-notifier { import lictor:plugin/delivery@1.3.0; export lictor:plugin/notifier@1.3.0; }",
         path: "wit",
         world: "lictor:sdk/of-notifier",
         generate_all,
@@ -60,7 +72,7 @@ pub mod notifier {
 /// The interface that a notifier plugin can also export, in order to resend open alerts periodically.
 pub mod repeater {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-repeater { export lictor:plugin/repeater@1.2.0; }",
+        inline: "package lictor:sdk; world of-repeater { export lictor:plugin/repeater@1.3.0; }",
         path: "wit",
         world: "lictor:sdk/of-repeater",
         generate_all,
@@ -73,7 +85,7 @@ pub mod repeater {
 /// The interface that any plugin can also export, in order to find mistakes before a definition is deployed.
 pub mod validator {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-validator { export lictor:plugin/validator@1.2.0; }",
+        inline: "package lictor:sdk; world of-validator { export lictor:plugin/validator@1.3.0; }",
         path: "wit",
         world: "lictor:sdk/of-validator",
         generate_all,
@@ -85,7 +97,7 @@ pub mod validator {
 /// The interface that a discoverer plugin exports.
 pub mod discoverer {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-discoverer { export lictor:plugin/discoverer@1.2.0; }",
+        inline: "package lictor:sdk; world of-discoverer { export lictor:plugin/discoverer@1.3.0; }",
         path: "wit",
         world: "lictor:sdk/of-discoverer",
         generate_all,
@@ -98,7 +110,7 @@ pub mod discoverer {
 /// The capabilities that checks, notifiers and discoverers can import. A plugin imports only those that it calls.
 pub mod capabilities {
     wit_bindgen::generate!({
-        inline: "package lictor:sdk; world of-capabilities { include lictor:plugin/capabilities@1.2.0; include lictor:plugin/extensions@1.2.0; }",
+        inline: "package lictor:sdk; world of-capabilities { include lictor:plugin/capabilities@1.3.0; include lictor:plugin/extensions@1.3.0; }",
         path: "wit",
         world: "lictor:sdk/of-capabilities",
         generate_all,

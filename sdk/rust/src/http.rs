@@ -5,6 +5,7 @@
 //! server until the run ends. Credentials are sent with Digest or Basic authentication, as the server asks.
 
 mod auth;
+mod challenges;
 mod charset;
 mod compression;
 mod cookies;

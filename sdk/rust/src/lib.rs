@@ -32,6 +32,7 @@ pub mod gateway;
 pub mod http;
 pub mod icmp;
 pub mod key_derivation;
+pub mod lasting_state;
 pub mod log;
 pub mod notify;
 mod outcome;
@@ -62,8 +63,8 @@ pub use word::{host_and_port, word};
 ///
 /// - `summary`: a one-sentence description of the check.
 /// - `schema`: the JSON Schema of the config, as a string. `""` accepts any object.
-/// - `wants`: the requested permissions, as text for the operator. The keys `network`, `urls`, `directories` and
-///   `environment` are all optional.
+/// - `wants`: the requested permissions, as text for the operator. The keys `network`, `urls`, `directories`,
+///   `environment`, `files`, `serial` and `icmp` are all optional.
 /// - `run`: a function from a config (any `serde::Deserialize` type) to `Result<Outcome>`.
 #[macro_export]
 macro_rules! check {
@@ -216,13 +217,26 @@ macro_rules! validator {
 #[macro_export]
 macro_rules! describe {
     ($plugin:ident, $summary:expr, $schema:expr, { $($kind:ident: [$($want:expr),*],)* }) => {
+        impl $plugin {
+            fn all_wants() -> $crate::plugin::AllWants {
+                $crate::plugin::AllWants { $($kind: vec![$(($want).into()),*],)* ..Default::default() }
+            }
+        }
+
         impl $crate::bindings::about::exports::lictor::plugin::about::Guest for $plugin {
             fn describe() -> $crate::bindings::about::exports::lictor::plugin::about::Description {
-                let wants = $crate::Wants { $($kind: vec![$(($want).into()),*],)* ..Default::default() };
+                let (wants, _) = $plugin::all_wants().split();
                 $crate::plugin::describe(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"), $summary, $schema, wants)
             }
         }
 
+        impl $crate::bindings::wanted_grants::exports::lictor::plugin::wanted_grants::Guest for $plugin {
+            fn wanted() -> Vec<$crate::bindings::wanted_grants::exports::lictor::plugin::wanted_grants::Want> {
+                $plugin::all_wants().split().1
+            }
+        }
+
         $crate::bindings::about::export_about!($plugin with_types_in $crate::bindings::about);
+        $crate::bindings::wanted_grants::export_wanted_grants!($plugin with_types_in $crate::bindings::wanted_grants);
     };
 }

@@ -7,6 +7,7 @@ use crate::bindings::about::exports::lictor::plugin::about;
 use crate::bindings::check::exports::lictor::plugin::check;
 use crate::bindings::renderer::exports::lictor::plugin::renderer;
 pub use crate::bindings::validator::exports::lictor::plugin::validator::Problem;
+use crate::bindings::wanted_grants::exports::lictor::plugin::wanted_grants::Want;
 use crate::{Context, Outcome, Result, explain};
 
 /// The permissions that a plugin requests, as text for the operator. Requesting a permission does not grant it.
@@ -21,6 +22,28 @@ pub struct Wants {
     pub directories: Vec<String>,
     /// Environment variables to read.
     pub environment: Vec<String>,
+}
+
+/// The `wants` of a macro, which two interfaces export.
+#[doc(hidden)]
+#[derive(Default)]
+pub struct AllWants {
+    pub network: Vec<String>,
+    pub urls: Vec<String>,
+    pub directories: Vec<String>,
+    pub environment: Vec<String>,
+    pub files: Vec<String>,
+    pub serial: Vec<String>,
+    pub icmp: Vec<String>,
+}
+
+impl AllWants {
+    pub fn split(self) -> (Wants, Vec<Want>) {
+        let AllWants { network, urls, directories, environment, files, serial, icmp } = self;
+        let lists = [("files", files), ("serial", serial), ("icmp", icmp)].into_iter();
+        let further = lists.flat_map(|(key, texts)| texts.into_iter().map(|text| Want { key: key.to_owned(), text }));
+        (Wants { network, urls, directories, environment }, further.collect())
+    }
 }
 
 /// The input of a renderer, apart from its config.

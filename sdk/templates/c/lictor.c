@@ -26,12 +26,12 @@ void *cabi_realloc(void *old, size_t old_size, size_t alignment, size_t size) {
     return reallocate(old, size);
 }
 
-__attribute__((export_name("lictor:plugin/about@1.2.0#describe")))
+__attribute__((export_name("lictor:plugin/about@1.3.0#describe")))
 const lictor_description *export_describe(void) {
     return &description;
 }
 
-__attribute__((export_name("lictor:plugin/check@1.2.0#run")))
+__attribute__((export_name("lictor:plugin/check@1.3.0#run")))
 const lictor_outcome *export_run(const char *config, size_t length) {
     static lictor_outcome outcome;
     // Without a buffer, printed text also reaches the agent if the plugin crashes.
@@ -40,7 +40,7 @@ const lictor_outcome *export_run(const char *config, size_t length) {
     return &outcome;
 }
 
-__attribute__((import_module("lictor:plugin/http@1.2.0"), import_name("send")))
+__attribute__((import_module("lictor:plugin/http@1.3.0"), import_name("send")))
 void import_send(const char *method, size_t method_length, const char *url, size_t url_length,
                  const lictor_pair *headers, size_t header_count, const char *body, size_t body_length,
                  uint32_t timeout_ms, lictor_http_result *result);

@@ -77,11 +77,11 @@ func Send(request Request) (Response, error) {
 	return response, nil
 }
 
-//go:wasmimport lictor:plugin/http@1.2.0 send
+//go:wasmimport lictor:plugin/http@1.3.0 send
 func importSend(method, methodLength, url, urlLength, headers, headerCount, body, bodyLength, timeoutMs uint32,
 	result unsafe.Pointer)
 
-//go:wasmexport lictor:plugin/about@1.2.0#describe
+//go:wasmexport lictor:plugin/about@1.3.0#describe
 func exportDescribe() uint32 {
 	var urls []span
 	for _, url := range description.WantsURLs {
@@ -93,7 +93,7 @@ func exportDescribe() uint32 {
 	}).address
 }
 
-//go:wasmexport lictor:plugin/check@1.2.0#run
+//go:wasmexport lictor:plugin/check@1.3.0#run
 func exportRun(config, configLength uint32) uint32 {
 	type loweredMetric struct {
 		name      span

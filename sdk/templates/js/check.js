@@ -2,7 +2,7 @@
 // A health check: requests a URL, and passes if the status is 200.
 
 // @ts-expect-error The agent provides this module.
-import { send } from 'lictor:plugin/http@1.2.0'
+import { send } from 'lictor:plugin/http@1.3.0'
 
 const schema = {
   type: 'object',

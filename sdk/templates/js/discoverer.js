@@ -2,7 +2,7 @@
 // A discoverer: requests a JSON list of devices from a gateway, and returns a service for each device.
 
 // @ts-expect-error The agent provides this module.
-import { send } from 'lictor:plugin/http@1.2.0'
+import { send } from 'lictor:plugin/http@1.3.0'
 
 const schema = {
   type: 'object',

@@ -17,8 +17,18 @@ use crate::tools::target_dir;
 /// If the guests fail to build.
 pub fn guest_component(name: &str) -> Vec<u8> {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    let folder = BUILT.get_or_init(build_guests);
+    let folder = BUILT.get_or_init(|| build_guests("wasm32-wasip2", "--workspace"));
     fs::read(folder.join(format!("{name}.wasm"))).expect("the guest was built")
+}
+
+/// Returns the bytes of the hostile guest as a module for WASI 0.1.
+///
+/// # Panics
+/// If it fails to build.
+pub fn guest_module() -> Vec<u8> {
+    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    let folder = BUILT.get_or_init(|| build_guests("wasm32-wasip1", "--package=hostile-module"));
+    fs::read(folder.join("hostile-module.wasm")).expect("the guest was built")
 }
 
 /// Returns a component with the same behavior and a different digest.
@@ -78,23 +88,25 @@ pub fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> String
 
 /// Builds the test plugins in `tests/guests`. Tests run as concurrent processes; cargo's lock ensures that only one
 /// process builds the plugins.
-fn build_guests() -> PathBuf {
+fn build_guests(triple: &str, packages: &str) -> PathBuf {
     let target = target_dir().join("guests");
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../guests/Cargo.toml");
-    if !target.join("wasm32-wasip2/release/trivial.wasm").exists() {
+    let output = target.join(triple).join("release");
+    if !output.join("hostile-module.wasm").exists() {
+        // Two installations at once can damage the toolchain.
+        let lock = fs::create_dir_all(&target).and_then(|()| fs::File::create(target.join("rustup.lock")));
+        let lock = lock.expect("the target directory is writable");
+        lock.lock().expect("a file lock");
         // Without rustup, the build below says what is missing.
-        Command::new("rustup").args(["--quiet", "target", "add", "wasm32-wasip2"]).status().ok();
+        Command::new("rustup").args(["--quiet", "target", "add", triple]).status().ok();
     }
     let built = Command::new(env!("CARGO"))
-        .args(["build", "--quiet", "--locked", "--release", "--target", "wasm32-wasip2", "--manifest-path"])
+        .args(["build", "--quiet", "--locked", "--release", packages, "--target", triple, "--manifest-path"])
         .arg(manifest)
         .env("CARGO_TARGET_DIR", &target)
         .env_remove("RUSTFLAGS")
         .env_remove("CARGO_ENCODED_RUSTFLAGS")
         .status();
-    assert!(
-        built.expect("cargo runs").success(),
-        "the guests build; `rustup target add wasm32-wasip2` if that is missing"
-    );
-    target.join("wasm32-wasip2/release")
+    assert!(built.expect("cargo runs").success(), "the guests build; `rustup target add {triple}` if that is missing");
+    output
 }

@@ -131,9 +131,91 @@ fn assert_check_works(example: &Example) {
     ]);
 }
 
+#[test]
+fn the_c_example_reads_a_file() {
+    let probe = r#"
+        #include <stdio.h>
+        __attribute__((constructor)) static void probe(void) {
+            char text[99] = "";
+            FILE *file = fopen("/data/raid", "r");
+            if (file && fread(text, 1, 98, file)) fprintf(stderr, "%s\n", text);
+        }"#;
+    assert_probe_prints(Example { probe: Some(("probe.c", probe)), ..C }, &["disk 2 has failed"]);
+}
+
+#[test]
+fn the_go_example_reads_a_file() {
+    let probe = r#"package main
+        import "os"
+        func init() { text, _ := os.ReadFile("/data/raid"); println(string(text)) }"#;
+    assert_probe_prints(Example { probe: Some(("probe.go", probe)), ..GO }, &["disk 2 has failed"]);
+}
+
+/// What a probe prints for the capabilities in `wit/capabilities.wit`: two results, and five denials.
+const CAPABILITY_RESULTS: [&str; 7] = [
+    "state 7",
+    "memory true",
+    "icmp allow.icmp",
+    "serial allow.serial",
+    "unix allow.unix",
+    "tls allow.network",
+    "udp allow.network",
+];
+
+fn assert_probe_prints(example: Example, parts: &[&str]) {
+    let (folder, server) = (tempfile::tempdir().expect("a temporary folder"), start_fixed_http_server("200 OK", ""));
+    fs::write(folder.path().join("raid"), "disk 2 has failed").expect("a writable folder");
+    let grants = format!("-allow-state -allow-system -allow-directory={}=/data", folder.path().display());
+    let output = example.run(|command| format!("{} {grants} 2>&1", replace_example_address(server, command)));
+    assert!(parts.iter().all(|part| output.contains(part)), "{output}");
+}
+
 /// A push compiles the component, which takes a minute if it contains an interpreter.
 mod variations {
     use super::*;
+
+    #[test]
+    fn the_python_example_reaches_each_capability() {
+        let probe = r#"
+import re
+from wit_world.imports import icmp, serial, state, system, tls, udp, unix
+def check(config):
+    state.set(bytes([7]))
+    lines = [open("/data/raid").read(), f"state {state.get()[0]}", f"memory {system.memory().total > 0}".lower()]
+    port = serial.Settings(9600, 8, serial.Parity.NONE, 1)
+    for name, call, arguments in [
+        ("icmp", icmp.open, ["127.0.0.1"]), ("serial", serial.open, ["/none", port, 1]), ("unix", unix.connect, ["/none", 1]),
+        ("tls", tls.connect_plain, ["127.0.0.1:1", 1]), ("udp", udp.connect, ["127.0.0.1:1"]),
+    ]:
+        try:
+            call(*arguments)
+        except Err as error:
+            lines.append(name + " " + re.search("allow.[a-z]+", error.value.value)[0])
+    return Outcome(Status.PASSING, "\n".join(lines), [])
+"#;
+        let expected = [&CAPABILITY_RESULTS[..], &["disk 2 has failed"]].concat();
+        assert_probe_prints(Example { probe: Some(("app.py", probe)), ..PYTHON }, &expected);
+    }
+
+    #[test]
+    fn the_javascript_example_reaches_each_capability() {
+        let import = |name| format!("import * as {name} from 'lictor:plugin/{name}@1.3.0'\n");
+        let probe = ["icmp", "serial", "state", "system", "tls", "udp", "unix"].map(import).concat()
+            + r#"request = () => {
+                state.set(new Uint8Array([7]))
+                const port = { baud: 9600, dataBits: 8, parity: 'none', stopBits: 1 }
+                const denials = Object.entries({
+                    icmp: () => icmp.open('127.0.0.1'), serial: () => serial.open('/none', port, 1),
+                    unix: () => unix.connect('/none', 1), tls: () => tls.connectPlain('127.0.0.1:1', 1),
+                    udp: () => udp.connect('127.0.0.1:1'),
+                }).map(([name, call]) => {
+                    try { call() } catch (error) { return `${name} ${error.payload.val.match(/allow.[a-z]+/)}` }
+                })
+                const output = `state ${state.get()[0]} memory ${system.memory().total > 0} ${denials}`
+                return { status: 'passing', output, metrics: [] }
+            }"#;
+        assert_probe_prints(Example { probe: Some(("check.js", probe.leak())), ..JAVASCRIPT }, &CAPABILITY_RESULTS);
+    }
 
     #[test]
     fn the_python_example_can_be_pushed() {
@@ -249,6 +331,8 @@ struct Example {
     component: &'static str,
     /// Whether the component compiles so slowly that its precompiled form is cached across test runs.
     large: bool,
+    /// A file of the project, and code to append to it.
+    probe: Option<(&'static str, &'static str)>,
 }
 
 const RUST: Example = Example {
@@ -258,6 +342,7 @@ const RUST: Example = Example {
     installed: None,
     component: "target/wasm32-wasip2/release/example.wasm",
     large: false,
+    probe: None,
 };
 
 const PYTHON: Example = Example {
@@ -267,6 +352,7 @@ const PYTHON: Example = Example {
     installed: Some(("venv", "python")),
     component: "example.wasm.gz",
     large: true,
+    probe: None,
 };
 
 const JAVASCRIPT: Example = Example {
@@ -276,6 +362,7 @@ const JAVASCRIPT: Example = Example {
     installed: Some(("node_modules", "componentize-js/node_modules")),
     component: "example.wasm",
     large: true,
+    probe: None,
 };
 
 const C: Example = Example { language: "c", large: false, ..JAVASCRIPT };
@@ -287,7 +374,12 @@ impl Example {
     fn create(&self, parent: &Path) -> PathBuf {
         let mut command = lictor_command(&["plugin", "new", "-kind", self.kind, "-lang", self.language, "example"]);
         expect_success(command.current_dir(parent).output().expect("the agent runs"));
-        parent.join("example")
+        let project = parent.join("example");
+        if let Some((name, code)) = self.probe {
+            let file = fs::File::options().create(true).append(true).open(project.join(name));
+            file.and_then(|mut file| file.write_all(code.as_bytes())).expect("a writable folder");
+        }
+        project
     }
 
     /// Takes the `lictor plugin run` command from the project's README, passes the command through `adapt`, and runs
@@ -323,7 +415,11 @@ impl Example {
     fn build_cached(&self) -> PathBuf {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let written = self.create(folder.path());
-        let folder = target_dir().join("examples").join(format!("{}-{}", self.language, self.kind));
+        let folder = target_dir().join("examples").join(format!(
+            "{}-{}",
+            self.language,
+            self.probe.map_or(self.kind, |_| "probe")
+        ));
         let kept = folder.join(format!("{:016x}.wasm", hash_directory(&written)));
         // Several tests use the same example.
         fs::create_dir_all(&folder).expect("the target folder can be written");

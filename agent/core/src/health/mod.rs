@@ -10,5 +10,6 @@ pub mod schedule;
 pub mod script_memory;
 pub mod service_fields;
 pub mod spec;
+pub mod status_label;
 pub mod streak;
 pub mod text;

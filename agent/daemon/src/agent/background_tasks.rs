@@ -53,7 +53,8 @@ impl BackgroundTasks {
         self.watch_containers(&settings.config.containers, &api.local);
         self.spawn_subscriptions_task(api);
         if let Some(plugins) = api.plugins.clone() {
-            let local = api.local.clone();
+            let (local, saved, stopped) = (api.local.clone(), Arc::clone(&plugins), self.until_stopped());
+            self.tasks.spawn_boxed(async move { saved.save_lasting_states(stopped).await });
             self.spawn_until_stopped(async move { plugins.histories.prune(&local).await });
         }
         if let (Some(backup), Api::Server(server)) = (&settings.config.backup, &**api) {

@@ -340,6 +340,7 @@ fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolS
 pub(crate) fn plugin_host_options(config: &Config) -> PluginHostOptions {
     PluginHostOptions {
         cache: config.data_dir.as_ref().map(|folder| folder.join("plugins").join("compiled")),
+        lasting_state_file: config.data_dir.as_ref().map(|folder| folder.join("plugins").join("lasting-state")),
         memory_bytes_max: config.plugins.memory_bytes_max,
         platform: crate::plugin_updates::platform(config.plugins.compile),
         bundled_directory: config.plugins.directory.clone(),

@@ -72,7 +72,7 @@ impl ResourceLimits {
                 view_bytes_max: 16 << 20,
                 rights_bytes_max: 512 << 10,
                 http_conns_per_client_max: 32,
-                plugin_memory_bytes_max: 16 << 20,
+                plugin_memory_bytes_max: 20 << 20,
                 http_buffer_bytes_max: 8 << 10,
                 log: DiskTuning { commit_pause: Duration::from_millis(10), cache_bytes: 512 << 10 },
             }),

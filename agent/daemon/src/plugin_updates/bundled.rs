@@ -73,7 +73,7 @@ fn find_in(directory: &Path, name: &str, platform: &Platform) -> io::Result<Opti
 fn require_runnable_plugin(offer: OfferedVersion, platform: &Platform) -> io::Result<OfferedVersion> {
     if offer.version.artifacts[0].is_precompiled {
         agent_wasm::check_precompiled(&offer.files[0]).map_err(io::Error::other)?;
-    } else if !platform.compiles || !offer.files[0].starts_with(b"\0asm") {
+    } else if !platform.compiles || !agent_wasm::FileKind::of(&offer.files[0]).is_webassembly() {
         let cause = if platform.compiles { "the file is damaged" } else { NO_COMPILER_MESSAGE };
         return Err(io::Error::other(format!("{cause}: install the plugins that come with this lictor version")));
     }

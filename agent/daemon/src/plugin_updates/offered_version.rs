@@ -14,7 +14,6 @@ use agent_runtime::task::spawn_blocking;
 use agent_wasm::{COMPILED_BYTES_MAX, Host};
 use bytes::Bytes;
 use flate2::Compression;
-use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 
 use super::Deps;
@@ -87,16 +86,12 @@ pub(super) async fn verify_and_load(
     if !artifact.is_precompiled && !deps.plugins.options().platform.compiles {
         return Err(format!("{NO_COMPILER_MESSAGE}: use a file from `lictor plugin compile`").into());
     }
-    let (code, component) = match &artifact.provenance {
-        FileProvenance::Variant(variant) => {
-            let code = run_blocking_io(move || read_bounded(DeflateDecoder::new(&file[..]))).await;
-            let code = code.map_err(|error| format!("could not decompress the variant {variant}: {error}"))?;
-            (variant.to_string(), code)
-        }
-        _ if artifact.is_precompiled => ("precompiled".to_owned(), file.into()),
-        _ => ("component".to_owned(), file.into()),
+    let (code, is_variant) = match &artifact.provenance {
+        FileProvenance::Variant(variant) => (variant.to_string(), true),
+        _ if artifact.is_precompiled => ("precompiled".to_owned(), false),
+        _ => ("component".to_owned(), false),
     };
-    let plugin = deps.plugins.load(PluginVersionFile { component, may_be_native }).await?;
+    let plugin = deps.plugins.load(PluginVersionFile { component: file, is_variant, may_be_native }).await?;
     Ok(RunnableVersion { version: LoadedPluginVersion::new(plugin, digest), source: offer.source(), code })
 }
 

@@ -15,7 +15,7 @@ use agent_core::plugin::signature::SignatureError;
 use agent_core::state::tables::PluginVersion;
 use agent_endpoints::plugin::fetch::{FetchError, PluginFetcher, PublishedPlugin};
 use agent_local::plugin::trust::{key_text, signature_error_message};
-use agent_wasm::Host;
+use agent_wasm::{FileKind, Host};
 
 use super::Deps;
 use super::offered_version::{NO_COMPILER_MESSAGE, OfferedVersion};
@@ -23,9 +23,6 @@ use super::source::{ErrorKind, SourceError};
 
 /// The delay after a failed query.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-
-/// The first bytes of a component.
-const COMPONENT_MAGIC: &[u8] = b"\0asm";
 
 type PublishedPluginQuery = BlockingQuery<Option<PublishedPlugin>>;
 
@@ -137,9 +134,7 @@ impl PluginStoreSource {
     async fn is_precompiled(&self, version: &PluginVersion) -> Result<bool, FetchError> {
         match self.fetcher.cached_file(version.digest).await {
             Some(file) => Ok(Host::is_compiled(&file)),
-            None => {
-                Ok(self.fetcher.download_first_bytes(version, COMPONENT_MAGIC.len() as u64).await? != COMPONENT_MAGIC)
-            }
+            None => Ok(Host::is_compiled(&self.fetcher.download_first_bytes(version, FileKind::HEADER_BYTES).await?)),
         }
     }
 

@@ -89,6 +89,12 @@ pub(super) fn missing_plugin_kind_error(
     active: &LoadedPluginVersion,
     candidate: &LoadedPluginVersion,
 ) -> Option<String> {
+    // A plain program can be both, but is written as one of them.
+    if active.plugin.is_command()
+        && [WitWorld::HealthCheck, WitWorld::TemplateRenderer].contains(&candidate.plugin.world())
+    {
+        return None;
+    }
     let is_lost = |world: &WitWorld| active.plugin.supports(*world) && !candidate.plugin.supports(*world);
     let kind = WitWorld::ALL.into_iter().find(is_lost)?.display_name();
     Some(format!("the active version is a {kind}, but the new version is not"))

@@ -59,6 +59,10 @@ struct RequestedGrantsView {
     urls: Vec<String>,
     directories: Vec<String>,
     environment: Vec<String>,
+    files: Vec<String>,
+    serial: Vec<String>,
+    #[serde(rename = "ICMP")]
+    icmp: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -102,8 +106,8 @@ async fn retry_rejected_version(api: &Api, request: &Request) -> Result<Response
 }
 
 fn requested_grants_view(wants: &RequestedGrants) -> RequestedGrantsView {
-    let RequestedGrants { network, urls, directories, environment } = wants.clone();
-    RequestedGrantsView { network, urls, directories, environment }
+    let RequestedGrants { network, urls, directories, environment, files, serial, icmp } = wants.clone();
+    RequestedGrantsView { network, urls, directories, environment, files, serial, icmp }
 }
 
 fn plugin_view(slot: &PluginSlot) -> PluginView {

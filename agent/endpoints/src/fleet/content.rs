@@ -201,7 +201,7 @@ pub fn check_plugin_file(
     component: Option<Digest>,
     trusted: &[PublicKey],
 ) -> Result<(), String> {
-    let is_component = matches!(content, [0, b'a', b's', b'm', _, _, 1, 0, ..]) || agent_wasm::is_compressed(content);
+    let is_component = agent_wasm::FileKind::of(content).is_webassembly();
     match component {
         Some(digest) if Release::decode(content).map_err(|error| error.to_string())?.manifest().component != digest => {
             return Err("the release belongs to another version of the plugin: delete the release, or run `lictor \

@@ -6,6 +6,7 @@ mod catalog;
 mod discover;
 mod error;
 mod history;
+mod lasting_state;
 mod metrics;
 mod notify;
 mod redaction;
@@ -27,8 +28,9 @@ use agent_core::origin::CheckRunPermissions;
 use agent_core::plugin::release::Platform;
 use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
-use agent_wasm::{Host, HostSettings, Metric, MetricKind, Plugin, SystemResolver};
+use agent_wasm::{Host, HostSettings, LastingStates, Metric, MetricKind, Plugin, SystemResolver};
 use arc_swap::ArcSwap;
+use bytes::Bytes;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::Instant;
 
@@ -51,6 +53,8 @@ const PERFDATA_PLUGIN_NAME: &str = "nagios";
 pub struct PluginHostOptions {
     /// The cache directory for compiled plugins. With `None`, plugins are recompiled at every start.
     pub cache: Option<PathBuf>,
+    /// The file that keeps the plugins' lasting state across a restart.
+    pub lasting_state_file: Option<PathBuf>,
     /// The total memory limit for all runs, in bytes.
     pub memory_bytes_max: u64,
     /// Determines which plugin code this agent can load: its engine version, its CPU architecture, and whether it has a
@@ -63,7 +67,9 @@ pub struct PluginHostOptions {
 /// The file of a plugin version.
 pub struct PluginVersionFile {
     /// The file's contents.
-    pub component: Vec<u8>,
+    pub component: Bytes,
+    /// Whether the file is a precompiled variant from a release, which is compressed.
+    pub is_variant: bool,
     /// Whether the file may be loaded if it contains precompiled native code. True if the file is local or has a
     /// trusted signature.
     pub may_be_native: bool,
@@ -88,6 +94,7 @@ pub struct Plugins {
     options: PluginHostOptions,
     /// The Wasm host. It is created when the first plugin loads, so that an agent without plugins has no Wasm engine.
     host: OnceCell<Host>,
+    lasting_states: Arc<LastingStates>,
     slots: ArcSwap<BTreeMap<String, Arc<PluginSlot>>>,
     /// The slots and their aliases.
     runnable: ArcSwap<BTreeMap<String, Arc<PluginSlot>>>,
@@ -139,6 +146,7 @@ impl Plugins {
         let plugins = Arc::new(Plugins {
             options,
             host: OnceCell::new(),
+            lasting_states: Arc::default(),
             slots: ArcSwap::default(),
             runnable: ArcSwap::default(),
             changes: watch::Sender::default(),
@@ -277,6 +285,7 @@ impl Plugins {
     pub async fn load(&self, found: PluginVersionFile) -> Result<Plugin, LoadFailure> {
         let host = self.host.get_or_try_init(|| self.start_wasm_host()).await?;
         let loaded = match found.may_be_native {
+            true if found.is_variant => host.load_trusted_variant(found.component).await,
             true => host.load_trusted_file(found.component).await,
             false => host.load(found.component).await,
         };
@@ -284,12 +293,14 @@ impl Plugins {
     }
 
     async fn start_wasm_host(&self) -> Result<Host, String> {
+        self.restore_lasting_states().await;
         let settings = HostSettings {
             cache: self.options.cache.clone(),
             memory_bytes_max: self.options.memory_bytes_max,
             http_tls: agent_tls::plugin::default_config().await.map_err(|error| error.to_string())?,
             log: Arc::new(TracingPluginLog),
             lookup: Arc::new(SystemResolver),
+            lasting_states: Arc::clone(&self.lasting_states),
         };
         Host::new(settings).map_err(|error| error.to_string())
     }

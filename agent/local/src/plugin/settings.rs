@@ -280,6 +280,8 @@ fn parse_limits(block: &Value) -> Result<Limits, SettingsError> {
         memory_bytes: size("memory", default.memory_bytes)?,
         cpu: time("cpu", default.cpu)?,
         portable_cpu: time("cpu", default.portable_cpu)?,
+        program_memory_bytes: size("memory", default.program_memory_bytes)?,
+        program_cpu: time("cpu", default.program_cpu)?,
         wall: time("wall", default.wall)?,
         output_bytes: size("output", default.output_bytes)?,
         files_bytes: size("files", default.files_bytes)?,

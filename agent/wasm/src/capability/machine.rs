@@ -13,6 +13,7 @@ use super::system::{check_grant, read_proc};
 use super::{Reply, os_failure};
 use crate::Grants;
 use crate::bindings::machine::{self, CpuTimes, Mount, Process};
+use crate::proc_files::{parse_cpu_times, parse_process};
 use crate::state::RunState;
 
 /// A process that is stuck in the kernel can block its readers. With this lock, it blocks only one thread.
@@ -53,14 +54,6 @@ impl machine::Host for RunState {
         });
         Ok(listed.await?.map_err(os_failure("could not list the processes")))
     }
-}
-
-fn parse_cpu_times(stat: &str) -> Option<CpuTimes> {
-    let ticks = stat.strip_prefix("cpu ")?.split_whitespace().take(8).map(|ticks| ticks.parse().ok());
-    let [user, nice, system, idle, iowait, irq, softirq, steal] = ticks.collect::<Option<Vec<u64>>>()?[..] else {
-        return None;
-    };
-    Some(CpuTimes { busy: user + nice + system + irq + softirq, idle, iowait, steal })
 }
 
 /// Lists the host's mounts, without those that the agent's own sandbox has added. Blocks.
@@ -110,28 +103,4 @@ fn list_processes() -> io::Result<Vec<Process>> {
         ));
     }
     Ok(processes)
-}
-
-fn parse_process(id: u32, status: &str) -> Option<Process> {
-    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    let state = match field("State:")?.chars().next()? {
-        // Only the main thread has exited.
-        'Z' if !matches!(field("Threads:"), None | Some("0" | "1")) => 'S',
-        'X' => return None,
-        state => state,
-    };
-    let kibibytes = field("VmRSS:").and_then(|size| size.split(' ').next()?.parse().ok()).unwrap_or(0_u64);
-    Some(Process { id, state, name: field("Name:")?.to_owned(), memory: kibibytes << 10 })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_process_has_its_name_state_and_memory() {
-        let parse = |state| parse_process(7, &format!("Name:\ta b\nState:\t{state}\nVmRSS:\t  2 kB\nThreads:\t1\n"));
-        assert_eq!(parse("S (sleeping)"), Some(Process { id: 7, state: 'S', name: "a b".to_owned(), memory: 2048 }));
-        assert_eq!(parse("Z (zombie)").unwrap().state, 'Z');
-    }
 }

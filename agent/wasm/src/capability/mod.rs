@@ -10,6 +10,7 @@ mod gateway;
 mod http;
 pub(crate) mod icmp;
 mod key_derivation;
+pub(crate) mod lasting_state;
 pub(crate) mod machine;
 pub(crate) mod progress;
 pub(crate) mod saved_state;
@@ -52,6 +53,10 @@ pub(crate) struct Capabilities {
     pub(crate) state: Vec<u8>,
     /// The state that the next run receives if this one fails.
     pub(crate) fallback_state: Option<Vec<u8>>,
+    /// What an earlier run has saved for the time after a restart.
+    pub(crate) lasting_state: lasting_state::LastingState,
+    /// Replaces it, if this run returns normally.
+    pub(crate) next_lasting_state: Option<Vec<u8>>,
     /// When to retry the delivery. Applies if a notifier's run returns an error.
     pub(crate) retry: RetryTiming,
     pub(crate) findings: progress::Findings,
@@ -73,6 +78,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<RunState>) -> wasmtime::Result<(
     bindings::http::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::icmp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::bound_icmp::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
+    bindings::lasting_state::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::machine::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::progress::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::serial::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;

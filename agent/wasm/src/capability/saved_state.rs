@@ -24,7 +24,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// The key of a saved state. It identifies the state's owner (a check, notifier or discoverer) and the owner's config.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct StateKey(Digest);
+pub(crate) struct StateKey(pub(super) Digest);
 
 impl StateKey {
     pub(crate) fn new(world: WitWorld, subject: &str, config: &str) -> StateKey {
@@ -48,6 +48,10 @@ impl SavedStates {
     pub(crate) fn get(&self, key: &StateKey) -> Vec<u8> {
         let states = self.0.lock();
         states.entries.get(key).map(|(_, state)| state.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn entries(&self) -> Vec<(StateKey, Vec<u8>)> {
+        self.0.lock().entries.iter().map(|(key, (_, state))| (*key, state.clone())).collect()
     }
 
     pub(crate) fn set(&self, key: StateKey, state: Vec<u8>) {
@@ -81,16 +85,20 @@ impl state::Host for RunState {
     }
 
     fn set(&mut self, bytes: Vec<u8>) -> Reply<()> {
-        let allowed = require_state_grant(self).and_then(|()| match bytes.len() {
-            0..=STATE_BYTES_MAX => Ok(()),
-            length => Err(self
-                .record_denial(format!("tried to save {length} bytes of state, but the limit is {STATE_BYTES_MAX}"))),
-        });
-        Ok(allowed.map(|()| self.capabilities.state = bytes))
+        Ok(require_savable(self, &bytes).map(|()| self.capabilities.state = bytes))
     }
 }
 
-fn require_state_grant(run: &RunState) -> Result<(), Failure> {
+pub(super) fn require_savable(run: &RunState, bytes: &[u8]) -> Result<(), Failure> {
+    require_state_grant(run).and_then(|()| match bytes.len() {
+        0..=STATE_BYTES_MAX => Ok(()),
+        length => {
+            Err(run.record_denial(format!("tried to save {length} bytes of state, but the limit is {STATE_BYTES_MAX}")))
+        }
+    })
+}
+
+pub(super) fn require_state_grant(run: &RunState) -> Result<(), Failure> {
     match run.grants.state {
         true => Ok(()),
         false => {

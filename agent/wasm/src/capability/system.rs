@@ -13,6 +13,7 @@ use super::device_queues::Locks;
 use super::{Reply, os_failure};
 use crate::bindings::device::Failure;
 use crate::bindings::system::{self, DiskUsage, LoadAverage, MemoryUsage};
+use crate::proc_files::parse_meminfo;
 use crate::state::RunState;
 
 /// One lock per path. If an unresponsive network file system blocks `statvfs`, at most one thread per path is stuck.
@@ -63,19 +64,6 @@ pub(super) fn check_grant(run: &RunState) -> Result<(), Failure> {
         true => Ok(()),
         false => Err(run.record_denial("was not allowed to read the host's state: set allow.system = true".to_owned())),
     }
-}
-
-fn parse_meminfo(meminfo: &str) -> Option<MemoryUsage> {
-    let bytes = |field: &str| {
-        let value = meminfo.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
-        value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
-    };
-    Some(MemoryUsage {
-        total: bytes("MemTotal")?,
-        available: bytes("MemAvailable")?,
-        swap_total: bytes("SwapTotal").unwrap_or(0),
-        swap_free: bytes("SwapFree").unwrap_or(0),
-    })
 }
 
 fn parse_loadavg(loadavg: &str) -> Option<LoadAverage> {

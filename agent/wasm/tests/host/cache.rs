@@ -103,3 +103,37 @@ async fn unused_cache_entries_over_the_limit_are_evicted() {
     assert!(!cache.join("left.1.new").exists());
     assert!(cache_entry_paths(cache).iter().any(|path| path.display().to_string().contains(&kept.digest().hex())));
 }
+
+#[tokio::test]
+async fn large_precompiled_code_is_mapped_from_a_private_copy() {
+    // A module with an empty `_start`, and a data segment of 4 MiB.
+    let head = b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x07\x0a\x01\x06_start\0\0\x0a\x04\x01\x02\0\x0b";
+    let module = [&head[..], b"\x0b\x86\x80\x80\x02\x01\x01\x80\x80\x80\x02", &vec![7; 4 << 20]].concat();
+    let target = agent_wasm::CompileTarget::parse(std::env::consts::ARCH).unwrap();
+    let (compiled, folder) = (agent_wasm::Host::compile(&module, target).unwrap(), tempfile::tempdir().unwrap());
+    let start =
+        |cache: &std::path::Path| Fixture::with_settings(Some(cache.into()), 64 << 20, rustls::RootCertStore::empty());
+    let is_mapped = || std::fs::read_to_string("/proc/self/maps").unwrap().contains(folder.path().to_str().unwrap());
+    let run = async |fixture: &Fixture| {
+        let plugin = fixture.host.load_trusted_file(compiled.clone()).await.unwrap();
+        let ran = plugin.check(&Default::default(), &Default::default(), "", "{}").await;
+        assert_eq!(ran.result.unwrap().status, agent_wasm::Status::Passing);
+        is_mapped()
+    };
+    assert!(run(&start(folder.path())).await);
+
+    let mut entries = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path());
+    let copy = entries.find(|path| agent_wasm::Host::has_cwasm_extension(path)).unwrap();
+    std::fs::write(&copy, [&compiled[..], b"changed"].concat()).unwrap();
+    assert!(run(&start(folder.path())).await);
+    assert!(!std::fs::read(&copy).unwrap().ends_with(b"changed"));
+
+    let without_cache = start(&copy.join("not a directory"));
+    assert!(!run(&without_cache).await);
+    assert!(without_cache.log.messages()[0].contains("stay in memory"));
+
+    let mut damaged = compiled.clone();
+    damaged[1 << 20] ^= 1;
+    let error = start(folder.path()).host.load_trusted_file(damaged).await.unwrap_err();
+    assert_eq!(error, agent_wasm::LoadError::DamagedPrecompiled);
+}

@@ -5,7 +5,7 @@ use agent_wasm::{
     CheckOutcome, Failure, Grants, Host, HostSettings, Limits, LogLevel, LogLine, LookupFuture, NameResolver,
     NetworkGrant, Plugin, PluginLog, RunReport, UrlGrant,
 };
-use real::guests::guest_component;
+use real::guests::{guest_component, guest_module};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -49,6 +49,8 @@ pub struct Fixture {
     pub host: Host,
     pub log: Arc<Log>,
     pub names: Arc<FakeResolver>,
+    /// Whether the hostile guest is the module instead of the component.
+    pub uses_module: bool,
 }
 
 /// Returns the code cache directory that all tests share, so that each guest is compiled only once.
@@ -59,6 +61,11 @@ pub fn shared_cache() -> PathBuf {
 impl Fixture {
     pub fn new() -> Fixture {
         Fixture::with_settings(Some(shared_cache()), 64 << 20, rustls::RootCertStore::empty())
+    }
+
+    /// One fixture for the hostile component, and one for the hostile module.
+    pub fn for_each_format() -> [Fixture; 2] {
+        [false, true].map(|uses_module| Fixture { uses_module, ..Fixture::new() })
     }
 
     pub fn with_settings(cache: Option<PathBuf>, memory_bytes_max: u64, roots: rustls::RootCertStore) -> Fixture {
@@ -74,8 +81,9 @@ impl Fixture {
             http_tls: Arc::new(tls),
             log: log.clone(),
             lookup: names.clone(),
+            lasting_states: Arc::default(),
         });
-        Fixture { host: host.unwrap(), log, names }
+        Fixture { host: host.unwrap(), log, names, uses_module: false }
     }
 
     pub async fn load(&self, name: &str) -> Plugin {
@@ -85,8 +93,11 @@ impl Fixture {
     /// Runs the `hostile` test plugin once, which misbehaves on request. `what` names the action, and `with` is its
     /// argument.
     pub async fn run_hostile_guest(&self, what: &str, with: &str, grants: &Grants, limits: &Limits) -> CheckReport {
-        let plugin = self.load("hostile").await;
-        let config = serde_json::json!({"do": what, "with": with});
+        let (plugin, config) = match self.uses_module {
+            false => (self.load("hostile").await, serde_json::json!({"do": what, "with": with})),
+            true => (self.host.load(guest_module()).await.unwrap(), serde_json::json!({"args": [what, with]})),
+        };
+        let limits = &Limits { program_cpu: limits.cpu, program_memory_bytes: limits.memory_bytes, ..limits.clone() };
         plugin.description().schema.check(&config).unwrap();
         let ran = plugin.check(grants, limits, "victim", &config.to_string()).await;
         self.assert_host_unharmed().await;

@@ -45,7 +45,7 @@ async fn a_file_that_is_not_a_valid_component_is_rejected_with_the_reason() {
     for (bytes, words) in [
         (vec![], "the file is empty"),
         (b"#!/bin/sh\nexit 0\n".to_vec(), "does not start with the WebAssembly header"),
-        (b"\0asm\x01\0\0\0".to_vec(), "plain WebAssembly module"),
+        (b"\0asm\x01\0\0\0".to_vec(), "the module is not a program"),
         (b"\0asm\x0d\0\x01\0".to_vec(), "This plugin exports nothing"),
         (whole[..6].to_vec(), "is truncated"),
         (whole[..whole.len() / 2].to_vec(), "damaged, truncated"),
@@ -62,23 +62,38 @@ async fn loading_fails_with_an_error_that_names_the_unsupported_interface_or_ver
     let trivial = guest_component("trivial");
     let text = load_error_message(replace_name_in_component(
         &trivial,
-        "lictor:plugin/check@1.2.0",
-        "lictor:plugin/chuck@1.2.0",
+        "lictor:plugin/check@1.3.0",
+        "lictor:plugin/chuck@1.3.0",
     ))
     .await;
     assert!(text.contains("a check, notifier, discoverer or renderer"), "{text}");
-    assert!(text.contains("lictor:plugin/chuck@1.2.0"), "{text}");
-    for version in ["1.3.0", "2.0.0"] {
+    assert!(text.contains("lictor:plugin/chuck@1.3.0"), "{text}");
+    for version in ["1.4.0", "2.0.0"] {
         let newer = format!("lictor:plugin/check@{version}");
-        let text = load_error_message(replace_name_in_component(&trivial, "lictor:plugin/check@1.2.0", &newer)).await;
+        let text = load_error_message(replace_name_in_component(&trivial, "lictor:plugin/check@1.3.0", &newer)).await;
         assert!(
-            text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.2.0: upgrade")),
+            text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.3.0: upgrade")),
             "{text}"
         );
     }
     let text =
         load_error_message(replace_name_in_component(&trivial, "wasi:cli/environment@", "wasi:cli/surrounding@")).await;
     assert!(text.contains("imports wasi:cli/surrounding@") && text.contains("provides only"), "{text}");
+}
+
+/// The SDK of lictor 0.10 imported these interfaces under the version 1.2.0.
+#[tokio::test]
+async fn a_plugin_that_imports_the_extensions_of_0_10_loads() {
+    let component = replace_name_in_component(&guest_component("extended"), "@1.3.0", "@1.2.0");
+    let plugin = Fixture::new().host.load(component).await.unwrap();
+    let ran = plugin.check(&Grants { system: true, ..Grants::default() }, &Limits::default(), "", "{}").await;
+    assert_eq!(ran.result.unwrap().output, "up");
+}
+
+#[tokio::test]
+async fn a_plugin_can_want_files_serial_ports_and_pings() {
+    let wants = Fixture::new().load("extended").await.description().wants.clone();
+    assert_eq!([wants.files, wants.serial, wants.icmp], [["/run/alarm"], ["/dev/ttyUSB0"], ["the router"]]);
 }
 
 #[tokio::test]

@@ -11,3 +11,4 @@ mod http;
 mod loading;
 mod network;
 mod plugin_kinds;
+mod programs;

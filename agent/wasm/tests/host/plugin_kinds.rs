@@ -77,3 +77,13 @@ async fn run_devices_plugin(file: &[u8]) {
     assert_eq!(failure.to_string(), format!("rejected {}", sample.title));
     assert_eq!(plugin.discover(&grants, &limits, "lan", r#"{"count": 2}"#).await.result.unwrap().len(), 2);
 }
+
+/// The adapter in Go's components takes an empty read for the end of the file.
+#[tokio::test]
+async fn a_read_that_does_not_block_returns_the_data_of_a_file() {
+    let (fixture, file) = (Fixture::new(), tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(&file, "disk 2 has failed").unwrap();
+    let grants = Grants { files: vec![file.path().into()], ..Grants::default() };
+    let ran = fixture.load("extended").await.check(&grants, &Limits::default(), "", "{}").await;
+    assert_eq!(ran.result.unwrap().output, "disk 2 has failed");
+}

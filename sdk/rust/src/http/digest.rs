@@ -1,11 +1,10 @@
-//! Reads Digest challenges. Devices omit commas and quotes, repeat parameters and ignore case, which the library's
-//! own parser rejects.
+//! Reads Digest challenges. Devices repeat parameters and ignore case, which the library rejects.
 
 use http_auth::{ChallengeRef, DigestClient, ParamValue};
 
-const ALGORITHMS: [&str; 6] = ["MD5", "MD5-sess", "SHA-256", "SHA-256-sess", "SHA-512-256", "SHA-512-256-sess"];
+use super::challenges::{Parameters, challenges};
 
-type Parameters<'a> = Vec<(&'a str, &'a str)>;
+const ALGORITHMS: [&str; 6] = ["MD5", "MD5-sess", "SHA-256", "SHA-256-sess", "SHA-512-256", "SHA-512-256-sess"];
 
 /// Returns a client for the first usable Digest challenge in a `WWW-Authenticate` header.
 pub(super) fn client_for_header(header: &str) -> Option<DigestClient> {
@@ -32,42 +31,6 @@ fn client(parameters: Parameters<'_>) -> Option<DigestClient> {
         challenge.params.push((name, ParamValue::try_from_escaped(value).ok()?));
     }
     DigestClient::try_from(&challenge).ok()
-}
-
-/// Returns each scheme with its parameters, whose values are still escaped.
-fn challenges(mut rest: &str) -> Vec<(&str, Parameters<'_>)> {
-    let mut challenges: Vec<(&str, Parameters<'_>)> = Vec::new();
-    while !rest.is_empty() {
-        rest = rest.trim_start_matches([' ', '\t', ',', ';']);
-        let word;
-        (word, rest) = rest.split_at(rest.find([' ', '\t', ',', '=']).unwrap_or(rest.len()));
-        match rest.trim_start().strip_prefix('=') {
-            Some(after) => {
-                let value;
-                (value, rest) = split_value(after.trim_start());
-                challenges.last_mut().into_iter().for_each(|(_, parameters)| parameters.push((word, value)));
-            }
-            // The rest of an unquoted list, as in `qop=auth,auth-int`.
-            None if word.starts_with("auth") => {}
-            None => challenges.push((word, Vec::new())),
-        }
-    }
-    challenges
-}
-
-fn split_value(text: &str) -> (&str, &str) {
-    if let Some(quoted) = text.strip_prefix('"') {
-        let mut is_escaped = false;
-        let is_end = |character| {
-            let was_escaped = is_escaped;
-            is_escaped = !was_escaped && character == '\\';
-            !was_escaped && character == '"'
-        };
-        return quoted.split_once(is_end).unwrap_or((quoted, ""));
-    }
-    let (value, _) = text.split_once(',').unwrap_or((text, ""));
-    let value = value.split_once(' ').filter(|(_, next)| next.contains('=')).map_or(value, |(first, _)| first);
-    (value.trim_end(), &text[value.len()..])
 }
 
 #[cfg(test)]

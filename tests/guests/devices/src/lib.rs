@@ -5,9 +5,9 @@
 
 wit_bindgen::generate!({
     inline: "package test:devices; world all {
-        include lictor:plugin/health-check@1.2.0;
-        export lictor:plugin/notifier@1.2.0;
-        export lictor:plugin/discoverer@1.2.0;
+        include lictor:plugin/health-check@1.3.0;
+        export lictor:plugin/notifier@1.3.0;
+        export lictor:plugin/discoverer@1.3.0;
     }",
     path: "../../../wit",
     world: "test:devices/all",

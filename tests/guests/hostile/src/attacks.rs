@@ -1,34 +1,16 @@
 //! The actions that the hostile guest can perform.
 
-use std::hint::black_box;
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
+use std::net::{TcpListener, ToSocketAddrs, UdpSocket};
 
 use wasip2::http::types::{Fields, OutgoingRequest, Scheme};
 use wasip2::sockets::network::IpAddressFamily;
 
 use crate::exports::lictor::plugin::check::{Kind, Metric};
 use crate::lictor::plugin::logging;
+use crate::std_attacks::{self, error_to_string, parse_number};
 
 pub fn attack(what: &str, with: &str) -> Result<String, String> {
     match what {
-        "pass" => Ok(with.to_owned()),
-        "spin" => loop {
-            black_box(0);
-        },
-        "sleep" => {
-            #[expect(clippy::disallowed_methods, reason = "blocks nobody but itself")]
-            std::thread::sleep(std::time::Duration::from_secs(3600));
-            Ok(String::new())
-        }
-        "eat" => exhaust_memory(),
-        "recurse" => Ok(recurse(1).to_string()),
-        "panic" => panic!("told to panic: {with}"),
-        "exit" => std::process::exit(3),
-        "output" => Ok("x".repeat(parse_number(with))),
-        "print" => loop {
-            println!("{}", "noise ".repeat(1000));
-        },
         "log" => {
             (0..parse_number(with)).for_each(|i| logging::log(logging::Level::Info, &format!("line {i}\nforged")));
             Ok(String::new())
@@ -37,47 +19,17 @@ pub fn attack(what: &str, with: &str) -> Result<String, String> {
         "tcp sockets" => open_tcp_sockets(parse_number(with)),
         "udp sockets" => open_udp_sockets(parse_number(with)),
         "names" => resolve_name_repeatedly(parse_number(with)),
-        "connect" => connect(with),
         "listen" => TcpListener::bind(with).map(|_| String::new()).map_err(error_to_string),
         "send" => send_udp_datagram(with),
-        "read" => std::fs::read_to_string(with).map_err(error_to_string),
-        "modify" => attempt_directory_changes(with).map_err(error_to_string),
-        "write" => std::fs::write(with, "here").map(|()| String::new()).map_err(error_to_string),
-        "variable" => std::env::var(with).map_err(|error| error.to_string()),
-        "variables" => Ok(std::env::vars().map(|(name, value)| format!("{name}={value} ")).collect()),
         "get" => get(with),
         "gets" => (0..2000).map(|_| get(with)).collect::<Result<Vec<_>, _>>().map(|all| all.len().to_string()),
-        _ => Err(format!("no such attack: {what}")),
+        _ => std_attacks::attack(what, with),
     }
 }
 
 pub fn valid_and_invalid_metrics() -> Vec<Metric> {
     let metric = |name: &str, value| Metric { name: name.into(), kind: Kind::Gauge, value, labels: vec![] };
     vec![metric("good", 1.5), metric("Bad name", 1.0), metric("no_number", f64::NAN)]
-}
-
-fn parse_number(text: &str) -> usize {
-    text.parse().expect("a number")
-}
-
-fn error_to_string(error: std::io::Error) -> String {
-    error.to_string()
-}
-
-fn exhaust_memory() -> Result<String, String> {
-    let mut all = Vec::new();
-    loop {
-        all.push(black_box(vec![1_u8; 1 << 20]));
-    }
-}
-
-#[inline(never)]
-fn recurse(depth: u64) -> u64 {
-    if depth == 0 {
-        return 0;
-    }
-    let here = black_box([depth; 64]);
-    recurse(depth + 1) + here[(depth % 64) as usize]
 }
 
 /// Logs a message as large as the guest's memory. The host copies the message, which uses additional host memory.
@@ -113,14 +65,6 @@ fn resolve_name_repeatedly(count: usize) -> Result<String, String> {
     Ok(count.to_string())
 }
 
-fn connect(to: &str) -> Result<String, String> {
-    let mut stream = TcpStream::connect(to).map_err(error_to_string)?;
-    stream.write_all(b"hello").map_err(error_to_string)?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).map_err(error_to_string)?;
-    Ok(answer)
-}
-
 fn send_udp_datagram(to: &str) -> Result<String, String> {
     let socket = UdpSocket::bind("0.0.0.0:0").map_err(error_to_string)?;
     socket.send_to(b"hello", to).map(|sent| sent.to_string()).map_err(error_to_string)
@@ -154,24 +98,4 @@ fn get(url: &str) -> Result<String, String> {
         }
     }
     Ok(format!("{status} {read} {}", String::from_utf8_lossy(&start)))
-}
-
-/// Tries to modify `directory`, which contains a file named `file` and a subdirectory named `empty`. Lists the
-/// operations that succeeded.
-fn attempt_directory_changes(directory: &str) -> std::io::Result<String> {
-    use std::fs::{self, File};
-    let [file, empty, new] = ["file", "empty", "new"].map(|name| format!("{directory}/{name}"));
-    let opened = File::open(&file)?;
-    let attempts = [
-        ("create", fs::write(&new, "")),
-        ("append", File::options().append(true).open(&file).map(drop)),
-        ("truncate", opened.set_len(0)),
-        ("touch", opened.set_modified(std::time::UNIX_EPOCH)),
-        ("mkdir", fs::create_dir(&new)),
-        ("link", fs::hard_link(&file, &new)),
-        ("rename", fs::rename(&file, &new)),
-        ("unlink", fs::remove_file(&file)),
-        ("rmdir", fs::remove_dir(&empty)),
-    ];
-    Ok(attempts.iter().filter(|(_, result)| result.is_ok()).map(|(name, _)| *name).collect::<Vec<_>>().join(" "))
 }

@@ -7,6 +7,7 @@
 wit_bindgen::generate!({ path: "../../../wit", world: "health-check" });
 
 mod attacks;
+mod std_attacks;
 
 use exports::lictor::plugin::{about, check};
 

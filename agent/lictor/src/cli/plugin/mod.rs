@@ -145,6 +145,7 @@ async fn start_host(lookup: Arc<dyn NameResolver>) -> Result<Host, String> {
         http_tls: agent_tls::plugin::default_config().await.map_err(|error| error.to_string())?,
         log: Arc::new(StderrPluginLog),
         lookup,
+        lasting_states: Arc::default(),
     };
     Host::new(settings).map_err(|error| error.to_string())
 }

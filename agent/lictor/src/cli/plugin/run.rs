@@ -24,10 +24,16 @@ use serde_json::{Map, Value, json};
 use super::script_file;
 use super::watch::{self, WatchedInputs};
 
-pub(super) const MEMORY_FLAG: FlagSpec =
-    FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")");
-pub(super) const CPU_FLAG: FlagSpec =
-    FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\", or \"2s\" for portable code)");
+pub(super) const MEMORY_FLAG: FlagSpec = FlagSpec::value(
+    "memory",
+    "size",
+    "Memory limit, such as 32MiB. (default \"16MiB\", or \"32MiB\" for a plain program)",
+);
+pub(super) const CPU_FLAG: FlagSpec = FlagSpec::value(
+    "cpu",
+    "duration",
+    "CPU time limit. (default \"100ms\", \"1s\" for a plain program, or \"2s\" for portable code)",
+);
 pub(super) const WALL_TIME_FLAG: FlagSpec = FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")");
 pub(super) const SOCKETS_FLAG: FlagSpec = FlagSpec::uint(
     "sockets",
@@ -84,6 +90,7 @@ pub const FLAGS: &[FlagSpec] = &[
     FILES_FLAG,
     PLUGIN_DIR_FLAG,
     FlagSpec::value("template", "file", "Template to pass to a renderer plugin."),
+    FlagSpec::value("input", "file", "Standard input of a plain program that renders a file, instead of its queries."),
     FlagSpec::value("out", "directory", "Output directory for a renderer plugin. By default, the files are printed."),
     watch::FLAG,
 ];
@@ -102,7 +109,9 @@ fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Fai
     let settings = plugin_settings_from_flags(call)?;
     settings.grants.warnings().for_each(|warning| call.eprint_line(&format!("Warning: {warning}")));
     let config_file = call.flags.last("config").and_then(|text| text.strip_prefix('@'));
-    for file in [Some(path.as_str()), config_file, call.flags.last("template")].into_iter().flatten() {
+    let renderer_files = ["template", "input"].map(|flag| call.flags.last(flag));
+    let has_renderer_flag = renderer_files.iter().any(Option::is_some);
+    for file in [Some(path.as_str()), config_file].into_iter().chain(renderer_files).flatten() {
         inputs.watch(file);
     }
     let config = script_file::add_to_config(&path, read_config_flag(call)?)?;
@@ -122,7 +131,8 @@ fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Fai
         .and_then(|value| plugin.description().schema.check(&value).map_err(|violations| violations.messages));
     judged.map_err(|mistakes| Failure::new(format!("-config: {}", mistakes.join("\n         "))))?;
     let world = match call.flags.last("kind") {
-        None => plugin.world(),
+        None if has_renderer_flag && plugin.is_command() => WitWorld::TemplateRenderer,
+        None => plugin.world_for(&config),
         Some(kind) => parse_plugin_kind("-kind", kind).map_err(Failure::new)?,
     };
     warn_about_missing_grants(call, &plugin, &settings);
@@ -234,7 +244,11 @@ fn run_renderer_plugin(
         Some(path) => super::read_text_file(path)?,
         None => String::new(),
     };
+    let input = call.flags.last("input").map(super::read_text_file).transpose()?;
     let ran = client.block_on(async {
+        if let Some(input) = input {
+            return plugin.render_input(&settings.grants, &settings.limits, "run", &config, input.into()).await;
+        }
         // Ignore a failure to reach the agent, so that a renderer that reads no catalog data can run without an agent.
         let info = client.api().agent().info().await.unwrap_or_default();
         let (node, datacenter) = (info.node_name, info.datacenter);
@@ -256,7 +270,9 @@ fn run_renderer_plugin(
                     call.print_line(&format!("==> {}", file.path));
                 }
                 call.print_raw(&file.content);
-                call.print_line("");
+                if !plugin.is_command() {
+                    call.print_line("");
+                }
             }
         }
     }
@@ -280,6 +296,9 @@ fn warn_about_missing_grants(call: &mut Invocation, plugin: &Plugin, settings: &
         ("url", &wants.urls, grants.urls.is_empty()),
         ("directory", &wants.directories, grants.directories.is_empty()),
         ("environment", &wants.environment, grants.environment.is_empty()),
+        ("file", &wants.files, grants.files.is_empty() && grants.directories.is_empty()),
+        ("serial", &wants.serial, grants.serial.is_empty()),
+        ("icmp", &wants.icmp, grants.icmp.is_empty()),
     ];
     for (kind, wished, _) in kinds.iter().filter(|(_, wished, nothing)| *nothing && !wished.is_empty()) {
         call.eprint_line(&format!(

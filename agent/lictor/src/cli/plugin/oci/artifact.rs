@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use agent_core::digest::Digest;
 use agent_core::plugin::release::Release;
 use agent_local::plugin::trust::{format_sig_file, parse_sig_file};
-use agent_wasm::COMPONENT_BYTES_MAX;
+use agent_wasm::{COMPONENT_BYTES_MAX, FileKind};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use wasmparser::{Parser, Payload};
@@ -93,10 +93,11 @@ pub(super) struct ComponentInterfaces {
     imports: Vec<String>,
 }
 
-/// Reads the interfaces of a plugin without compiling it.
-pub(super) fn read_component_interfaces(component: &[u8]) -> Result<ComponentInterfaces, String> {
+/// Reads the interfaces of a plugin without compiling it. A module has none.
+pub(super) fn read_component_interfaces(component: &[u8]) -> Result<Option<ComponentInterfaces>, String> {
     let invalid = |error| format!("the file is not a valid .wasm component: {error}");
-    if !Parser::is_component(component) {
+    let kind = FileKind::of(component);
+    if !matches!(kind, FileKind::Component | FileKind::Module) {
         return Err("the file is not a .wasm component".to_owned());
     }
     let (mut found, mut depth) = (ComponentInterfaces::default(), 0);
@@ -117,8 +118,10 @@ pub(super) fn read_component_interfaces(component: &[u8]) -> Result<ComponentInt
             _ => {}
         }
     }
-    match found.exports.iter().any(|name| name.starts_with("lictor:plugin/about@")) {
-        true => Ok(found),
+    match found.exports.iter().any(|name| name.starts_with("lictor:plugin/about@") || name.starts_with("wasi:cli/run@"))
+    {
+        _ if kind == FileKind::Module => Ok(None),
+        true => Ok(Some(found)),
         false => Err("the component is not a lictor plugin: it does not export lictor:plugin/about".to_owned()),
     }
 }
@@ -129,7 +132,7 @@ pub(super) async fn upload(
     tag: &str,
     name: &str,
     package: &Package,
-    interfaces: &ComponentInterfaces,
+    interfaces: Option<&ComponentInterfaces>,
 ) -> Result<PublishedArtifact, String> {
     let (mut annotations, mut release) = (Annotations::new(), None);
     if let Some(file) = &package.release {
@@ -140,14 +143,16 @@ pub(super) async fn upload(
         annotations.insert(RELEASE_ANNOTATION.to_owned(), manifest.digest.clone());
         release = Some(manifest);
     }
-    let config = json!({
+    let mut config = json!({
         // Some clients require a creation time. With a fixed time, the same files always have the same digest.
         "created": "1970-01-01T00:00:00Z",
         "architecture": "wasm",
-        "os": "wasip2",
+        "os": if interfaces.is_some() { "wasip2" } else { "wasip1" },
         "layerDigests": [package.plugin.digest.to_string()],
-        "component": interfaces,
     });
+    if let Some(interfaces) = interfaces {
+        config["component"] = json!(interfaces);
+    }
     let config = config.to_string();
     let plugin =
         upload_artifact(registry, tag, &WASM_MEDIA_TYPES, config.as_bytes(), (name, &package.plugin), annotations)

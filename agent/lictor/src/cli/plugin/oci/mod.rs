@@ -65,7 +65,8 @@ pub fn publish(run: &mut Invocation) -> Result<(), Failure> {
     let (package, _) = Package::read_or_build(run, &path, bytes)?;
     let name = Path::new(&path).file_name().unwrap_or_default().to_string_lossy();
     let published = block_on(async {
-        artifact::upload(&mut Registry::new(&reference, options).await?, tag, &name, &package, &interfaces).await
+        artifact::upload(&mut Registry::new(&reference, options).await?, tag, &name, &package, interfaces.as_ref())
+            .await
     });
     let PublishedArtifact { digest, referrer_error } =
         published.map_err(|error| Failure::new(format!("Error publishing {reference}: {error}")))?;

@@ -49,6 +49,8 @@ pub(super) struct Expectation {
     status: String,
     /// Text that the output must contain.
     output: String,
+    /// Texts that the output must not contain.
+    absent: Vec<String>,
     metrics: BTreeMap<String, f64>,
 }
 
@@ -126,7 +128,7 @@ impl Case {
 
 impl Expectation {
     fn parse(block: &Value) -> ParseResult<Expectation> {
-        let fields = parse_block_fields(block, &["status", "output", "metrics"])?;
+        let fields = parse_block_fields(block, &["status", "output", "absent", "metrics"])?;
         let status = fields.string("status")?;
         if !["passing", "warning", "critical"].contains(&status.as_str()) {
             return Err("status must be \"passing\", \"warning\" or \"critical\"".into());
@@ -135,7 +137,11 @@ impl Expectation {
         for (name, value) in fields.map("metrics", "object")? {
             metrics.insert(name.clone(), value.as_f64().ok_or_else(|| format!("metrics.{name} must be a number"))?);
         }
-        Ok(Expectation { status, output: fields.string("output")?, metrics })
+        let absent = match fields.get("absent") {
+            Some(Value::String(text)) => vec![text.clone()],
+            _ => fields.strings("absent")?,
+        };
+        Ok(Expectation { status, output: fields.string("output")?, absent, metrics })
     }
 
     /// Returns a sentence for each difference between the outcome and this expectation.
@@ -147,6 +153,8 @@ impl Expectation {
         if !outcome.output.contains(&self.output) {
             found.push(format!("The output does not contain {:?}.", self.output));
         }
+        let present = self.absent.iter().filter(|text| outcome.output.contains(*text));
+        found.extend(present.map(|text| format!("The output contains {text:?}, which must be absent.")));
         for (name, expected) in &self.metrics {
             let series = outcome.metrics.iter().filter(|metric| metric.name == *name);
             let values: Vec<f64> = series.map(|metric| metric.value).collect();

@@ -112,7 +112,11 @@ impl Runner {
 
     /// Runs one test, and returns what went wrong. An error means that the test could not start.
     async fn run_case(&mut self, plugin: &Plugin, case: &Case) -> Result<Vec<String>, String> {
-        let world = if case.kind.is_empty() { plugin.world() } else { run::parse_plugin_kind("kind", &case.kind)? };
+        let world = if case.kind.is_empty() {
+            plugin.world_for(&case.config)
+        } else {
+            run::parse_plugin_kind("kind", &case.kind)?
+        };
         let schema = plugin.description().schema.check(&case.config_value());
         schema.map_err(|violations| format!("config: {}", violations.messages.join("\n        ")))?;
         let peers = MockPeers::start(&case.tcp, &case.udp).await;
