@@ -79,6 +79,10 @@ fn read_new_lines(call: &Call<'_>, path: &str, report: &SharedReport) -> Result<
     let mut saved = SavedState::load()?;
     let explain = |error| files::explain(path.as_ref(), &error);
     let first = || log_file::cursor_before_end(path.as_ref(), initial_bytes as u64).map_err(explain);
+    if saved.has_lost_cursors && saved.cursor(path).is_none() {
+        let line = format!("lines of {path} may have been missed, because the agent did not stop in an orderly way");
+        report.borrow_mut().add_note(Status::Warning, line);
+    }
     let cursor = saved.cursor(path).map_or_else(first, Ok)?;
     SavedState::set_fallback_cursor(path, cursor.with_smaller_reads())?;
     let new = log_file::read_after(path.as_ref(), cursor, bytes_max as u64);
@@ -99,7 +103,11 @@ fn read_new_lines(call: &Call<'_>, path: &str, report: &SharedReport) -> Result<
     }
     let texts: Vec<_> = new.parts.iter().map(|bytes| decode_log(bytes, charset)).collect();
     // A power cut leaves zero bytes in a log.
-    Ok(texts.iter().flat_map(|text| text.lines()).map(|line| line.trim_matches('\0').to_owned()).collect())
+    Ok(texts
+        .iter()
+        .flat_map(|text| log_file::split_lines(text))
+        .map(|line| line.trim_matches('\0').to_owned())
+        .collect())
 }
 
 /// Never fails, because a log quotes whatever its program has received.

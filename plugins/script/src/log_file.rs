@@ -19,7 +19,7 @@ const ROTATED_FILES_MAX: usize = 32;
 const COMPRESSED_SUFFIXES: [&str; 6] = [".gz", ".xz", ".zst", ".bz2", ".lz4", ".zip"];
 
 /// The end of the lines that have been read.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Cursor {
     offset: u64,
     fingerprint: u64,
@@ -27,6 +27,8 @@ pub struct Cursor {
     modified: u64,
     /// How often the size of a read is halved, until the backlog is gone.
     halvings: u8,
+    /// Whether this is the end of a file that has already been rotated. Its later removal loses nothing.
+    is_at_rotated_end: bool,
 }
 
 impl Cursor {
@@ -55,7 +57,7 @@ pub struct NewLines {
 pub fn cursor_before_end(path: &Path, bytes: u64) -> io::Result<Cursor> {
     let log = match Log::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(Cursor { offset: 0, fingerprint: 0, modified: microseconds(SystemTime::now()), halvings: 0 });
+            return Ok(Cursor { modified: microseconds(SystemTime::now()), ..Cursor::default() });
         }
         log => log?,
     };
@@ -66,9 +68,9 @@ pub fn cursor_before_end(path: &Path, bytes: u64) -> io::Result<Cursor> {
 
 /// Reads at most `bytes_max` after a cursor. An unfinished last line is left for a later read.
 pub fn read_after(path: &Path, cursor: Cursor, bytes_max: u64) -> io::Result<NewLines> {
-    let (logs, has_gap) = find_unread_logs(path, cursor)?;
+    let UnreadLogs { logs, starts_at_cursor, has_gap } = find_unread_logs(path, cursor)?;
     let mut new = NewLines { parts: Vec::new(), cursor, backlog: 0, has_gap };
-    let (mut start, mut budget) = (if has_gap { 0 } else { cursor.offset }, cursor.read_size(bytes_max));
+    let (mut start, mut budget) = (if starts_at_cursor { cursor.offset } else { 0 }, cursor.read_size(bytes_max));
     for (position, log) in logs.iter().enumerate() {
         if start == 0 {
             start = log.end_of_hole()?;
@@ -86,10 +88,13 @@ pub fn read_after(path: &Path, cursor: Cursor, bytes_max: u64) -> io::Result<New
         }
         let length = bytes.len() as u64;
         // An empty prefix identifies no file, so the cursor stays at the end of the previous one.
-        if length > 0 || has_gap {
-            new.cursor = log.cursor_at(start + length)?;
+        if start + length > 0 || !starts_at_cursor && cursor.offset > 0 || has_gap {
+            let is_at_rotated_end = log.is_rotated && start + length == log.size;
+            new.cursor = Cursor { is_at_rotated_end, ..log.cursor_at(start + length)? };
         }
-        new.parts.extend((length > 0).then(|| [if start > 0 { log.byte_order_mark } else { b"" }, &bytes].concat()));
+        let lines = log.without_rest_of_line_end(start, &bytes)?;
+        new.parts
+            .extend((!lines.is_empty()).then(|| [if start > 0 { log.byte_order_mark } else { b"" }, lines].concat()));
         new.backlog = if is_cut { unread - length } else { 0 };
         (start, budget) = (0, budget - length);
     }
@@ -101,17 +106,39 @@ pub fn read_after(path: &Path, cursor: Cursor, bytes_max: u64) -> io::Result<New
     Ok(new)
 }
 
-/// Returns the cursor's file and all newer ones, oldest first, and whether the cursor's file is missing from them.
-fn find_unread_logs(path: &Path, cursor: Cursor) -> io::Result<(Vec<Log>, bool)> {
+/// Splits at LF or CRLF, or at CR if the text has no LF.
+pub fn split_lines(text: &str) -> Vec<&str> {
+    if text.contains('\n') { text.lines().collect() } else { text.split_terminator('\r').collect() }
+}
+
+struct UnreadLogs {
+    /// The cursor's file and all newer ones, oldest first.
+    logs: Vec<Log>,
+    /// Whether the cursor's file was found.
+    starts_at_cursor: bool,
+    has_gap: bool,
+}
+
+fn find_unread_logs(path: &Path, cursor: Cursor) -> io::Result<UnreadLogs> {
     let current = match Log::open(path) {
-        Ok(current) if current.contains(cursor)? => return Ok((vec![current], false)),
+        Ok(current) if current.contains(cursor)? => {
+            return Ok(UnreadLogs { logs: vec![current], starts_at_cursor: true, has_gap: false });
+        }
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         current => current,
     };
-    let (mut logs, mut is_found, mut has_lost_lines) = (Vec::new(), false, cursor.offset > 0);
+    let (mut logs, mut is_found, mut has_unread_archive) = (Vec::new(), false, false);
+    let mut was_read_to_end = cursor.offset == 0 || cursor.is_at_rotated_end;
     for (path, log) in rotated_files(path).iter().filter_map(|path| Some((path, Log::open(path).ok()?))) {
+        let log = Log { is_rotated: true, ..log };
         if COMPRESSED_SUFFIXES.iter().any(|suffix| path.to_string_lossy().ends_with(suffix)) {
-            has_lost_lines |= log.modified > cursor.modified;
+            let size = log.size_before_gzip()?;
+            // A compressor may round the time down.
+            if !was_read_to_end && size == Some(cursor.offset as u32) && log.modified + 1_000_000 > cursor.modified {
+                was_read_to_end = true;
+                break;
+            }
+            has_unread_archive |= size != Some(0) && log.modified > cursor.modified;
             continue;
         }
         is_found = log.contains(cursor)?;
@@ -126,7 +153,7 @@ fn find_unread_logs(path: &Path, cursor: Cursor) -> io::Result<(Vec<Log>, bool)>
     if logs.is_empty() || current.as_ref().is_ok_and(|current| current.size > 0) {
         logs.push(current?);
     }
-    Ok((logs, has_lost_lines && !is_found))
+    Ok(UnreadLogs { logs, starts_at_cursor: is_found, has_gap: !is_found && (has_unread_archive || !was_read_to_end) })
 }
 
 /// Returns files such as `app.log.1`, `app.log.old`, `app.log-20270101` and `app-2027-01-01.log`, newest first.
@@ -160,6 +187,8 @@ struct Log {
     modified: u64,
     byte_order_mark: &'static [u8],
     newline: &'static [u8],
+    carriage_return: &'static [u8],
+    is_rotated: bool,
 }
 
 impl Log {
@@ -167,10 +196,18 @@ impl Log {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
         let (size, modified) = (metadata.len(), microseconds(metadata.modified()?));
-        let log = Log { file, size, modified, byte_order_mark: b"", newline: b"\n" };
+        let log = Log {
+            file,
+            size,
+            modified,
+            byte_order_mark: b"",
+            newline: b"\n",
+            carriage_return: b"\r",
+            is_rotated: false,
+        };
         Ok(match &log.read(0, 2)?[..] {
-            b"\xff\xfe" => Log { byte_order_mark: b"\xff\xfe", newline: b"\n\0", ..log },
-            b"\xfe\xff" => Log { byte_order_mark: b"\xfe\xff", newline: b"\0\n", ..log },
+            b"\xff\xfe" => Log { byte_order_mark: b"\xff\xfe", newline: b"\n\0", carriage_return: b"\r\0", ..log },
+            b"\xfe\xff" => Log { byte_order_mark: b"\xfe\xff", newline: b"\0\n", carriage_return: b"\0\r", ..log },
             _ => log,
         })
     }
@@ -194,14 +231,29 @@ impl Log {
     }
 
     fn length_of_whole_lines(&self, bytes: &[u8]) -> usize {
-        let last = bytes.chunks_exact(self.newline.len()).rposition(|unit| unit == self.newline);
-        last.map_or(0, |position| (position + 1) * self.newline.len())
+        let last = |end: &[u8]| bytes.chunks_exact(end.len()).rposition(|unit| unit == end);
+        last(self.newline)
+            .or_else(|| last(self.carriage_return))
+            .map_or(0, |position| (position + 1) * self.newline.len())
+    }
+
+    /// Removes the LF of a CRLF whose CR has ended the previous read.
+    fn without_rest_of_line_end<'a>(&self, start: u64, bytes: &'a [u8]) -> io::Result<&'a [u8]> {
+        let previous = self.read(start.saturating_sub(self.newline.len() as u64), start)?;
+        Ok(bytes.strip_prefix(self.newline).filter(|_| previous == self.carriage_return).unwrap_or(bytes))
+    }
+
+    /// A gzip file ends with the lowest 32 bits of its content's size.
+    fn size_before_gzip(&self) -> io::Result<Option<u32>> {
+        let is_gzip = self.read(0, 2)? == [0x1f, 0x8b];
+        let end = self.read(self.size.saturating_sub(4), self.size)?;
+        Ok(end.first_chunk().filter(|_| is_gzip).copied().map(u32::from_le_bytes))
     }
 
     fn cursor_at(&self, offset: u64) -> io::Result<Cursor> {
         let (length, mut hasher) = (offset.min(FINGERPRINT_BYTES), DefaultHasher::new());
         (self.read(0, length)?, self.read(offset - length, offset)?).hash(&mut hasher);
-        Ok(Cursor { offset, fingerprint: hasher.finish(), modified: self.modified, halvings: 0 })
+        Ok(Cursor { offset, fingerprint: hasher.finish(), modified: self.modified, ..Cursor::default() })
     }
 
     fn contains(&self, cursor: Cursor) -> io::Result<bool> {
@@ -274,6 +326,46 @@ mod tests {
         File::create(&log.0).unwrap().set_len(20 << 20).unwrap();
         log.append("log", "error\n");
         assert_eq!(log.read(100).0.trim_matches('\0'), "error\n");
+    }
+
+    #[test]
+    fn a_line_can_end_in_a_carriage_return() {
+        let mut log = Reader::new("return", "old\r");
+        log.append("log", "one\rtwo\rth");
+        assert_eq!(split_lines(&log.read(100).0), ["one", "two"]);
+        log.append("log", "ree\r");
+        assert_eq!(split_lines(&log.read(100).0), ["three"]);
+        log.append("log", "\nfour\r\n");
+        assert_eq!(split_lines(&log.read(100).0), ["four"]);
+    }
+
+    #[test]
+    fn only_an_archive_with_unread_lines_is_a_gap() {
+        let mut log = Reader::new("idle", "old\n");
+        let archive = |log: &Reader, extension, size: u32| {
+            let file = File::create(log.0.with_extension(extension)).unwrap();
+            (&file).write_all(&[&[0x1f, 0x8b][..], &size.to_le_bytes()].concat()).unwrap();
+            file.set_modified(UNIX_EPOCH + std::time::Duration::from_micros(log.1.modified + 1)).unwrap();
+            fs::write(&log.0, "").unwrap();
+        };
+        archive(&log, "log.1.gz", 4);
+        assert_eq!(log.read(100), (String::new(), 0, false));
+        fs::remove_file(log.0.with_extension("log.1.gz")).unwrap();
+        archive(&log, "log.1.gz", 0);
+        assert_eq!(log.read(100), (String::new(), 0, false));
+
+        log.append("log", "new\n");
+        fs::rename(&log.0, log.0.with_extension("log.1")).unwrap();
+        log.append("log", "");
+        log.1.modified -= 1_000_000;
+        assert_eq!(log.read(100), ("new\n".into(), 0, false));
+        fs::remove_file(log.0.with_extension("log.1")).unwrap();
+        assert_eq!(log.read(100), (String::new(), 0, false));
+
+        log.append("log", "seen\n");
+        assert_eq!(log.read(100).0, "seen\n");
+        archive(&log, "log.1.gz", 12);
+        assert!(log.read(100).2);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 
+use lictor_plugin::lasting_state::{self, Saved};
 use lictor_plugin::{Result, progress, state};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -22,14 +23,21 @@ pub struct SavedState {
     #[serde(rename = "lictor:cursors")]
     cursors: Vec<(String, Cursor)>,
     pub value: Option<Box<RawValue>>,
+    /// Whether the agent has lost the cursors of earlier runs.
+    #[serde(skip)]
+    pub has_lost_cursors: bool,
 }
 
 impl SavedState {
     pub fn load() -> Result<SavedState> {
-        let saved: SavedState = match state::load::<Box<RawValue>>()? {
+        let mut saved: SavedState = match state::load::<Box<RawValue>>()? {
             Some(json) if json.get().starts_with(r#"{"lictor:cursors":"#) => serde_json::from_str(json.get())?,
-            value => SavedState { cursors: Vec::new(), value },
+            value => SavedState { value, ..SavedState::default() },
         };
+        match lasting_state::load()? {
+            Saved::Value(cursors) if saved.cursors.is_empty() => saved.cursors = cursors,
+            lasting => saved.has_lost_cursors = matches!(lasting, Saved::Lost),
+        }
         FALLBACK.with_borrow_mut(|fallback| _ = fallback.get_or_insert_with(|| saved.clone()));
         Ok(saved)
     }
@@ -53,6 +61,9 @@ impl SavedState {
 
     /// A script that reads no log has the whole size limit for its value.
     pub fn save(&self) -> Result<()> {
-        Ok(if self.cursors.is_empty() { state::save(&self.value) } else { state::save(self) }?)
+        if self.cursors.is_empty() {
+            return Ok(state::save(&self.value)?);
+        }
+        Ok(state::save(self).and_then(|()| lasting_state::save(&self.cursors))?)
     }
 }

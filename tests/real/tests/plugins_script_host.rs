@@ -4,7 +4,11 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
+use real::http::get;
 use real::plugins::{PluginAgent, lictor_command, precompiled_component_path};
+use real::pool::poll_until;
+use rustix::process::Signal;
 use serde_json::json;
 
 fn start_agent(allow: &str) -> PluginAgent {
@@ -74,6 +78,40 @@ fn a_script_follows_a_large_log_across_a_rotation() {
     fs::rename(path("syslog"), path("syslog.1")).unwrap();
     fs::write(path("syslog"), "new\nunfinished").unwrap();
     agent.wait_for("log", "passing", r#"["Störung","new"]"#);
+}
+
+#[test]
+fn a_script_misses_no_line_across_a_restart_or_says_so() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = File::create(directory.path().join("log")).unwrap();
+    let config = format!(
+        r#"data_dir = "{0}/data" bind_addr = "127.0.0.1"
+        plugin "script" {{ path = {1:?} allow {{ files = ["{0}/log"] state = true }} limits {{ cpu = "2s" }} }}
+        checks {{ id = "log" plugin = "script" interval = "3s" config = {{
+            source = "state.save((state.load() ?? []).concat(files.newLines('{0}/log'))); passing(state.load())"
+        }} }}"#,
+        directory.path().display(),
+        precompiled_component_path("script")
+    );
+    let config = write_config_file(directory.path(), "agent.hcl", &config);
+    let (address, state) = (real::address::unique_address(), directory.path().join("data/plugins/lasting-state"));
+    let start_until = |part: &str| {
+        let mut agent = Agent::start_at(address, Binary::Lictor, &["-server", "-bootstrap", "-config-file", &config]);
+        agent.wait_for_line("agent running!");
+        let is_shown = || get(address, "/v1/agent/checks")["log"]["Output"].as_str()?.contains(part).then_some(());
+        poll_until(AGENT_TIMEOUT, part, is_shown);
+        agent
+    };
+    let agent = start_until("[]");
+    agent.signal(Signal::TERM);
+    agent.wait();
+
+    log.write_all(b"while stopped\n").unwrap();
+    let saved = fs::read(&state).unwrap();
+    let agent = start_until(r#"["while stopped"]"#);
+    poll_until(AGENT_TIMEOUT, "the list of owners", || (fs::read(&state).unwrap() != saved).then_some(()));
+    agent.kill();
+    start_until("may have been missed");
 }
 
 #[test]
