@@ -330,8 +330,8 @@ impl DialSchedule {
             }
             DialOutcome::Rejected(error) => (entry.backoff.delay_after_rejection(self.retry_interval), error),
             DialOutcome::Failed(error) => {
-                let (failing_for, is_essential) = (entry.failing_for(now), entry.is_essential());
-                entry.backoff.start_knocking(now, failing_for, is_essential);
+                let (failing_for, is_watched) = (entry.failing_for(now), entry.is_watched());
+                entry.backoff.start_knocking(now, failing_for, is_watched);
                 (entry.delay_after_failure(now, self.retry_interval), error)
             }
         };

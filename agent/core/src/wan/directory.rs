@@ -16,9 +16,9 @@ use super::datacenter_of;
 /// servers.
 pub const ROUTE_HOPS_MAX: usize = 9;
 
-/// A cost added to each hop's round-trip time, in microseconds. If two routes are equally fast, the route with fewer
-/// hops therefore wins.
-const HOP_COST_US: u64 = 1_000;
+/// A cost added to each hop's round-trip time, in microseconds. Smaller changes of a round trip are not announced, so a
+/// relay that seems to save less may save nothing.
+const HOP_COST_US: u64 = super::own_links::NOTABLE_CHANGE_MIN_US as u64;
 
 /// The maximum number of servers, in the directory and in one server's connection list.
 pub const SERVERS_MAX: usize = 4_096;

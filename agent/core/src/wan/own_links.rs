@@ -11,7 +11,7 @@ use crate::Instant;
 use crate::token_bucket::{Rate, TokenBucket};
 
 /// A smaller change of a round-trip time matters neither to routes nor to timeouts, in microseconds.
-const NOTABLE_CHANGE_MIN_US: u32 = 20_000;
+pub(super) const NOTABLE_CHANGE_MIN_US: u32 = 20_000;
 
 const RTT_CHANGE_INTERVAL: Duration = Duration::from_secs(10);
 

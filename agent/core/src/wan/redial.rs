@@ -68,10 +68,11 @@ impl RedialBackoff {
         self.knocks_until.is_some_and(|until| now < until)
     }
 
-    /// Makes the next attempts knocks, after a handshake has failed.
-    pub fn start_knocking(&mut self, now: Instant, failing_for: Duration, is_essential: bool) {
+    /// Makes the next attempts knocks, after a handshake has failed. `is_watched` says that no other server looks for
+    /// the target.
+    pub fn start_knocking(&mut self, now: Instant, failing_for: Duration, is_watched: bool) {
         let (min, max, hour) = (Duration::from_secs(30), Duration::from_secs(6 * 3600), Duration::from_secs(3600));
-        self.knocks_until = Some(now + if is_essential { (failing_for / 4).clamp(min, max) } else { 7 * 24 * hour });
+        self.knocks_until = Some(now + if is_watched { (failing_for / 4).clamp(min, max) } else { 7 * 24 * hour });
     }
 
     /// Returns the next knock. It is a single packet if the outage is long, and knocks are frequent.

@@ -120,6 +120,9 @@ pub fn run_majority_with_removed_key(seed: u64) -> Report {
 pub fn run_pruned_nodes(seed: u64) -> Report {
     simulate(seed, |world| {
         world.install_hub()?;
+        let for_sites = world.request_without_retry(HUB[0], "GET operator/invitations")?[0]["ID"].take();
+        let cancellation = format!("DELETE operator/invitation/{}", for_sites.as_str().unwrap_or_default());
+        world.request(HUB[0], "", &cancellation, "")?;
         world.add_invited_clients(&[CLIENT, ABSENT_CLIENT, THIEF])?;
         world.cut_power(&[ABSENT_CLIENT, THIEF]);
         let former = world.request_without_retry(HUB[0], "POST operator/ca/rotate")?["CAs"][1]["Fingerprint"].take();

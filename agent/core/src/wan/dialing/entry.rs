@@ -97,7 +97,7 @@ impl Entry {
     }
 
     /// Whether no other server can be relied on to find the target.
-    fn is_watched(&self) -> bool {
+    pub fn is_watched(&self) -> bool {
         matches!(self.demand, Demand::Always | Demand::Needed { need: DialNeed { is_watcher: true, .. }, .. })
     }
 

@@ -86,7 +86,8 @@ fn cost_of(world: &mut World, event: impl FnOnce(&mut World)) -> Cost {
 /// Returns the cost of a simultaneous start, of a restart, and of an absence of a minute.
 fn costs(world: &mut World, datacenters: usize) -> [Cost; 3] {
     let start = cost_of(world, |world| (0..datacenters).for_each(|site| world.start(&server_name(site, 0))));
-    // The attempts between two NATs become rare.
+    // Only a simultaneous start may overload the uplinks. After it, the attempts between two NATs become rare.
+    world.dialers.as_mut().unwrap().timed_out_handshakes = 0;
     world.run(600 * SECOND);
     let victim = server_name(datacenters / 4, 0);
     let [restart, absence] = [3, 60].map(|seconds| {
@@ -123,7 +124,7 @@ fn assert_costs(public: usize, limits: [(usize, u64); 3]) {
 #[test]
 #[ignore = "needs an optimized build"]
 fn traffic_follows_the_change_in_a_mesh() {
-    assert_costs(DATACENTERS, [(3_000, 400), (250, 240), (250, 240)]);
+    assert_costs(DATACENTERS, [(3_400, 430), (190, 230), (190, 230)]);
 }
 
 #[test]
@@ -135,7 +136,7 @@ fn traffic_follows_the_change_in_a_star() {
 #[test]
 #[ignore = "needs an optimized build"]
 fn traffic_follows_the_change_if_half_of_the_datacenters_are_behind_nat() {
-    assert_costs(DATACENTERS / 2, [(3_000, 400), (250, 240), (250, 240)]);
+    assert_costs(DATACENTERS / 2, [(3_400, 430), (190, 230), (190, 230)]);
 }
 
 #[test]
