@@ -150,12 +150,13 @@ pub async fn run(issuer: &Issuer<'_>, policy: &CertificatePolicy) {
 }
 
 async fn renew_periodically(issuer: &Issuer<'_>, policy: &CertificatePolicy) {
+    let mut stored = StoredCertificate::FromEarlierRun;
     loop {
         let timer = RenewalTimer::start(issuer.server.env);
         let (is_provisional, inputs) =
             (policy.uses_provisional_ca_state(), policy.read_state(CertificateInputs::from_state));
         if let Some(inputs) = &inputs
-            && let Err(error) = issue_own_certificate(issuer, inputs).await
+            && let Err(error) = issue_own_certificate(issuer, inputs, &mut stored).await
         {
             tracing::error!(%error, "this server could not issue a certificate for itself");
         }
@@ -221,7 +222,8 @@ async fn keep_server_key_recorded(issuer: &Issuer<'_>) {
 pub async fn ensure_ca_and_issue_certificate(issuer: &Issuer<'_>) -> Result<(), OwnCertificateError> {
     let current = get_or_create_agent_ca(issuer.server).await.map_err(OwnCertificateError::CreateCa)?;
     let former = issuer.server.read(State::former_ca_records);
-    issue_own_certificate(issuer, &CertificateInputs { current, former, revoked_servers: Vec::new() }).await
+    let inputs = CertificateInputs { current, former, revoked_servers: Vec::new() };
+    issue_own_certificate(issuer, &inputs, &mut StoredCertificate::FromEarlierRun).await
 }
 
 /// Waits until the TLS settings need the built-in CA, and then creates the CA unless it exists. Retries until that
@@ -269,7 +271,18 @@ async fn load_or_generate_key(issuer: &Issuer<'_>) -> Result<CertificateKeyPair,
     stored.map_or_else(CertificateKeyPair::generate, Ok)
 }
 
-async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) -> Result<(), OwnCertificateError> {
+/// A clock that is behind after a restart has lost its time. One that goes back while the agent runs is being corrected.
+#[derive(PartialEq)]
+enum StoredCertificate {
+    FromEarlierRun,
+    FromThisRun,
+}
+
+async fn issue_own_certificate(
+    issuer: &Issuer<'_>,
+    inputs: &CertificateInputs,
+    origin: &mut StoredCertificate,
+) -> Result<(), OwnCertificateError> {
     let (current_ca, key) = (&inputs.current.certificate, load_or_generate_key(issuer).await?);
     let file = issuer.data_dir.map(CertificateFile::for_server);
     let stored = match &file {
@@ -281,7 +294,8 @@ async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) 
     // After a clock was set back, the certificate must be valid both by that clock and by those of the other agents.
     let earlier = stored.as_ref().and_then(|stored| validity_of(&stored.chain));
     let earlier = earlier.map(|(from_ms, until_ms)| ValidityPeriod { from_ms, until_ms });
-    let earlier = earlier.filter(|earlier| earlier.shows_slow_clock(now_ms));
+    let earlier =
+        earlier.filter(|earlier| *origin == StoredCertificate::FromEarlierRun && earlier.shows_slow_clock(now_ms));
     let mut validity = validity_from_now(now_ms, issuer.lifetime);
     validity.until_ms = validity.until_ms.max(earlier.unwrap_or_default().until_ms);
     let chain = inputs.sign(&key, (issuer.node_name, issuer.server.datacenter, issuer.domain), validity)?;
@@ -304,6 +318,7 @@ async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) 
     // The stored certificate is the only record of the time that has passed.
     let keeps_stored = earlier.is_some() && stored.is_some_and(|stored| stored.chain.ends_with(current_ca));
     if let Some(file) = file.filter(|_| !keeps_stored) {
+        *origin = StoredCertificate::FromThisRun;
         // The file must end with the current CA, because its last certificate is loaded as the trusted CA.
         if !issued.chain.ends_with(current_ca) {
             issued.chain.push_str(current_ca);

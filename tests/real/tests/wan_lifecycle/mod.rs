@@ -327,7 +327,8 @@ fn a_client_that_boots_in_1970_joins_at_once_and_a_new_datacenter_once_its_clock
     };
     let mut east = boot(&hosts[1], &["-server", "-bootstrap", "-node=box", "-retry-join-wan", &hub.invite(&["-wan"])]);
     east.wait_for_line("could not open a WAN connection");
-    let client = boot(&hosts[2], &["-node=device", "-retry-join", &hub.invite(&[])]);
+    let mut client = boot(&hosts[2], &["-node=device", "-retry-join", &hub.invite(&[])]);
+    client.wait_for_line("agent running!");
     poll_until(AGENT_TIMEOUT, "the client's read", || get(&client, "catalog/nodes").contains("device").then_some(()));
 
     fs::write(&staged, "+0").and_then(|()| fs::rename(staged, clock)).expect("the directory is writable");
