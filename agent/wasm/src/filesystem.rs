@@ -102,8 +102,8 @@ impl RunState {
         let clause = |cause: &str| format!("could not open {}: {cause}", sanitize_line(&path));
         match self.filesystem().stat_at(borrow(), links, path.clone()).await {
             // Opening it would occupy a thread until another program writes to it.
-            Ok(found) if found.type_ == DescriptorType::Fifo => {
-                self.denials.add(|| clause("it is a named pipe"));
+            Ok(found) if matches!(found.type_, DescriptorType::Fifo | DescriptorType::Unknown) => {
+                self.denials.add(|| clause("it is a named pipe or a socket"));
                 return Err(ErrorCode::Unsupported.into());
             }
             // The SDK explains this error itself.
