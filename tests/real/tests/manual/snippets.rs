@@ -17,7 +17,7 @@ fn code_blocks_have_a_known_language_and_valid_shell_syntax() {
             if block.language.starts_with("sh not-run: ") {
                 expect_success(Command::new("bash").args(["-nc", &block.text]).output().unwrap());
             } else {
-                let known = ["sh", "text", "hcl", "json", "yaml", "ini", "js", "python", "rust"];
+                let known = ["sh", "text", "hcl", "json", "yaml", "ini", "go", "js", "python", "rust"];
                 assert!(known.contains(&block.language.as_str()), "{page}: unknown code fence {:?}", block.language);
             }
         }
