@@ -190,7 +190,7 @@ def check(config):
         try:
             call(*arguments)
         except Err as error:
-            lines.append(name + " " + re.search("allow.[a-z]+", error.value.value)[0])
+            lines.append(name + " " + re.search("allow[.][a-z]+", error.value.value)[0])
     return Outcome(Status.PASSING, "\n".join(lines), [])
 "#;
         let expected = [&CAPABILITY_RESULTS[..], &["disk 2 has failed"]].concat();
@@ -209,7 +209,7 @@ def check(config):
                     unix: () => unix.connect('/none', 1), tls: () => tls.connectPlain('127.0.0.1:1', 1),
                     udp: () => udp.connect('127.0.0.1:1'),
                 }).map(([name, call]) => {
-                    try { call() } catch (error) { return `${name} ${error.payload.val.match(/allow.[a-z]+/)}` }
+                    try { call() } catch (error) { return `${name} ${error.payload.val.match(/allow[.][a-z]+/)}` }
                 })
                 const output = `state ${state.get()[0]} memory ${system.memory().total > 0} ${denials}`
                 return { status: 'passing', output, metrics: [] }
