@@ -391,6 +391,28 @@ mod tests {
     }
 
     #[test]
+    fn a_relay_is_used_only_if_it_saves_more_than_the_cost_of_a_hop() {
+        for (direct_us, expected) in [(21_000, "c1"), (23_000, "a1 c1")] {
+            let mut directory = ConnectionDirectory::default();
+            directory.store_connection_list(connection_list("b1", 1, &[("a1", 1_000), ("c1", direct_us)]));
+            directory.store_connection_list(connection_list("a1", 1, &[("b1", 1_000), ("c1", 1_000)]));
+            directory.store_connection_list(connection_list("c1", 1, &[("a1", 1_000), ("b1", direct_us)]));
+            assert_eq!(route(&directory, "a1").as_deref(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_compaction_keeps_members_and_the_lists_that_may_precede_their_member() {
+        let mut directory = ConnectionDirectory::default();
+        for number in 0..COMPACTION_SIZE_MIN {
+            directory.store_connection_list(connection_list(&format!("s{number}"), 1, &[]));
+        }
+        directory.compact(&["s0"].into());
+        let newest = format!("s{}", COMPACTION_SIZE_MIN - 1);
+        assert_eq!(["s0", "s1", &newest].map(|name| directory.list_version(name)), [Some(1), None, Some(1)]);
+    }
+
+    #[test]
     fn routing_selects_the_fastest_path_through_live_relays() {
         let mut directory = directory_with_hub();
         assert_eq!(route(&directory, "b2 a1 a2").as_deref(), Some("b2 a1 a2 c1"));

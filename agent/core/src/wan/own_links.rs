@@ -13,9 +13,10 @@ use crate::token_bucket::{Rate, TokenBucket};
 /// A smaller change of a round-trip time matters neither to routes nor to timeouts, in microseconds.
 pub(super) const NOTABLE_CHANGE_MIN_US: u32 = 20_000;
 
-const RTT_CHANGE_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause between two announced round-trip times grows by this much with each neighbor, because each one gets them.
+const RTT_CHANGE_INTERVAL_PER_NEIGHBOR: Duration = Duration::from_secs(20);
 
-const RTT_CHANGE_RATE: Rate = Rate { per_second: 1.0 / RTT_CHANGE_INTERVAL.as_secs() as f64, burst: 16.0 };
+const RTT_CHANGE_BURST: u32 = 16;
 
 /// This server's connections, each with its round-trip time in microseconds.
 #[derive(Debug, Default)]
@@ -33,11 +34,13 @@ impl OwnLinks {
         let lost = self.announced.extract_if(.., |name, _| !self.measured.contains_key(name));
         let mut changes: BTreeMap<_, _> = lost.map(|(name, _)| (name, None)).collect();
         self.retry_at = None;
+        let interval = RTT_CHANGE_INTERVAL_PER_NEIGHBOR * self.measured.len().max(1) as u32;
+        let rate = Rate { per_second: 1.0 / interval.as_secs_f64(), burst: RTT_CHANGE_BURST.into() };
         for (name, rtt_us) in &self.measured {
             match self.announced.get(name) {
                 Some(known) if known.abs_diff(*rtt_us) < NOTABLE_CHANGE_MIN_US.max(*known.min(rtt_us)) => {}
-                Some(_) if !self.rtt_changes.try_take(RTT_CHANGE_RATE, now) => {
-                    self.retry_at = Some(now + RTT_CHANGE_RATE.burst as u32 * RTT_CHANGE_INTERVAL / 4);
+                Some(_) if !self.rtt_changes.try_take(rate, now) => {
+                    self.retry_at = Some(now + interval * RTT_CHANGE_BURST / 4);
                 }
                 _ => {
                     self.announced.insert(Arc::clone(name), *rtt_us);
@@ -63,6 +66,7 @@ mod tests {
         assert_eq!(announced_at(0, 100), (30, false));
         assert_eq!(announced_at(0, 190), (0, false));
         assert_eq!(announced_at(0, 900), (16, true));
-        assert_eq!(announced_at(600, 900), (14, false));
+        assert_eq!(announced_at(1_500, 900), (2, true));
+        assert_eq!(announced_at(12_000, 900), (12, false));
     }
 }
