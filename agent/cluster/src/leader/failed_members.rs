@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Leader;
 use super::servers::Deps;
+use crate::gossip::GossipHandle;
 
 /// Runs on the leader until the future is dropped.
 pub(super) async fn run(deps: &Deps, leader: Leader) {
@@ -38,13 +39,18 @@ pub(super) async fn run(deps: &Deps, leader: Leader) {
     }
 }
 
+/// The members that were pruned recently, and have not joined again.
+pub(super) async fn pruned_names(pool: &GossipHandle) -> Vec<String> {
+    let pruned = pool.inspect(|gossip| {
+        let names = gossip.pruned_members().map(|member| member.name.to_string());
+        names.filter(|name| gossip.member(name).is_none()).collect()
+    });
+    pruned.await.unwrap_or_default()
+}
+
 /// If the write fails, the next change of the roster repeats it.
 async fn record_pruned_members(deps: &Deps, leader: &Leader) {
-    let pruned = deps.gossip.inspect(|gossip| {
-        let names = gossip.pruned_members().map(|member| member.name.to_string());
-        names.filter(|name| gossip.member(name).is_none()).collect::<Vec<_>>()
-    });
-    for name in pruned.await.unwrap_or_default() {
+    for name in pruned_names(&deps.gossip).await {
         if let Some(op) = deps.store.read(|state| prune_node_op(state, &name))
             && let Err(error) = leader.write_documents(vec![op]).await
         {

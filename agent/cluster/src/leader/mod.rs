@@ -93,8 +93,12 @@ async fn reconcile_catalog(deps: &Deps, leader: &Leader) {
         let (now, roster) = (deps.env.now(), deps.gossip.roster());
         let reconcile = async {
             let members = roster::agents_in_datacenter(&roster, &deps.datacenter);
-            let forget_unknown = now.saturating_since(leads_since) >= UNKNOWN_NODE_GRACE_PERIOD;
-            let mut plan = reconcile::plan(&members, &deps.own_name, forget_unknown, &deps.store.snapshot());
+            let unknown = if now.saturating_since(leads_since) >= UNKNOWN_NODE_GRACE_PERIOD {
+                reconcile::UnknownAgents::All
+            } else {
+                reconcile::UnknownAgents::Pruned(failed_members::pruned_names(&deps.gossip).await)
+            };
+            let mut plan = reconcile::plan(&members, &deps.own_name, &unknown, &deps.store.snapshot());
             for name in failures.hold_back(now, &mut plan) {
                 // An error means that the agent is shutting down.
                 let _ = deps.gossip.sync_with_member(name).await;

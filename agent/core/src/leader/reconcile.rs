@@ -63,12 +63,28 @@ pub struct ServerTags {
     pub meta: BTreeMap<String, String>,
 }
 
+/// Which of the agents that gossip does not list are removed from the catalog.
+#[derive(Debug)]
+pub enum UnknownAgents {
+    /// The leader has had time to discover all members.
+    All,
+    /// Only these, which an operator has pruned. The others may just not have been discovered yet.
+    Pruned(Vec<String>),
+}
+
+impl UnknownAgents {
+    fn includes(&self, folded_name: &str) -> bool {
+        match self {
+            UnknownAgents::All => true,
+            UnknownAgents::Pruned(names) => names.iter().any(|name| fold_case(name) == folded_name),
+        }
+    }
+}
+
 /// Returns the commands that bring the catalog up to date with `members`.
 ///
-/// `own_name` is the name of the leader, which never removes itself. If `forget_unknown` is set, an agent's node is
-/// removed from the catalog when no member has the node's name. Set that flag only after the leader has had time to
-/// discover all members. Nodes that were imported from Consul stay.
-pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &State) -> Vec<Command> {
+/// `own_name` is the name of the leader, which never removes itself. Nodes that were imported from Consul stay.
+pub fn plan(members: &[Member], own_name: &str, unknown: &UnknownAgents, state: &State) -> Vec<Command> {
     let own = fold_case(own_name);
     let living = members.iter().filter(|member| member.presence == GossipPresence::Alive);
     let living: BTreeSet<&str> = living.map(|member| member.id.as_str()).collect();
@@ -89,14 +105,11 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
     let expelled_agents =
         expelled.iter().filter_map(|node| state.checks.get(&(fold_case(node), SERF_HEALTH.to_owned())));
     commands.extend(expelled_agents.map(|check| deregister_node_command(&check.node)));
-    if forget_unknown {
-        let known: BTreeSet<String> = members.iter().map(|member| fold_case(&member.name)).chain([own]).collect();
-        let agents =
-            state.checks.values().filter(|check| check.id == SERF_HEALTH && check.notes != IMPORTED_NODE_NOTES);
-        let agents = agents.map(|check| fold_case(&check.node));
-        let unknown = agents.filter(|node| !known.contains(node)).filter_map(|node| state.nodes.get(&node));
-        commands.extend(unknown.map(|node| deregister_node_command(&node.name)));
-    }
+    let known: BTreeSet<String> = members.iter().map(|member| fold_case(&member.name)).chain([own]).collect();
+    let agents = state.checks.values().filter(|check| check.id == SERF_HEALTH && check.notes != IMPORTED_NODE_NOTES);
+    let gone =
+        agents.map(|check| fold_case(&check.node)).filter(|node| !known.contains(node) && unknown.includes(node));
+    commands.extend(gone.filter_map(|node| state.nodes.get(&node)).map(|node| deregister_node_command(&node.name)));
     commands
 }
 
@@ -222,7 +235,7 @@ mod tests {
 
     /// Returns the commands that the leader, the node `alpha`, plans for these members.
     fn plan_as_leader(members: &[Member], state: &State) -> Vec<Command> {
-        plan(members, "alpha", false, state)
+        plan(members, "alpha", &UnknownAgents::Pruned(Vec::new()), state)
     }
 
     fn state_with_members(members: &[Member]) -> State {
@@ -356,7 +369,8 @@ mod tests {
         apply_commands(vec![Command::Register(Box::new(external))], &mut state);
         assert_eq!(plan_as_leader(&[server_member()], &state), Vec::new());
 
-        let steps = plan(&[server_member()], "alpha", true, &state);
-        assert_eq!(steps, [deregister_node_command("beta")]);
+        for unknown in [UnknownAgents::All, UnknownAgents::Pruned(vec!["Beta".to_owned()])] {
+            assert_eq!(plan(&[server_member()], "alpha", &unknown, &state), [deregister_node_command("beta")]);
+        }
     }
 }
