@@ -95,10 +95,25 @@ fn own_protocol(find: &EntryLookup<'_>, service: &str) -> Option<String> {
     Some(ServiceDefaults::of(&entry.members).protocol.to_lowercase()).filter(|name| !name.is_empty())
 }
 
-/// The protocol with which clients call a name. A name that is only split among other services has their protocol.
+/// The protocol with which clients call a name. A name that is only split among other services has their protocol,
+/// unless its chain compiles with a protocol that a splitter's own `service-defaults` entry declares.
 pub(super) fn chain_protocol(find: &EntryLookup<'_>, service: &str) -> String {
+    if find(Kind::ServiceSplitter, service).is_none() {
+        return service_protocol(find, service);
+    }
+    let declared = protocol_behind_splitters(find, service, &|name| own_protocol(find, name).is_none());
+    let of_targets = protocol_behind_splitters(find, service, &|_| true);
+    // A target that redirects to another service or to a peer needs no protocol of its own.
+    let compiles =
+        || compile_with_protocol(find, &ChainRequest { service, ..ChainRequest::default() }, &declared).is_ok();
+    if declared == of_targets || compiles() { declared } else { of_targets }
+}
+
+/// Follows the first split of each splitter that `follows` accepts and that sends nothing to its own service. Returns
+/// the protocol of the last service.
+fn protocol_behind_splitters(find: &EntryLookup<'_>, service: &str, follows: &dyn Fn(&str) -> bool) -> String {
     let first_target = |name: &String| {
-        let splitter = find(Kind::ServiceSplitter, name).filter(|_| own_protocol(find, name).is_none())?;
+        let splitter = find(Kind::ServiceSplitter, name).filter(|_| follows(name))?;
         let splits = ServiceSplitter::of(&splitter.members).splits;
         let is_virtual = splits.iter().all(|split| !split.service.is_empty() && split.service != name);
         splits.first().filter(|_| is_virtual).map(|split| split.service.to_owned())
@@ -114,6 +129,11 @@ pub(super) fn chain_protocol(find: &EntryLookup<'_>, service: &str) -> String {
 /// # Errors
 /// The entries are inconsistent.
 pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Chain, ChainError> {
+    compile_with_protocol(find, question, &chain_protocol(find, question.service))
+}
+
+/// Compiles the chain of a service whose protocol is `own`, unless the request overrides it.
+fn compile_with_protocol(find: &EntryLookup<'_>, question: &ChainRequest<'_>, own: &str) -> Result<Chain, ChainError> {
     let mut compiler = Compiler {
         find,
         question,
@@ -122,8 +142,7 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
         targets: BTreeMap::new(),
         changed: ChainOverrides::default(),
     };
-    let own = chain_protocol(find, question.service);
-    compiler.protocol = if question.protocol.is_empty() { own.clone() } else { question.protocol.to_lowercase() };
+    compiler.protocol = if question.protocol.is_empty() { own.to_owned() } else { question.protocol.to_lowercase() };
     if compiler.protocol != own {
         compiler.changed.protocol.clone_from(&question.protocol);
     }

@@ -70,6 +70,23 @@ fn nested_splitters_are_flattened() {
 }
 
 #[test]
+fn a_splitter_that_only_leads_to_other_services_has_their_protocol() {
+    let protocol = |own: &str, more: &[Value], splits: Value| {
+        let splitter = json!({"Kind": "service-splitter", "Name": "web", "Splits": splits});
+        let written = [&[service_defaults_entry("web", own), service_defaults_entry("a", "http"), splitter], more];
+        compile_chain_in_dc1(&validated_entries(&written.concat()), "web").map(|chain| chain.protocol)
+    };
+    for own in ["tcp", "grpc", "http"] {
+        assert_eq!(protocol(own, &[], json!([{"Weight": 100, "Service": "a"}])).as_deref(), Ok("http"), "{own}");
+    }
+    let with_itself = protocol("grpc", &[], json!([{"Weight": 50, "Service": "a"}, {"Weight": 50}]));
+    assert!(with_itself.expect_err("web is a target too").contains("inconsistent protocols"));
+
+    let redirect = json!({"Kind": "service-resolver", "Name": "old", "Redirect": {"Service": "a"}});
+    assert_eq!(protocol("http", &[redirect], json!([{"Weight": 100, "Service": "old"}])).as_deref(), Ok("http"));
+}
+
+#[test]
 fn resolvers_support_subsets_redirects_and_failover() {
     let resolver = |name: &str, mut members: Value| {
         members["Kind"] = "service-resolver".into();
