@@ -117,7 +117,8 @@ impl MeshCa<'_> {
                 let initial: Value = serde_json::from_str(self.initial_config.unwrap_or_default()).unwrap_or_default();
                 let mut config = Value::Object(config);
                 config["ClusterID"] = cluster_id.map_or_else(|| initial["ClusterID"].clone(), Value::String);
-                let ca = DocumentBody::new(self.generate_ca_record(&config.to_string()).map_err(invalid)?);
+                let ca = self.generate_ca_record(&config.to_string()).map_err(invalid)?;
+                let ca = DocumentBody::new(MeshCaRecord { is_set_by_api: true, ..ca });
                 return Ok(self.server.update_documents(vec![put_mesh_ca_op(&ca, 0)]).await?);
             }
             stored => stored?,
@@ -131,6 +132,7 @@ impl MeshCa<'_> {
             ca.rotate(next, source, self.now_ms());
         }
         ca.set_config(config);
+        ca.is_set_by_api = true;
         Ok(self.server.update_documents(vec![put_mesh_ca_op(&content, modify_index)]).await?)
     }
 

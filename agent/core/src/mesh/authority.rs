@@ -68,6 +68,9 @@ pub struct MeshCaRecord {
     /// The CA settings, keyed by their names in Consul's API.
     #[serde(default)]
     pub config: Map<String, Value>,
+    /// Whether `config` was set through the API, instead of coming from the agent's configuration.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_set_by_api: bool,
     /// The roots, with the active one first.
     pub roots: Vec<Root>,
 }

@@ -8,6 +8,10 @@ use super::authority::leaf_ttl_ms;
 /// The lifetime of a generated root, unless `RootCertTTL` is set.
 pub(crate) const ROOT_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
+/// The defaults that the API shows for a CA that the agent's configuration has set up.
+pub(super) const SHOWN_DEFAULTS: [(&str, &str); 3] =
+    [("LeafCertTTL", "72h"), ("IntermediateCertTTL", "8760h"), ("RotationPeriod", "2160h")];
+
 /// The API names of the CA settings. Configuration files spell the names with underscores.
 pub const CA_SETTING_NAMES: [&str; 12] = [
     "ClusterID",

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::Kind;
+use super::client_json::{encode_load_balancer, encode_route};
 use super::entry::{Entry, string_field_of};
 use super::kinds::{ProxyDefaults, ServiceDefaults, ServiceResolver, ServiceRouter, ServiceSplit, ServiceSplitter};
 use super::namespaced::DEFAULT_NAMESPACE;
@@ -232,7 +233,7 @@ impl Compiler<'_> {
                 "" => self.add_splitter_node(wanted, &mut Vec::new())?,
                 subset => self.add_resolver_node(self.local_target_key(wanted, subset))?,
             };
-            routes.push(Route { definition: route.json.clone(), next_node: next });
+            routes.push(Route { definition: encode_route(route.json), next_node: next });
         }
         // Requests that match no route go to the service itself.
         let rest = json!({
@@ -343,7 +344,7 @@ impl Compiler<'_> {
             self.changed.connect_timeout = wanted.to_owned();
         }
         let targets = self.add_failover_targets(&target, &resolver)?;
-        let load_balancer = resolver.load_balancer.clone();
+        let load_balancer = encode_load_balancer(resolver.load_balancer);
         let resolver = Resolver {
             connect_timeout: timeout.to_owned(),
             request_timeout: resolver.request_timeout.0.to_owned(),

@@ -223,7 +223,7 @@ impl Entry {
         view
     }
 
-    /// Returns the entry's API representation.
+    /// Returns the stored entry with its kind, name and indexes. [`super::client_json`] converts it for API clients.
     #[must_use]
     pub fn to_api_json(&self) -> Value {
         let mut view = self.members.clone();

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::Kind;
 use super::access::canonical_permissions;
-use super::entry::{Entry, string_field_of};
+use super::entry::{Entry, objects_mut, string_field_of};
 use super::kinds::{IntentionSource, IntentionsEntry};
 use super::namespaced::{DEFAULT_NAMESPACE, NamespacedName};
 use super::shape::values_at_path;
@@ -115,7 +115,7 @@ impl Intention {
         let mut source = json!({
             "Name": self.source.name, "Action": self.action, "Type": "consul", "LegacyID": self.id,
             "Precedence": precedence(&self.source, &self.destination),
-            "LegacyCreateTime": self.created_at, "LegacyUpdateTime": self.updated_at,
+            "LegacyCreateTime": self.created_at, "LegacyUpdateTime": self.updated_at, "LegacyMeta": self.meta,
         });
         for (member, value) in [("Description", &self.description), ("Peer", &self.peer)] {
             if !value.is_empty() {
@@ -124,9 +124,6 @@ impl Intention {
         }
         if self.source.namespace != DEFAULT_NAMESPACE {
             source["Namespace"] = self.source.namespace.as_str().into();
-        }
-        if !self.meta.is_empty() {
-            source["LegacyMeta"] = json!(self.meta);
         }
         source
     }
@@ -272,8 +269,10 @@ impl Intention {
         let cas = entry.as_ref().map_or(0, |entry| entry.modify_index);
         let mut entry = entry.unwrap_or_else(|| Entry::new(Kind::ServiceIntentions, &name));
         let mut sources = entry.list_field("Sources").to_vec();
-        sources.retain(|source| string_field_of(source, "LegacyID") != self.id);
-        sources.push(self.to_source_json());
+        let is_replaced = |source: &Value| string_field_of(source, "LegacyID") == self.id;
+        let place = sources.iter().position(is_replaced).unwrap_or(sources.len());
+        sources.retain(|source| !is_replaced(source));
+        sources.insert(place, self.to_source_json());
         entry.members.insert("Sources".to_owned(), sort_sources(sources).into());
         ops.push(entry.put_op(Some(cas)));
         Ok(ops)
@@ -320,12 +319,20 @@ impl filter::Filterable for Intention {
     }
 }
 
-/// Sorts sources by name, with the wildcard last.
+/// Sorts sources by precedence, highest first. Otherwise they keep their order, which Terraform compares.
 fn sort_sources(mut sources: Vec<Value>) -> Vec<Value> {
-    sources.compact_sort_by_cached_key(|source| {
-        (string_field_of(source, "Name") == SERVICE_WILDCARD, string_field_of(source, "Name").to_owned())
-    });
+    sources.compact_sort_by_key(|source| std::cmp::Reverse(source["Precedence"].as_u64()));
     sources
+}
+
+/// Removes the ID and timestamps of each source that was written as part of its entry, because Consul has none for
+/// such a source. The sources that the intentions API has written are those with `LegacyMeta`.
+pub(super) fn hide_generated_ids(entry: &mut Value) {
+    for source in objects_mut(entry.get_mut("Sources")).filter_map(Value::as_object_mut) {
+        if !source.contains_key("LegacyMeta") {
+            source.retain(|name, _| !name.starts_with("Legacy"));
+        }
+    }
 }
 
 /// The authorization decision for a connection.

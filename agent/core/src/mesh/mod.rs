@@ -2,7 +2,7 @@
 //!
 //! [`entry`] decodes and stores config entries, and [`check_entry`] validates them. [`intention`] authorizes
 //! connections. [`chain`] compiles discovery chains and routes connections through them. [`authority`] holds the state
-//! of the mesh CA.
+//! of the mesh CA. [`client_json`] encodes entries for API clients.
 //!
 //! [`leaf`] and [`rotation`] decide what certificates contain and when they are renewed. [`authorization`] combines
 //! intentions with peering and the default policy.
@@ -19,6 +19,7 @@ pub mod authority;
 pub mod authorization;
 pub mod ca_config;
 pub mod chain;
+pub mod client_json;
 pub mod entry;
 pub mod gateway;
 pub mod inbound;

@@ -9,7 +9,7 @@ use agent_compat::go::format_time;
 use serde_json::{Map, Value};
 
 use super::authority::{MeshCaRecord, Root};
-use super::ca_config::{ROOT_TTL_MS, root_ttl_ms};
+use super::ca_config::{ROOT_TTL_MS, SHOWN_DEFAULTS, canonical_name, root_ttl_ms};
 use crate::state::tables::UnixMs;
 
 /// The name of the CA setting that holds a private key supplied by the operator. Once supplied, the key is never shown.
@@ -139,6 +139,18 @@ impl MeshCaRecord {
         self.config = config;
     }
 
+    /// Returns the settings that the API shows, without the private key. As in Consul, they include defaults only until
+    /// they are set through the API, so that a client reads back what it has written.
+    #[must_use]
+    pub fn shown_config(&self) -> Map<String, Value> {
+        let defaults = SHOWN_DEFAULTS.into_iter().filter(|_| !self.is_set_by_api);
+        let mut config: Map<_, _> = defaults.map(|(name, value)| (name.to_owned(), value.into())).collect();
+        config.extend(self.config.clone());
+        // Earlier versions left the key in the settings if its name was written as `private_key`.
+        config.retain(|name, _| canonical_name(name) != Some(PRIVATE_KEY_SETTING));
+        config
+    }
+
     /// Returns the common name of a generated root. The name also distinguishes a generated root from a supplied root.
     fn generated_root_common_name(&self, serial: u64) -> String {
         format!("lictor mesh {serial} {}", self.short_cluster_id())
@@ -175,7 +187,11 @@ mod tests {
     }
 
     fn ca_with_root_named(name: &str) -> MeshCaRecord {
-        MeshCaRecord { trust_domain: "ab-cd.consul".to_owned(), roots: vec![root(name, "key")], config: Map::new() }
+        MeshCaRecord {
+            trust_domain: "ab-cd.consul".to_owned(),
+            roots: vec![root(name, "key")],
+            ..MeshCaRecord::default()
+        }
     }
 
     #[test]

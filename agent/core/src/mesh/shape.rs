@@ -261,7 +261,7 @@ fn type_mismatch_message(value: &Value, wanted: &str) -> String {
     format!("'PATH' expected type '{wanted}', got unconvertible type '{}'", go_type_name(value))
 }
 
-fn decode_text(value: &Value) -> Result<Value, String> {
+pub(super) fn decode_text(value: &Value) -> Result<Value, String> {
     match value {
         Value::String(_) => Ok(value.clone()),
         Value::Number(number) => Ok(number.to_string().into()),
@@ -270,7 +270,7 @@ fn decode_text(value: &Value) -> Result<Value, String> {
     }
 }
 
-fn decode_flag(value: &Value) -> Result<Value, String> {
+pub(super) fn decode_flag(value: &Value) -> Result<Value, String> {
     match value {
         Value::Bool(_) => Ok(value.clone()),
         Value::Number(number) => Ok((number.as_f64() != Some(0.0)).into()),
@@ -284,7 +284,7 @@ fn decode_flag(value: &Value) -> Result<Value, String> {
     }
 }
 
-fn decode_integer(value: &Value) -> Result<Value, String> {
+pub(super) fn decode_integer(value: &Value) -> Result<Value, String> {
     match value {
         Value::Number(number) => {
             Ok(number.as_i64().unwrap_or_else(|| number.as_f64().map_or(0, |number| number as i64)).into())

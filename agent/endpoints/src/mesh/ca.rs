@@ -3,7 +3,7 @@
 use agent_cluster::ServerError;
 use agent_core::mesh::authority::{Root, StoredCa};
 use agent_core::mesh::ca_config;
-use agent_core::mesh::rotation::{PRIVATE_KEY_SETTING, timestamp};
+use agent_core::mesh::rotation::timestamp;
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -86,15 +86,7 @@ async fn list_ca_roots(api: &ServerApi, request: &Request) -> Result<Response, A
 async fn get_ca_configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let found = read_ca(api, &ReadOptions::parse(api, request)?).await?;
     let stored = &found.value;
-    let mut config: Map<String, Value> =
-        [("LeafCertTTL", "72h"), ("IntermediateCertTTL", "8760h"), ("RotationPeriod", "2160h")]
-            .map(|(member, value)| (member.to_owned(), value.into()))
-            .into_iter()
-            .collect();
-    config.extend(stored.content.known.config.clone());
-    // Omit the private key under any spelling of its name. Earlier versions left the key in this config map if the
-    // setting was written as `private_key`.
-    config.retain(|name, _| ca_config::canonical_name(name) != Some(PRIVATE_KEY_SETTING));
+    let config = stored.content.known.shown_config();
     let state = config.get(TEST_STATE_SETTING).cloned();
     let view = json!({
         "Provider": "consul", "Config": config, "State": state, "ForceWithoutCrossSigning": false,

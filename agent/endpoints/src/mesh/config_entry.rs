@@ -5,6 +5,7 @@ use std::sync::Arc;
 use agent_cluster::ServerError;
 use agent_cluster::mesh::config_entry;
 use agent_core::filter::{Filter, JsonRow, RecordKind};
+use agent_core::mesh::client_json::encode_entry;
 use agent_core::mesh::entry::{Entry, field_order};
 use agent_core::mesh::{Kind, check_entry, report};
 use agent_core::state::tables::{Collection, Document};
@@ -77,11 +78,8 @@ fn with_warnings(mut warnings: Vec<String>, mut response: Response) -> Response 
 /// Returns an entry as JSON. A private key is redacted unless the token is authorized to replace that key.
 fn entry_view(token: &Authorizer, entry: &Entry) -> Value {
     let has_key = entry.kind == Kind::InlineCertificate;
-    if has_key && !token.allows(Access::Write, Resource::Mesh) {
-        entry.to_redacted_api_json()
-    } else {
-        entry.to_api_json()
-    }
+    let is_redacted = has_key && !token.allows(Access::Write, Resource::Mesh);
+    encode_entry(entry.kind, &if is_redacted { entry.to_redacted_api_json() } else { entry.to_api_json() })
 }
 
 async fn read_all(
