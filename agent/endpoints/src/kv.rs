@@ -9,6 +9,7 @@
 mod large_list;
 mod list;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use agent_compat::go::{encode_query, parse_uint};
@@ -128,27 +129,36 @@ fn encode_entry(entry: &KvEntry, out: &mut String) {
 
 /// The key or prefix that a read looks up.
 struct RequestedKey<'a> {
-    /// The name as the client sent it.
-    written: &'a str,
+    /// The name as the client sent it, or its normalized form if the token may read only that.
+    written: Cow<'a, str>,
     /// The name as Consul normalizes it, if that differs.
     clean: Option<String>,
 }
 
 impl<'a> RequestedKey<'a> {
     /// Takes a key or prefix as the client wrote it, and derives its normalized form (`a//b` becomes `a/b`). The token
-    /// must be allowed to read both forms.
+    /// must be allowed to read the normalized form, as in Consul. The written form is looked up only if the token may
+    /// read that too.
     ///
     /// # Errors
     /// 403 if a read is denied.
     fn new(written: &'a str, may_read: impl Fn(&str) -> Result<(), ApiError>) -> Result<Self, ApiError> {
         let clean = path::normalized_key(written);
-        [Some(written), clean.as_deref()].into_iter().flatten().try_for_each(may_read)?;
-        Ok(RequestedKey { written, clean })
+        may_read(clean.as_deref().unwrap_or(written))?;
+        Ok(match clean {
+            Some(clean) if may_read(written).is_err() => RequestedKey { written: clean.into(), clean: None },
+            clean => RequestedKey { written: written.into(), clean },
+        })
+    }
+
+    /// The name that Consul would read.
+    fn normalized(&self) -> &str {
+        self.clean.as_deref().unwrap_or(&self.written)
     }
 
     /// Returns the topics that wake a blocking query.
     fn topics_to_watch(&self, topic: fn(String) -> Topic) -> Vec<Topic> {
-        [Some(self.written), self.clean.as_deref()].into_iter().flatten().map(|name| topic(name.to_owned())).collect()
+        [Some(&*self.written), self.clean.as_deref()].into_iter().flatten().map(|name| topic(name.to_owned())).collect()
     }
 
     /// Looks up the key as the client wrote it, such as `a//b`. If that finds nothing, looks up the normalized key,
@@ -161,7 +171,7 @@ impl<'a> RequestedKey<'a> {
         ask: impl Fn(&'s str) -> QueryResult<T>,
         is_empty: impl Fn(&T) -> bool,
     ) -> QueryResult<T> {
-        let written = ask(self.written);
+        let written = ask(&self.written);
         match &self.clean {
             Some(clean) if is_empty(&written.value) => {
                 let clean = ask(clean);
@@ -295,7 +305,7 @@ async fn list_entries_under_prefix(
     }
     let found = encode_list(api, request, &list, found).await?;
     Ok(if lists::is_empty_json_collection(&found.value) {
-        mark_if_restricted(request, found.not_found())
+        mark_if_restricted(request, &names, found.not_found())
     } else {
         found.into_response()
     })
@@ -312,14 +322,13 @@ async fn list_keys_under_prefix(
     let found = read_list(api, request, options, || names.topics_to_watch(Topic::KvPrefix), &list).await?;
     // An empty list is a 404, except for the empty prefix, because the root of the KV store always exists.
     let is_missing = lists::is_empty_json_collection(&found.value) && !names.written.is_empty();
-    Ok(if is_missing { mark_if_restricted(request, found.not_found()) } else { found.into_response() })
+    Ok(if is_missing { mark_if_restricted(request, &names, found.not_found()) } else { found.into_response() })
 }
 
 /// Marks an empty list as filtered if the token cannot read every key under the prefix. The mark does not depend on the
 /// stored keys, because a client could otherwise find their names one letter at a time.
-fn mark_if_restricted(request: &Request, mut response: Response) -> Response {
-    if request.authorizer.resolved_token().is_some_and(|token| !token.rights.reads_all_keys(request.path_after_route()))
-    {
+fn mark_if_restricted(request: &Request, prefix: &RequestedKey<'_>, mut response: Response) -> Response {
+    if request.authorizer.resolved_token().is_some_and(|token| !token.rights.reads_all_keys(prefix.normalized())) {
         response.set_header("x-consul-results-filtered-by-acls", "true");
     }
     response

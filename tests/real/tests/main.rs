@@ -19,6 +19,7 @@ mod cluster;
 mod commands;
 mod container_entrypoint;
 mod containers;
+mod current_clients;
 mod desired_state;
 mod dialing;
 mod discovery;

@@ -27,6 +27,10 @@ pub(super) const TOKEN_KIND: RecordKind = RecordKind {
         if listed && token["Legacy"].is_null() {
             token["Legacy"] = false.into();
         }
+        // The output of `acl token list` ends up in logs, so it has no secrets in any format.
+        if let Some(fields) = token.as_object_mut().filter(|_| listed) {
+            fields.remove("SecretID");
+        }
     },
     has_space: true,
 };

@@ -287,6 +287,8 @@ enum MissingRecordResponse {
     Forbidden,
     /// Status 404.
     NotFound,
+    /// Status 404, with the words "ACL not found" that older clients look for.
+    PolicyNotFound,
 }
 
 /// Serves a read of ACL records, with blocking query support.
@@ -306,6 +308,10 @@ async fn serve_acl_read(
         (Some(view), _) => Ok(found.json(api, request, view)),
         (None, MissingRecordResponse::Forbidden) => Err(UnknownToken.into()),
         (None, MissingRecordResponse::NotFound) => Ok(found.not_found()),
+        (None, MissingRecordResponse::PolicyNotFound) => {
+            let why = format!("Requested policy does not exist: {UnknownToken}");
+            Ok(found.add_read_headers(Response::text(StatusCode::NOT_FOUND, why)))
+        }
     }
 }
 

@@ -39,14 +39,14 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     POLICY_KIND.check_id(request.path_after_route())?;
-    super::serve_acl_read(api, request, MissingRecordResponse::Forbidden, &|state| {
+    super::serve_acl_read(api, request, MissingRecordResponse::PolicyNotFound, &|state| {
         Record::by_id(state, Collection::AclPolicy, request.path_after_route()).map(|policy| policy_json(&policy, true))
     })
     .await
 }
 
 pub(super) async fn show_by_name(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::serve_acl_read(api, request, MissingRecordResponse::Forbidden, &|state| {
+    super::serve_acl_read(api, request, MissingRecordResponse::PolicyNotFound, &|state| {
         Record::by_name(state, Collection::AclPolicy, request.path_after_route())
             .map(|policy| policy_json(&policy, true))
     })

@@ -20,6 +20,10 @@ use super::{
     set_json_field, write_documents,
 };
 use crate::ServerApi;
+use crate::ui::scope::HIDE_SECRETS_PARAMETER;
+
+/// The `SecretID` that a caller without `acl = "write"` sees.
+const HIDDEN_SECRET: &str = "<hidden>";
 
 pub(super) const TOKEN_KIND: AclRecordKind = AclRecordKind {
     collection: Collection::AclToken,
@@ -51,13 +55,19 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let wanted = |name: &str| request.parameter(name).unwrap_or_default();
     let (policy, role, method) = (wanted("policy"), wanted("role"), wanted("authmethod"));
     let service = wanted("servicename");
+    let sees_secrets =
+        request.authorizer.allows(Access::Write, Resource::Acl) && !request.has_parameter(HIDE_SECRETS_PARAMETER);
     super::serve_acl_list(api, request, Collection::AclToken, &|state, token| {
         let is_listed = token.is_unexpired(now_ms)
             && (policy.is_empty() || token.string_list_field("Policies").any(|id| id == policy))
             && (role.is_empty() || token.string_list_field("Roles").any(|id| id == role))
             && (method.is_empty() || token.string_field("AuthMethod") == method)
             && (service.is_empty() || has_service_identity(token, service));
-        is_listed.then(|| token_json(state, token, None))
+        is_listed.then(|| {
+            let mut view = token_json(state, token, None);
+            view["SecretID"] = if sees_secrets { token.name.as_str() } else { HIDDEN_SECRET }.into();
+            view
+        })
     })
     .await
 }
@@ -100,7 +110,7 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
     let is_expanded = request.is_parameter_enabled("expanded");
     super::serve_acl_read(api, request, MissingRecordResponse::Forbidden, &|state| {
         let token = token::find(state, id, now_ms)?;
-        let mut view = token_json(state, &token, Some(if sees_secret { &token.name } else { "<hidden>" }));
+        let mut view = token_json(state, &token, Some(if sees_secret { &token.name } else { HIDDEN_SECRET }));
         if is_expanded {
             add_expanded_fields(api, state, &token, &mut view);
         }

@@ -129,6 +129,19 @@ pub(crate) fn restrict_ui_session_invitations(request: &Request) -> Result<(), A
     Ok(())
 }
 
+/// The query parameter that hides the secrets in a list of tokens.
+pub const HIDE_SECRETS_PARAMETER: &str = "hide-secrets";
+
+/// Makes a UI session's request for the list of tokens ask for a list without secrets. The list may be streamed, so
+/// the secrets cannot be removed afterward.
+pub(super) fn hide_listed_secrets_from_ui_session(request: &mut Request) {
+    if request.session.is_some() && request.path.starts_with("/v1/acl/tokens") {
+        request.query.push((HIDE_SECRETS_PARAMETER.to_owned(), String::new()));
+        // A client agent forwards the raw query.
+        request.raw_query = Some(agent_compat::go::encode_query(&request.query));
+    }
+}
+
 /// Removes an existing token's secret from a response to a UI session. This must run on the agent that holds the
 /// session: a server that receives the forwarded request sees only the token.
 pub fn hide_token_secret_from_ui_session(request: &Request, response: &mut Response) {

@@ -114,6 +114,7 @@ impl Sessions {
         let open = self.lock_and_remove_expired();
         let session = open.iter().find(|session| Some(session.name.as_str()) == name);
         request.session = session.map(|session| Box::new(session.name.clone()));
+        super::scope::hide_listed_secrets_from_ui_session(request);
         request
             .authorizer
             .set_token_if_missing(|| session.map_or(ENDED_SESSION_TOKEN.to_owned(), |session| session.token.0.clone()));
