@@ -108,9 +108,9 @@ def backend(text: str) -> int:
 class Cluster:
     """Three servers and a client agent. Only the scenario itself has the management token."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, mesh: bool = False) -> None:
         self.root = str(uuid.uuid4())
-        server = {"server": True, "bootstrap_expect": len(SERVERS)}
+        server = {"server": True, "bootstrap_expect": len(SERVERS), "connect": {"enabled": mesh}}
         tokens = {"initial_management": self.root, "agent": self.root}
         self.servers = {
             address: self._agent(f"server-{number}", address, tokens, server) for number, address in enumerate(SERVERS)
@@ -159,6 +159,15 @@ class Cluster:
         leader = until("a leader", lambda: self.api("GET", "status/leader"))
         self.servers[leader.split(":")[0]].kill()
         until("another leader", lambda: self.api("GET", "status/leader") not in ("", leader))
+
+    def restart(self) -> None:
+        """Kills all servers, starts them from their data directories, and waits until they serve requests."""
+        for process in self.servers.values():
+            process.kill()
+            process.wait()
+        for number, address in enumerate(SERVERS):
+            self.servers[address] = start(f"server-{number}", LICTOR, "agent", "-config-file", f"server-{number}.json")
+        until("a leader", lambda: self.api("GET", "catalog/nodes?consistent"))
 
     def pause_leader(self, seconds: float) -> None:
         """Stops the Raft leader's process for a time, and waits until it votes again."""
