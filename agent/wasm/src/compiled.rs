@@ -21,6 +21,7 @@ use parking_lot::{Mutex, MutexGuard};
 #[cfg(feature = "compiler")]
 use ring::digest;
 use ring::hmac;
+use rustix::process::{Pid, test_kill_process};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 #[cfg(feature = "compiler")]
@@ -288,12 +289,11 @@ impl CodeCache {
             let counts = self.lock();
             counts.keys().copied().chain([just_kept]).map(|digest| digest.hex()).collect()
         };
-        let own = format!(".{}.new", std::process::id());
         let mut unused = Vec::new();
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_unused = name.ends_with(SUFFIX) && !used.iter().any(|digest| name.starts_with(digest.as_str()));
-            if is_unused && name.ends_with(COPY_SUFFIX) || name.ends_with(".new") && !name.ends_with(&own) {
+            if is_unused && name.ends_with(COPY_SUFFIX) || is_abandoned(&name) {
                 unused.push((None, name));
             } else if is_unused {
                 unused.push((entry.metadata().and_then(|metadata| metadata.modified()).ok(), name));
@@ -375,6 +375,13 @@ fn create_private_file(path: &Path) -> io::Result<File> {
 fn temporary_path(path: &Path) -> PathBuf {
     static WRITES: AtomicU64 = AtomicU64::new(0);
     path.with_added_extension(format!("{}.{}.new", WRITES.fetch_add(1, Ordering::Relaxed), std::process::id()))
+}
+
+/// Whether a file has a name from [`temporary_path`], and the process that was writing it has ended.
+fn is_abandoned(name: &str) -> bool {
+    let Some((_, writer)) = name.strip_suffix(".new").and_then(|stem| stem.rsplit_once('.')) else { return false };
+    // A process of another user, which cannot be signaled, has only inherited the ID.
+    writer.parse().ok().filter(|id| *id > 0).and_then(Pid::from_raw).is_none_or(|id| test_kill_process(id).is_err())
 }
 
 /// Creates a new MAC key for the code cache, which invalidates all existing cache entries.

@@ -97,10 +97,14 @@ async fn unused_cache_entries_over_the_limit_are_evicted() {
     for i in 0..70 {
         fs::write(cache.join(format!("{i:064}-0011223344556677.cwasm")), "old").unwrap();
     }
-    fs::write(cache.join("left.1.new"), "by a writer that died").unwrap();
+    // No process has such a high ID.
+    let (left, in_use) =
+        (format!("left.{}.new", i32::MAX), format!("open.{}.new", std::os::unix::process::parent_id()));
+    fs::write(cache.join(&left), "by a writer that died").unwrap();
+    fs::write(cache.join(&in_use), "by another process that is still writing").unwrap();
     fixture.load("hostile").await;
     assert_eq!(cache_entry_paths(cache).len(), 64 + 2);
-    assert!(!cache.join("left.1.new").exists());
+    assert_eq!((cache.join(left).exists(), cache.join(in_use).exists()), (false, true));
     assert!(cache_entry_paths(cache).iter().any(|path| path.display().to_string().contains(&kept.digest().hex())));
 }
 

@@ -158,7 +158,7 @@ const RUN: Command = Command {
     name: "plugin run",
     synopsis: "Run a plugin once, without an agent",
     arguments: "[options] FILE|NAME|SCRIPT.js [-- ARGS...]",
-    about: "Runs a plugin once, as an agent would, with only the access that the flags grant.\nNo agent is needed, except by renderers that read the catalog. A check exits with 0\nwhen it is passing, 1 for warning and 2 for critical. ARGS are for a plain WASI command.",
+    about: "Runs a plugin once, as an agent would, with only the access that the flags grant.\nNo agent is needed, except by renderers that read the catalog. A check exits with 0\nwhen it is passing, 1 for warning and 2 for critical, also if it could not run.\nCompiled code is cached for the next run. ARGS are for a plain WASI command.",
     examples: &[
         "plugin run redis.wasm -config '{\"address\": \"127.0.0.1:6379\"}' -allow-network 127.0.0.1:6379",
         "plugin run check.wasm -allow-file /proc/uptime -- -w 600",
@@ -166,6 +166,7 @@ const RUN: Command = Command {
     ],
     http: RequestScope::Servers,
     flags: run::FLAGS,
+    flag_error_code: run::EXIT_CRITICAL,
     run: Some(run::run),
     ..COMMAND_DEFAULTS
 };

@@ -3,6 +3,7 @@
 //! This module has the shared helpers. [`push`] uploads, [`sign`] handles keys and signatures, [`show`] lists, and
 //! `oci` talks to registries.
 
+mod code_cache;
 mod command_table;
 pub mod compile;
 pub mod config_validation;
@@ -134,13 +135,18 @@ const MEMORY_BYTES_MAX: u64 = 2 << 30;
 /// A precompiled plugin is native code, which the sandbox cannot confine. It must not be able to pass as an ordinary
 /// `.wasm` file, so the caller must first reject a precompiled file that lacks the `.cwasm` extension.
 async fn load_trusted_plugin(component: Vec<u8>) -> Result<Plugin, String> {
-    let host = start_host(Arc::new(SystemResolver)).await?;
+    load_trusted_plugin_with_cache(component, None).await
+}
+
+/// Like [`load_trusted_plugin`], but keeps the compiled code in the directory `cache`.
+async fn load_trusted_plugin_with_cache(component: Vec<u8>, cache: Option<PathBuf>) -> Result<Plugin, String> {
+    let host = start_host(Arc::new(SystemResolver), cache).await?;
     host.load_trusted_file(component).await.map_err(|error| error.to_string())
 }
 
-async fn start_host(lookup: Arc<dyn NameResolver>) -> Result<Host, String> {
+async fn start_host(lookup: Arc<dyn NameResolver>, cache: Option<PathBuf>) -> Result<Host, String> {
     let settings = HostSettings {
-        cache: None,
+        cache,
         memory_bytes_max: MEMORY_BYTES_MAX,
         http_tls: agent_tls::plugin::default_config().await.map_err(|error| error.to_string())?,
         log: Arc::new(StderrPluginLog),

@@ -1,8 +1,9 @@
 //! `plugin run`: runs a plugin once without an agent, in the same sandbox that an agent uses.
 //!
 //! For a check, the command uses the exit codes of a script check: 0 for passing, 1 for warning and 2 for critical. A
-//! renderer reads its data from the agent at `-http-addr`, and the command prints the rendered files or writes them to
-//! a directory. A notifier sends a sample notification. For a discoverer, the command prints the discovered services.
+//! check that could not run is critical too. A renderer reads its data from the agent at `-http-addr`, and the command
+//! prints the rendered files or writes them to a directory. A notifier sends a sample notification. For a discoverer,
+//! the command prints the discovered services.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,11 +19,11 @@ use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
 use agent_local::plugin::HttpApiCatalog;
 use agent_local::plugin::settings::{self, PluginSettings};
-use agent_wasm::{Limits, MetricKind, Plugin, RenderRequest, ResourceUsage, RunReport, WitWorld};
+use agent_wasm::{Host, Limits, MetricKind, Plugin, RenderRequest, ResourceUsage, RunReport, WitWorld};
 use serde_json::{Map, Value, json};
 
-use super::script_file;
 use super::watch::{self, WatchedInputs};
+use super::{code_cache, script_file};
 
 pub(super) const MEMORY_FLAG: FlagSpec = FlagSpec::value(
     "memory",
@@ -98,12 +99,42 @@ pub const FLAGS: &[FlagSpec] = &[
 /// The maximum size of a config or template file, in bytes.
 pub(super) const INPUT_FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// The exit code of a critical check. Consul takes 1 for a warning, and keeps such a service in DNS.
+pub(super) const EXIT_CRITICAL: u8 = 2;
+
 /// Runs `plugin run`.
 pub fn run(call: &mut Invocation) -> Result<(), Failure> {
     watch::run_or_watch(call, run_once)
 }
 
 fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Failure> {
+    let mut may_be_check = match call.flags.last("kind") {
+        Some(kind) => parse_plugin_kind("-kind", kind).ok().is_none_or(|world| world == WitWorld::HealthCheck),
+        None => ["template", "input", "out"].iter().all(|flag| call.flags.last(flag).is_none()),
+    };
+    let prepared = prepare(call, inputs, &mut may_be_check);
+    let PreparedRun { client, plugin, settings, config, world } =
+        prepared.map_err(|failure| if may_be_check { Failure { code: EXIT_CRITICAL, ..failure } } else { failure })?;
+    warn_about_missing_grants(call, &plugin, &settings);
+    match world {
+        WitWorld::Notifier => run_notifier_plugin(call, &client, &plugin, &settings, &config),
+        WitWorld::Discoverer => run_discoverer_plugin(call, &client, &plugin, &settings, &config),
+        WitWorld::HealthCheck => run_check_plugin(call, &client, &plugin, &settings, &config),
+        WitWorld::TemplateRenderer => run_renderer_plugin(call, &client, &plugin, &settings, config),
+    }
+}
+
+/// A loaded plugin with a valid configuration.
+struct PreparedRun {
+    client: Client,
+    plugin: Plugin,
+    settings: PluginSettings,
+    config: String,
+    world: WitWorld,
+}
+
+/// Reads and validates the inputs. Updates `may_be_check` once the plugin's kind is known.
+fn prepare(call: &mut Invocation, inputs: &mut WatchedInputs, may_be_check: &mut bool) -> Result<PreparedRun, Failure> {
     let (path, args) = call.args().split_first().ok_or_else(|| Failure::new("Missing FILE argument"))?;
     let (path, args) = (path.clone(), args.to_vec());
     let settings = plugin_settings_from_flags(call)?;
@@ -118,8 +149,17 @@ fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Fai
     inputs.watch_script(&serde_json::from_str(&config).unwrap_or_default(), &settings.grants.directories);
     let component = super::read_file_or_bundled_plugin(call, &path)?;
     let client = call.client()?;
-    let plugin = inputs.load_plugin(component, |component| client.block_on(super::load_trusted_plugin(component)));
+    let plugin = inputs.load_plugin(component, |component| {
+        let cache = if Host::is_compiled(&component) { None } else { code_cache::prepare_directory(call.variable) };
+        client.block_on(super::load_trusted_plugin_with_cache(component, cache))
+    });
     let plugin = plugin.map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
+    let world = match call.flags.last("kind") {
+        None if has_renderer_flag && plugin.is_command() => WitWorld::TemplateRenderer,
+        None => plugin.world_for(&config),
+        Some(kind) => parse_plugin_kind("-kind", kind).map_err(Failure::new)?,
+    };
+    *may_be_check = world == WitWorld::HealthCheck;
     let config = match args.len() {
         0 => config,
         count if !plugin.is_command() => return Err(too_many_arguments_error(1, 1 + count)),
@@ -130,18 +170,7 @@ fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Fai
         .map_err(|error| vec![format!("invalid JSON: {error}")])
         .and_then(|value| plugin.description().schema.check(&value).map_err(|violations| violations.messages));
     judged.map_err(|mistakes| Failure::new(format!("-config: {}", mistakes.join("\n         "))))?;
-    let world = match call.flags.last("kind") {
-        None if has_renderer_flag && plugin.is_command() => WitWorld::TemplateRenderer,
-        None => plugin.world_for(&config),
-        Some(kind) => parse_plugin_kind("-kind", kind).map_err(Failure::new)?,
-    };
-    warn_about_missing_grants(call, &plugin, &settings);
-    match world {
-        WitWorld::Notifier => run_notifier_plugin(call, &client, &plugin, &settings, &config),
-        WitWorld::Discoverer => run_discoverer_plugin(call, &client, &plugin, &settings, &config),
-        WitWorld::HealthCheck => run_check_plugin(call, &client, &plugin, &settings, &config),
-        WitWorld::TemplateRenderer => run_renderer_plugin(call, &client, &plugin, &settings, config),
-    }
+    Ok(PreparedRun { client, plugin, settings, config, world })
 }
 
 /// Parses a plugin kind, such as `check`, into its WIT world. `setting` names the flag or field that supplied the
@@ -165,7 +194,7 @@ fn run_check_plugin(
 ) -> Result<(), Failure> {
     let ran = client.block_on(plugin.check(&settings.grants, &settings.limits, "run", config));
     print_run_report(call, &ran);
-    let found = ran.result.map_err(|failure| Failure { message: failure.to_string(), code: 2 })?;
+    let found = ran.result.map_err(|failure| Failure { message: failure.to_string(), code: EXIT_CRITICAL })?;
     call.print_line(found.status.as_str());
     if !found.output.is_empty() {
         call.print_line(&found.output);
@@ -182,7 +211,7 @@ fn run_check_plugin(
     match found.status {
         Status::Passing => Ok(()),
         Status::Warning => Err(Failure { message: String::new(), code: 1 }),
-        Status::Critical => Err(Failure { message: String::new(), code: 2 }),
+        Status::Critical => Err(Failure { message: String::new(), code: EXIT_CRITICAL }),
     }
 }
 

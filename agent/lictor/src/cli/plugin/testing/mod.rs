@@ -104,7 +104,7 @@ impl Runner {
 
     fn load(&self, component: Vec<u8>) -> Result<Plugin, String> {
         super::block_on(async {
-            let host = super::start_host(Arc::new(EmptyResolver)).await?;
+            let host = super::start_host(Arc::new(EmptyResolver), None).await?;
             host.set_http_responder(self.http.clone());
             host.load_trusted_file(component).await.map_err(|error| error.to_string())
         })
