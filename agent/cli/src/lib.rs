@@ -57,7 +57,7 @@ mod watch;
 
 use command::Command;
 pub use confd::CONFD_EXECUTABLE_NAME as CONFD_NAME;
-pub use template::CONSUL_TEMPLATE_EXECUTABLE_NAME as CONSUL_TEMPLATE_NAME;
+pub use template::{CONSUL_TEMPLATE_EXECUTABLE_NAME as CONSUL_TEMPLATE_NAME, build_client_config};
 pub use version::version_text;
 
 const COMMANDS_BY_MODULE: &[&[Command]] = &[

@@ -257,6 +257,9 @@ fn signals_to_handle(settings: &Settings) -> Vec<Signal> {
 }
 
 /// Builds the client configuration from the environment, overridden by the `consul` settings.
+///
+/// # Errors
+/// The address is invalid, or the token file is unreadable.
 pub fn build_client_config(
     consul: &ConsulSettings,
     variable: &dyn Fn(&str) -> Option<String>,

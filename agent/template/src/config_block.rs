@@ -255,7 +255,7 @@ impl ConfigBlock {
 }
 
 /// Returns the occurrences of a block. HCL yields an array if a block is repeated.
-fn block_occurrences(value: &Value) -> &[Value] {
+pub(crate) fn block_occurrences(value: &Value) -> &[Value] {
     match value {
         Value::Array(items) => items,
         single => std::slice::from_ref(single),

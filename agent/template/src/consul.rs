@@ -34,6 +34,14 @@ pub struct ConsulSettings {
     pub retry: RetryPolicy,
 }
 
+impl ConsulSettings {
+    /// The token and certificate files.
+    pub fn files(&self) -> impl Iterator<Item = &String> {
+        let files = [&self.token_file, &self.cert, &self.key, &self.ca_cert, &self.ca_path];
+        files.into_iter().flatten().filter(|path| !path.is_empty())
+    }
+}
+
 /// A retry policy with exponential backoff.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RetryPolicy {
@@ -52,6 +60,14 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
+    /// Makes the retries unlimited. They then need a delay, which a policy for disabled retries lacks.
+    pub(crate) fn remove_limit(&mut self) {
+        self.attempts = 0;
+        if self.backoff.is_zero() {
+            self.backoff = RetryPolicy::default().backoff;
+        }
+    }
+
     /// Returns the delay after `failures` consecutive failures, or `None` if the retries are exhausted.
     pub fn delay_after_failures(&self, failures: u64) -> Option<Duration> {
         if self.attempts > 0 && failures > self.attempts {

@@ -37,6 +37,7 @@ mod file_transaction;
 mod files;
 mod group;
 mod host;
+mod ineffective;
 mod ledger;
 mod notices;
 mod output;

@@ -18,6 +18,7 @@ use super::consul::parse_consul_block;
 use super::directory::files_below;
 pub use super::exec::Exec;
 use super::exec::{parse_exec_block, take_signal_setting};
+use super::ineffective;
 use super::staging::split_base_directory;
 use super::vault::VaultSettings;
 use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
@@ -191,10 +192,12 @@ fn with_error_location(file: &str, text: &str, reason: &str) -> String {
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
 pub fn decode_agent_templates(keys: Map<String, Value>) -> Result<Settings, String> {
+    let warnings = ineffective::agent_warnings(&keys);
     let mut settings = resolve_template_groups(decode(keys)?)?;
+    settings.warnings.extend(warnings);
     // Retry forever, because a WAN outage can outlast any fixed number of retries.
-    settings.consul.retry.attempts = 0;
-    settings.vault.iter_mut().for_each(|vault| vault.retry.attempts = 0);
+    settings.consul.retry.remove_limit();
+    settings.vault.iter_mut().for_each(|vault| vault.retry.remove_limit());
     // A token is known by the index of the first template that has it.
     let mut places = BTreeMap::new();
     for (place, template) in settings.templates.iter_mut().enumerate() {
@@ -224,7 +227,10 @@ fn resolve_template_groups(mut settings: Settings) -> Result<Settings, String> {
 
 /// Decodes a parsed configuration.
 fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
-    decode_root_block(ConfigBlock::new(keys))
+    let warnings = ineffective::warnings(&keys);
+    let mut settings = decode_root_block(ConfigBlock::new(keys))?;
+    settings.warnings.extend(warnings);
+    Ok(settings)
 }
 
 /// Returns the first unknown key in or below the top-level block `name`.

@@ -26,6 +26,7 @@ mod listeners;
 mod main_loop;
 pub(crate) mod reenrollment;
 mod reload;
+mod remote_template_source;
 mod retry;
 mod role;
 mod server;

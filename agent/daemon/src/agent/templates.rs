@@ -10,11 +10,12 @@ use agent_endpoints::in_process_api::InProcessApi;
 use agent_runtime::sockaddr::evaluate_for_this_host;
 use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
-use agent_template::{Renderers, Runner, RunnerControl, RunnerExit, Settings, SystemHost};
+use agent_template::{DataSource, Renderers, Runner, RunnerControl, RunnerExit, Settings, SystemHost};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::fleet::KvRevisionFence;
+use super::remote_template_source::OtherAgent;
 use super::template_source::{AgentDataSource, PluginTemplateRenderer};
 
 /// The delay before restarting a failed template runner.
@@ -84,9 +85,11 @@ pub(super) fn template_destination_paths(settings: Option<&Settings>) -> Vec<Pat
         .collect()
 }
 
-/// Returns the digest of each template source file, or `None` if it cannot be read.
+/// Returns the digest of each template source file and of each file of the `consul` block, or `None` if it cannot be
+/// read.
 async fn template_source_digests(settings: &Settings) -> Vec<Option<Digest>> {
-    let paths: Vec<String> = settings.templates.iter().map(|template| template.source.clone()).collect();
+    let sources = settings.templates.iter().map(|template| &template.source);
+    let paths: Vec<String> = sources.chain(settings.consul.files()).cloned().collect();
     let digested = |path: String| Some(Digest::of(&std::fs::read(path).ok()?));
     // Ignore a join error, because a task that panics has already reported the panic.
     spawn_blocking(move || paths.into_iter().map(digested).collect()).await.unwrap_or_default()
@@ -113,28 +116,26 @@ async fn render_until_stopped(
     // agent's own services may be missing from the catalog.
     tokio::select! {
         biased;
+        () = std::future::ready(()), if settings.consul.address.is_some() => {}
         () = api.wait_for_first_check_results() => {}
         _ = controls.recv() => return,
     }
     loop {
-        let (datacenter, node) = api.datacenter_and_node_name();
-        let renderers = api.plugins().map(|plugins| Renderers {
-            plugins: Arc::new(PluginTemplateRenderer { plugins: Arc::clone(plugins) }),
-            node: node.to_owned(),
-            datacenter: datacenter.to_owned(),
-        });
-        let runner = Runner {
-            settings: Arc::clone(&settings),
-            is_dry: false,
-            data: Arc::new(AgentDataSource { api: api.clone(), fence: fence.clone() }),
-            host: SystemHost { addresses: evaluate_for_this_host, memory_limit: api.memory_limit() },
-            variables: Vec::new(),
-            report: Arc::new(log_message),
-            renderers,
-            states: Some(Arc::clone(&states)),
-            manager: None,
+        let runner = tokio::select! {
+            biased;
+            _ = controls.recv() => return,
+            runner = build_runner(&settings, &api, &states, fence.clone()) => runner,
         };
-        match runner.run(&mut controls).await {
+        let exit = match runner {
+            Ok(runner) => runner.run(&mut controls).await,
+            Err(cause) => {
+                let reason = format!("could not read from the agent at consul.address: {cause}");
+                states.begin(settings.templates.iter().map(|one| (one.name().to_owned(), one.destination.clone())));
+                states.stopped(&reason);
+                RunnerExit::Failed(reason)
+            }
+        };
+        match exit {
             RunnerExit::Done | RunnerExit::Stopped => return,
             RunnerExit::ChildExited(code) => {
                 tracing::error!(code, "the template's `exec` command exited; restarting it")
@@ -147,4 +148,41 @@ async fn render_until_stopped(
             () = tokio::time::sleep(RESTART_DELAY) => {}
         }
     }
+}
+
+/// Builds a runner that reads from this agent, or from the agent at `consul.address`.
+async fn build_runner(
+    settings: &Arc<Settings>,
+    api: &InProcessApi,
+    states: &Arc<TemplateStates>,
+    fence: Option<Arc<KvRevisionFence>>,
+) -> Result<Runner, String> {
+    let (datacenter, node) = api.datacenter_and_node_name();
+    let mut identity = (datacenter.to_owned(), node.to_owned());
+    let data: Arc<dyn DataSource> = if settings.consul.address.is_some() {
+        let other = OtherAgent::prepare(settings).await?;
+        if settings.templates.iter().any(|template| !template.renderer.is_empty()) {
+            identity = other.datacenter_and_node_name().await?.unwrap_or(identity);
+        }
+        Arc::new(other)
+    } else {
+        Arc::new(AgentDataSource { api: api.clone(), fence })
+    };
+    let (datacenter, node) = identity;
+    let renderers = api.plugins().map(|plugins| Renderers {
+        plugins: Arc::new(PluginTemplateRenderer { plugins: Arc::clone(plugins) }),
+        node,
+        datacenter,
+    });
+    Ok(Runner {
+        settings: Arc::clone(settings),
+        is_dry: false,
+        data,
+        host: SystemHost { addresses: evaluate_for_this_host, memory_limit: api.memory_limit() },
+        variables: Vec::new(),
+        report: Arc::new(log_message),
+        renderers,
+        states: Some(Arc::clone(states)),
+        manager: None,
+    })
 }

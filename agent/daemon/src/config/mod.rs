@@ -34,6 +34,7 @@ pub mod schema;
 mod secret_references;
 mod shared;
 mod summary;
+mod templates;
 mod tls;
 mod unknown_keys;
 mod unsupported;
@@ -399,12 +400,12 @@ fn decode_merged_document(
     let vital_secrets = secret_references::referenced_files(document);
     let document = &*secret_references::resolve(document)?;
     let config = build::build_config(document, dev, host, &mut warnings)?;
-    unsupported::reject_unenforced_restrictions(document, &config)?;
+    let templates = templates::read_template_settings(document, &config, host, &mut warnings)?;
+    unsupported::reject_unenforced_restrictions(document, &config, templates.as_ref())?;
     let services =
         decode_definitions_at_key(document, "services", definition::decode_services)?.into_iter().flatten().collect();
     let checks = decode_definitions_at_key(document, "checks", definition::decode_check)?;
     let watches = decode_definitions_at_key(document, "watches", |written, _| Watch::parse(written))?;
-    let templates = read_template_settings(document, &mut warnings)?;
     warnings.extend(gossip::join_entry_warnings(document));
     for (name, plugin) in &config.plugins.declared {
         warnings.extend(plugin.grants.warnings().map(|warning| format!("plugin {name:?}: {warning}")));
@@ -440,31 +441,6 @@ pub(crate) fn single_server_config(node_name: &str, http: SocketAddr) -> Config 
     let mut config = build::build_config(&document, false, &[], &mut Vec::new()).expect("the node name is valid");
     (config.data_dir, config.network.http) = (None, vec![ListenAddress::Tcp(http)]);
     config
-}
-
-/// Reads the consul-template blocks in the agent's config files. These blocks have the same meaning as in
-/// consul-template.
-fn read_template_settings(
-    document: &ConfigDocument,
-    warnings: &mut Vec<String>,
-) -> Result<Option<agent_template::Settings>, ConfigError> {
-    let written = document.definitions("templates");
-    if written.is_empty() {
-        return Ok(None);
-    }
-    let mut keys = serde_json::Map::new();
-    keys.insert("template".to_owned(), Value::Array(written));
-    for key in ["exec", "template_group", "vault", "wait"] {
-        let mut blocks = document.definitions(key);
-        match blocks.len() {
-            0 => {}
-            1 => _ = keys.insert(key.to_owned(), blocks.remove(0)),
-            _ => _ = keys.insert(key.to_owned(), Value::Array(blocks)),
-        }
-    }
-    let settings = agent_template::settings::decode_agent_templates(keys).map_err(ConfigError::new)?;
-    warnings.extend(settings.warnings.iter().cloned());
-    Ok(Some(settings))
 }
 
 /// Decodes every definition under `key`. An error includes the definition's index.

@@ -244,6 +244,10 @@ impl Needs {
             template.check.iter().for_each(|_| self.add(Need::Programs, SETTING));
         }
         settings.exec.iter().for_each(|exec| self.add_command(&exec.command, "exec"));
+        settings.consul.files().for_each(|path| self.add(Need::Read(path.into()), "consul"));
+        if let Some(path) = settings.consul.address.as_ref().and_then(|address| address.strip_prefix("unix://")) {
+            self.add(Need::Socket(path.into()), "consul.address");
+        }
         for line in settings.groups.values().filter_map(|group| group.reload.as_ref()) {
             self.add_command(std::slice::from_ref(line), "a template_group");
         }

@@ -187,8 +187,7 @@ static SCHEMA_ROWS: &[SchemaRow] = &[
     // Service discovery by plugins.
     SchemaRow("", Any, Used, &["discover"]),
     // Templates, in consul-template's syntax. The other consul-template blocks have an effect only if a template is
-    // defined. The `consul` and `deduplicate` blocks are unnecessary, because the agent knows its own address and needs
-    // no query deduplication.
+    // defined. The `deduplicate` block only causes a warning.
     SchemaRow("", Any, Used, &["template", "templates"]),
     SchemaRow("", Any, NotApplicable, &["exec", "template_group", "vault", "wait", "consul", "deduplicate"]),
     // DNS.

@@ -15,7 +15,7 @@ use super::raw::ConfigDocument;
 use super::shared::parse_secret_blocks;
 
 /// The settings whose blocks have a `token` field.
-const DEFINITION_KEYS: [&str; 5] = ["services", "checks", "watches", "templates", "discover"];
+const DEFINITION_KEYS: [&str; 6] = ["services", "checks", "watches", "templates", "discover", "consul"];
 
 /// The fields of a definition that lead to another `token` field. A `token` elsewhere, as in a check's `config`, is
 /// resolved for each run instead.

@@ -23,12 +23,19 @@ pub const REJECTED_SETTINGS: [(&str, &str); 9] = [
     ("read_replica", "if true on a server"),
     ("server_rejoin_age_max", "if below 168h on a server"),
     ("auto_config.enabled", "if true"),
-    ("consul", "if it sets `token` or `token_file` on an agent with ACLs and templates"),
+    (
+        "consul",
+        "if it sets `token` or `token_file` on an agent with ACLs and templates, unless `address` names another agent",
+    ),
     ("connect.ca_provider", "unless it is `consul`, on a server with the mesh enabled"),
 ];
 
 /// Fails if the configuration requests a restriction that this agent would not enforce.
-pub(super) fn reject_unenforced_restrictions(document: &ConfigDocument, config: &Config) -> Result<(), ConfigError> {
+pub(super) fn reject_unenforced_restrictions(
+    document: &ConfigDocument,
+    config: &Config,
+    templates: Option<&agent_template::Settings>,
+) -> Result<(), ConfigError> {
     let text = |key: &str| document.text(key).unwrap_or_default();
     let is_on = |key: &str| document.bool(key) == Some(true);
     let block_sets = |key: &str, field: &str| {
@@ -36,13 +43,15 @@ pub(super) fn reject_unenforced_restrictions(document: &ConfigDocument, config: 
         document.definitions(key).iter().any(|block| field_of(block, field).is_some_and(is_set))
     };
     let is_server = config.server.enabled;
-    let templates_use_token = config.access.enabled && !document.definitions("templates").is_empty();
+    let templates_use_token =
+        config.access.enabled && templates.is_some_and(|templates| templates.consul.address.is_none());
     let limits_rejoin =
         duration::parse(text("server_rejoin_age_max")).is_ok_and(|age| age < DEFAULT_SERVER_REJOIN_AGE_MAX_NS);
 
     let isolate = "run a separate datacenter to isolate these agents";
     let every_server_votes = "lictor has no non-voting servers; run this agent as a client if it must not vote";
-    let template_token = "if templates need a separate ACL token, run them with `lictor template`";
+    let template_token =
+        "set token in each template block, or set consul.address if the token belongs to another agent";
     let restrictions = [
         ("partition", !matches!(text("partition"), "" | "default"), isolate),
         ("segment", !text("segment").is_empty(), isolate),
