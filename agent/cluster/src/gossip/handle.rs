@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_compat::go::error_list;
 use agent_gossip::{Gossip, Input, Key, KeyOperation, KeyOperationReport, Member, Tags, UserEventContent};
@@ -15,8 +15,9 @@ use agent_runtime::env::Network;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::addresses;
+use super::consul_peer::{CONSUL_PEER_MESSAGE, is_consul_without_key};
 use super::latest_value::LatestValue;
-use super::streams::StreamLimits;
+use super::streams::{CLOSED_MESSAGE, StreamLimits};
 use super::user_events::ReceivedEvents;
 
 /// A snapshot of the gossip members.
@@ -83,6 +84,7 @@ pub struct GossipHandle {
     /// The network, for resolving host names.
     network: Arc<dyn Network>,
     port: u16,
+    has_dialed_consul: Arc<AtomicBool>,
     /// The fingerprint of the key that the latest keyring query needs.
     pub(super) wanted_key: watch::Receiver<Option<Key>>,
 }
@@ -97,7 +99,7 @@ impl GossipHandle {
         port: u16,
         wanted_key: watch::Receiver<Option<Key>>,
     ) -> Self {
-        GossipHandle { requests, roster, heard, limits, network, port, wanted_key }
+        GossipHandle { requests, roster, heard, limits, network, port, has_dialed_consul: Arc::default(), wanted_key }
     }
 
     /// This agent's gossip port, which is also the default for join addresses.
@@ -108,6 +110,11 @@ impl GossipHandle {
     /// The number of streams that were rejected because too many were open.
     pub fn refused_stream_count(&self) -> u64 {
         self.limits.refused.load(Ordering::Relaxed)
+    }
+
+    /// Whether the last attempt to join has reached a Consul agent.
+    pub fn has_dialed_consul(&self) -> bool {
+        self.has_dialed_consul.load(Ordering::Relaxed)
     }
 
     /// The current members. The roster is updated when a member joins, changes, fails, leaves or is reaped.
@@ -154,13 +161,21 @@ impl GossipHandle {
     /// No host responded. The messages match Consul's.
     pub async fn join(&self, hosts: &[String]) -> Result<usize, JoinError> {
         let (found, mut reasons) = addresses::resolve(&*self.network, hosts, self.port).await;
-        let (contacted, failures) = match found.is_empty() {
+        let (contacted, mut failures) = match found.is_empty() {
             true => (0, Vec::new()),
             false => self
                 .send_request(|reply| Request::Join { addresses: found, reply })
                 .await
                 .map_err(|error| JoinError { reasons: vec![error.to_string()] })?,
         };
+        // One probe is enough to explain the failure, and bounds the delay.
+        if let Some((to, reason)) = failures.iter_mut().find(|(_, reason)| contacted == 0 && reason == CLOSED_MESSAGE)
+            && is_consul_without_key(&*self.network, *to).await
+        {
+            CONSUL_PEER_MESSAGE.clone_into(reason);
+        }
+        let is_consul = failures.iter().any(|(_, reason)| reason == CONSUL_PEER_MESSAGE);
+        self.has_dialed_consul.store(is_consul, Ordering::Relaxed);
         reasons.extend(failures.iter().map(|(to, reason)| format!("Failed to join {}: {reason}", to.ip())));
         if contacted > 0 { Ok(contacted) } else { Err(JoinError { reasons }) }
     }

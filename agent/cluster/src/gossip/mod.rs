@@ -10,6 +10,7 @@
 //! All protocol rules are in [`agent_gossip`]. Network input is bounded in count, size and time.
 
 mod addresses;
+mod consul_peer;
 mod files;
 mod handle;
 pub mod key_recovery;

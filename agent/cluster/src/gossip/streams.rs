@@ -20,6 +20,11 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::consul_peer::{CONSUL_PEER_MESSAGE, starts_consul_response};
+
+/// The reason of a failed exchange whose peer closed the stream without a complete response.
+pub(super) const CLOSED_MESSAGE: &str = "EOF";
+
 /// The maximum number of open inbound streams.
 const INBOUND_STREAMS_MAX: usize = 64;
 
@@ -190,13 +195,16 @@ pub(super) async fn exchange_frames(
         let mut stream = silence::connect(&*env.network, to).await.map_err(|error| dial_failed(&error))?;
         let answered = async {
             stream.write_all(&frame).await?;
-            let frame = next_frame(&mut stream, RESPONSE_FRAME_BYTES_MAX, &limits.large).await?;
-            frame.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+            let header = next_header(&mut stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            if starts_consul_response(header[0]) {
+                return Ok(Err(CONSUL_PEER_MESSAGE.to_owned()));
+            }
+            read_body(&mut stream, header, RESPONSE_FRAME_BYTES_MAX, &limits.large).await.map(Ok)
         };
         answered.await.map_err(|error: io::Error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
+            io::ErrorKind::UnexpectedEof => CLOSED_MESSAGE.to_owned(),
             _ => go::format_io_error(&error),
-        })
+        })?
     };
     match silence::bounded_timeout(timeout, exchanged).await {
         Ok(result) => result,
@@ -210,12 +218,26 @@ fn transfer_time(bytes: usize) -> Duration {
 
 /// The body of the next frame; `None` when the stream ends without one.
 async fn next_frame(stream: &mut Box<dyn Stream>, bytes_max: usize, large: &Semaphore) -> io::Result<Option<Vec<u8>>> {
+    let Some(header) = next_header(stream).await? else { return Ok(None) };
+    read_body(stream, header, bytes_max, large).await.map(Some)
+}
+
+async fn next_header(stream: &mut Box<dyn Stream>) -> io::Result<Option<[u8; FRAME_HEADER_BYTES]>> {
     let mut header = [0; FRAME_HEADER_BYTES];
     let begun = stream.read(&mut header).await?;
     if begun == 0 {
         return Ok(None);
     }
     stream.read_exact(&mut header[begun..]).await?;
+    Ok(Some(header))
+}
+
+async fn read_body(
+    stream: &mut Box<dyn Stream>,
+    header: [u8; FRAME_HEADER_BYTES],
+    bytes_max: usize,
+    large: &Semaphore,
+) -> io::Result<Vec<u8>> {
     let length =
         frame_length(header, bytes_max).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
     let _turn = if length > LARGE_FRAME_THRESHOLD_BYTES { large.acquire().await.ok() } else { None };
@@ -225,5 +247,5 @@ async fn next_frame(stream: &mut Box<dyn Stream>, bytes_max: usize, large: &Sema
     while body.len() < length && rest.read_buf(&mut body).await? > 0 {
         silence::report(started + transfer_time(body.len()));
     }
-    if body.len() == length { Ok(Some(body)) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    if body.len() == length { Ok(body) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }

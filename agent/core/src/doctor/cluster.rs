@@ -23,7 +23,12 @@ fn status_if_healthy(server: &ServerProbeResult) -> Option<&ServerStatus> {
 
 pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
     let reachable: Vec<_> = facts.servers.iter().filter_map(|server| server.status.as_ref().ok()).collect();
-    let (message, remedy) = if facts.servers.is_empty() {
+    let (message, remedy) = if facts.servers.is_empty() && facts.gossip.has_dialed_consul {
+        (
+            "This agent has not discovered any server: its join address belongs to a Consul agent.",
+            "lictor cannot join a Consul cluster. Join lictor servers, or see the guide \"Try lictor beside Consul\".",
+        )
+    } else if facts.servers.is_empty() {
         (
             "This agent has not discovered any server.",
             "Set retry_join to a server's address. Both agents need the same datacenter name and gossip key. The \

@@ -175,6 +175,8 @@ pub struct HubAddresses {
 pub struct GossipFacts {
     /// Whether a gossip key is installed.
     pub is_encrypted: bool,
+    /// Whether the last attempt to join has reached a Consul agent.
+    pub has_dialed_consul: bool,
     /// The members that are marked as failed.
     pub failed: Vec<String>,
     /// The live members that respond to probes only over TCP.

@@ -71,6 +71,7 @@ async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<GossipFacts,
     let failed = roster.members.iter().filter(|member| member.status == gossip::Status::Failed);
     Ok(GossipFacts {
         is_encrypted,
+        has_dialed_consul: api.gossip.has_dialed_consul(),
         failed: failed.map(|member| visible(&member.profile.name)).collect(),
         udp_blocked: udp_blocked.iter().map(|name| visible(name)).collect(),
         tcp_blocked: tcp_blocked.iter().map(|name| visible(name)).collect(),
