@@ -8,6 +8,7 @@ mod audit;
 mod authorization;
 mod auto_join;
 mod backup;
+mod beside_consul;
 mod boot;
 mod build_cache;
 mod cases;

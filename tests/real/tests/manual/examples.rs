@@ -37,6 +37,7 @@ macro_rules! pages {
 pages! {
     readme: "README.md", "bundled_plugins; prebuilt_checkout";
     guide_backup: "docs/guide/backup.md", "running_agent -dev";
+    guide_beside_consul: "docs/guide/beside-consul.md", "bundled_plugins; consul_cluster";
     guide_change_fleet: "docs/guide/change-fleet.md", "";
     guide_checks: "docs/guide/checks.md", "bundled_plugins";
     guide_first_service: "docs/guide/first-service.md", "";

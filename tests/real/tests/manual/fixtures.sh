@@ -67,6 +67,27 @@ running_consul() {
   until consul kv put key value; do sleep 0.1; done
 }
 
+# A server, and on this host a client agent with its default ports. Consul runs `lictor` from the PATH, so a wrapper
+# adds what an installed release and an idle machine would make unnecessary.
+consul_cluster() {
+  local quiet='disable_update_check = true'
+  mkdir consul.d bin
+  cat >bin/lictor <<END
+#!/bin/sh
+exec $(type -P lictor) "\$@" -plugin-dir="$plugin_directory" -cpu=20s
+END
+  chmod +x bin/lictor
+  "$REAL_CONSUL" agent -dev -node=server -bind=127.0.0.2 -client=127.0.0.2 -hcl="$quiet" >consul-server.log &
+  disown
+  PATH=$PWD/bin:$PATH "$REAL_CONSUL" agent -node=host -bind=127.0.0.1 -retry-join=127.0.0.2 -retry-interval=1s \
+    -data-dir=consul-data -config-dir=consul.d -enable-local-script-checks -hcl="$quiet" >consul.log &
+  disown
+  export CONSUL_CONFIG_DIR=$PWD/consul.d
+  # shellcheck disable=SC2317,SC2329 # The page calls it.
+  consul() { "$REAL_CONSUL" "$@"; }
+  until consul kv put key value; do sleep 0.1; done
+}
+
 base64url() {
   base64 -w0 | tr '+/' '-_' | tr -d =
 }
