@@ -22,7 +22,7 @@ from fleet_flows import (a_failure_after_a_complete_rollout_is_shown, devices_ar
                          a_rollout_shows_its_changes)
 from plots import measured_values_are_plotted
 from site_plots import the_values_of_a_site_are_plotted_at_the_hub
-from status_flows import failing_template_is_a_problem, hung_agent_is_detected, instances_show_their_tags
+from status_flows import a_finding_is_a_problem, failing_template_is_a_problem, hung_agent_is_detected, instances_show_their_tags
 
 FROM_CHANGE_TO_SCREEN_S = 1.5
 MANY_NODES_OPEN_S = 2
@@ -411,6 +411,7 @@ OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests
         cluster_and_agent_are_shown, lost_agent_is_said_and_found_again, keyboard_is_enough,
         fits_small_screens, words_can_be_read, many_nodes_open_quickly, idle_page_is_quiet, files_are_small,
         hung_agent_is_detected, failing_template_is_a_problem, instances_show_their_tags, failing_sites_are_grouped_by_cause,
+        a_finding_is_a_problem,
         a_failure_after_a_complete_rollout_is_shown, sites_that_wait_for_a_window_are_shown, the_values_of_a_site_are_plotted_at_the_hub,
         instances_show_their_id_and_long_tags, a_node_has_its_own_page, a_rollout_shows_its_changes]
 WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted,

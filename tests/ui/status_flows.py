@@ -44,6 +44,15 @@ def failing_template_is_a_problem(site: Site, browser: Browser) -> None:
     browser.sees("No problems found", "h1", 45)
 
 
+def a_finding_is_a_problem(site: Site, browser: Browser) -> None:
+    (site.folder / "config.json").write_text(json.dumps({"enable_debug": True}))
+    site.api("PUT", "/v1/agent/reload")
+    browser.open(site.ui)
+    browser.sees("settings has a warning", "h1", 150)
+    browser.click(".cause")
+    browser.sees("Remedy: Remove the setting", "[aria-label=Findings]")
+
+
 def instances_show_their_tags(site: Site, browser: Browser) -> None:
     tags = {5432: ["primary", "v16"], 5433: ["replica"], 5434: []}
     for port, own in tags.items():

@@ -95,6 +95,10 @@ pub struct SiteWithHealth {
     pub warning_count: u32,
     /// The checks in the warning state.
     pub warnings: Vec<Problem>,
+    /// The number of findings in the last report, including those that are not listed.
+    pub finding_count: u32,
+    /// The findings of the site's agents, each named after its `doctor` check. They do not affect the site's health.
+    pub findings: Vec<Problem>,
     /// The nodes that have left or are in maintenance mode, each with the time at which the hub learned of it.
     pub missing_nodes: BTreeMap<String, String>,
 }

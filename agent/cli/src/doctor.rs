@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use agent_compat::goflag::FlagSpec;
+use agent_core::doctor::findings::Finding;
 use agent_core::doctor::{Problem, Report, ReportWithNotes, Severity, SkippedCheck, all_check_names};
+use agent_core::mesh::rotation::timestamp;
 
 use super::client::Call;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -29,10 +31,12 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "doctor",
     synopsis: "Find problems with an agent and its host",
     about: "Checks a running agent, its host and its connection to the servers, and prints each\n\
-        problem with its remedy. It changes nothing, and works without a leader.\n\n\
-        The checks are quorum, failure-tolerance, server-loss, rpc, gossip, wan, replication,\n\
-        migration, clock, certificates, acl, encryption, settings, sandbox, disk, shortages, backups,\n\
-        discovery, templates, plugins and notifiers.\n\n\
+        problem with its remedy. It changes nothing, and works without a leader. It also lists the\n\
+        recent findings that have ended. They do not affect the exit code.\n\n\
+        The checks are quorum, failure-tolerance, server-loss, rpc, gossip, addresses, flapping, wan,\n\
+        replication, migration, clock, certificates, acl, encryption, settings, sandbox, disk,\n\
+        shortages, slowness, wear, dns, requests, connections, backups, discovery, templates, plugins\n\
+        and notifiers.\n\n\
         With ACLs enabled, this requires agent:read. The wan and replication checks also require\n\
         operator:read, and member names require node:read. The agent recovery token sees everything.\n\
         Without a token and an address, the command uses /etc/lictor.d/agent.token if it can.\n\n\
@@ -83,20 +87,31 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
         other => return Err(Failure::new(format!("Invalid format {other:?}: expected pretty or json"))),
     };
     let omitted = skipped_checks(run)?;
-    let ReportWithNotes { mut report, notes } = fetch_report(run)?;
+    let mut response = fetch_report(run)?;
     // The report itself says what ACLs have hidden.
     run.observations.take_filtered();
-    report.problems.retain(|problem| !omitted.contains(&problem.check));
-    report.skipped.retain(|skipped| !omitted.contains(&skipped.check));
+    response.report.problems.retain(|problem| !omitted.contains(&problem.check));
+    response.report.skipped.retain(|skipped| !omitted.contains(&skipped.check));
+    response.ended.retain(|finding| !omitted.contains(&finding.problem.check));
+    let notes = std::mem::take(&mut response.notes);
     let output = match is_json {
-        true => serde_json::to_string_pretty(&report).map_err(Failure::new)?,
-        false => format_report(&report),
+        true => serde_json::to_string_pretty(&response).map_err(Failure::new)?,
+        false => {
+            response.ended.iter().rev().map(format_ended_finding).collect::<String>() + &format_report(&response.report)
+        }
     };
     run.print_line(&output);
     if !omitted.iter().any(|check| check == "acl") {
         notes.iter().for_each(|note| run.eprint_line(&format!("Note: {note}")));
     }
-    Ok(report)
+    Ok(response.report)
+}
+
+fn format_ended_finding(Finding { problem, since_ms, ended_ms, count, .. }: &Finding) -> String {
+    let (since, until) = (timestamp(*since_ms), ended_ms.map_or("just now".to_owned(), timestamp));
+    let times = if *count > 1 { format!(", {count} times") } else { String::new() };
+    let title = format!("ENDED {}: {}", problem.check, problem.message).replace(char::is_control, " ");
+    format!("{title}\n  From {since} until {until}{times}\n\n")
 }
 
 fn fetch_report(run: &Invocation) -> Result<ReportWithNotes, Failure> {
@@ -121,7 +136,7 @@ fn fetch_report(run: &Invocation) -> Result<ReportWithNotes, Failure> {
 
 pub(crate) fn format_report(Report { node, problems, skipped }: &Report) -> String {
     let mut lines = Vec::new();
-    for Problem { check, severity, message, remedy } in problems {
+    for Problem { check, severity, message, remedy, .. } in problems {
         let label = match severity {
             Severity::Warning => "WARNING",
             Severity::Critical => "CRITICAL",
@@ -153,7 +168,7 @@ mod tests {
     #[test]
     fn a_problem_is_printed_with_its_remedy_and_without_control_characters() {
         let [check, message, remedy, node] = ["disk", "a\n\x1b[2J", "Free space.", "n1"].map(str::to_owned);
-        let problems = vec![Problem { check, severity: Severity::Warning, message, remedy }];
+        let problems = vec![Problem { check, severity: Severity::Warning, message, remedy, subject: String::new() }];
         let expected = "WARNING disk: a  [2J\n  Remedy: Free space.\n\nFound 1 problem on n1.";
         assert_eq!(format_report(&Report { node, problems, skipped: Vec::new() }), expected);
     }

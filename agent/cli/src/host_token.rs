@@ -30,7 +30,7 @@ pub const AGENT_TOKEN_FILE: &str = "agent.token";
 pub const SECRETS_FILE: &str = "init-secrets.hcl";
 
 /// The commands for which the agent recovery token suffices.
-const AGENT_COMMANDS: &[&str] = &["doctor", "info", "join", "leave", "members", "monitor", "reload"];
+const AGENT_COMMANDS: &[&str] = &["doctor", "info", "join", "leave", "members", "monitor", "reload", "top"];
 
 /// The commands and groups of commands that get the management token.
 const CLUSTER_COMMANDS: &[&str] = &[

@@ -52,6 +52,7 @@ mod snapshot;
 pub mod table;
 mod template;
 pub mod terminal;
+mod top;
 mod version;
 mod watch;
 
@@ -106,6 +107,7 @@ const COMMANDS_BY_MODULE: &[&[Command]] = &[
     fleet::window::COMMANDS,
     snapshot::COMMANDS,
     template::COMMANDS,
+    top::COMMANDS,
     version::COMMANDS,
     watch::COMMANDS,
 ];

@@ -31,6 +31,7 @@ use agent_raft::ReadMode;
 use agent_runtime::env::Env;
 use agent_runtime::task::SpawnBoxed;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use hyper::header::HeaderMap;
 use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
@@ -52,8 +53,11 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The delay after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The number of consecutive failures at which a warning is logged.
-const FAILURES_BEFORE_WARNING: u32 = 3;
+/// How long a status request waits for the test of a slow connection.
+const SOURCE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The number of consecutive failures at which an outage is stored.
+const FAILURES_BEFORE_OUTAGE: u32 = 3;
 
 /// The error for a response that cannot be decoded.
 const DECODE_ERROR: &str = "could not decode the source datacenter's response";
@@ -206,14 +210,26 @@ impl Replication {
         Replication { copies: all.map(|what| ReplicationTask { what, progress: Mutex::default() }).collect() }
     }
 
+    /// Whether nothing is replicated.
+    pub fn is_empty(&self) -> bool {
+        self.copies.is_empty()
+    }
+
+    /// Tests the connections to the sources, so that [`Replication::progress`] knows of one that has just gone silent.
+    pub async fn probe_sources(&self, wan: &Wan) {
+        let sources = BTreeSet::from_iter(self.copies.iter().map(|copy| copy.what.source_datacenter()));
+        let probes = join_all(sources.into_iter().map(|datacenter| wan.probe_datacenter(datacenter)));
+        let _ = tokio::time::timeout(SOURCE_PROBE_TIMEOUT, probes).await;
+    }
+
     /// The progress of each task, in configuration order.
-    pub fn progress(&self) -> Vec<ProgressView> {
-        self.copies.iter().map(ReplicationTask::progress_view).collect()
+    pub fn progress(&self, wan: &Wan) -> Vec<ProgressView> {
+        self.copies.iter().map(|copy| copy.progress_view(wan)).collect()
     }
 
     /// The progress of ACL replication, if it is enabled.
-    pub fn acl_progress(&self) -> Option<ProgressView> {
-        self.copies.iter().find(|copy| matches!(copy.what, ReplicatedData::Acl(_))).map(ReplicationTask::progress_view)
+    pub fn acl_progress(&self, wan: &Wan) -> Option<ProgressView> {
+        self.copies.iter().find(|copy| matches!(copy.what, ReplicatedData::Acl(_))).map(|copy| copy.progress_view(wan))
     }
 
     /// The datacenter that config entries are replicated from, if any.
@@ -243,9 +259,14 @@ impl Replication {
 }
 
 impl ReplicationTask {
-    fn progress_view(&self) -> ProgressView {
+    fn progress_view(&self, wan: &Wan) -> ProgressView {
+        let mut progress = self.progress().clone();
+        // A blocking query that has not returned proves nothing while its connection is silent.
+        if progress.behind_since.is_none() && wan.is_datacenter_silent(self.what.source_datacenter()) {
+            (progress.behind_since, progress.error) = (progress.current_at, "the source does not respond".to_owned());
+        }
         let ReplicationProgress { index, behind_since, earlier_lag, filtered, error, succeeded_ms, failed_ms, .. } =
-            self.progress().clone();
+            progress;
         let behind = behind_since.map_or(Duration::ZERO, |since| since.elapsed() + earlier_lag);
         let (kind, source, destination) = match &self.what {
             ReplicatedData::Keys(rule) => ("keys", rule.source.clone(), rule.destination().to_owned()),
@@ -316,7 +337,7 @@ impl ReplicationTask {
     /// Stores the start or the end of a lasting failure. A failed write is repeated after the next attempt.
     async fn record_outage(&self, deps: &Deps, leader: &Leader) {
         let since_ms = match *self.progress() {
-            ReplicationProgress { failures: 1..FAILURES_BEFORE_WARNING, .. } => return,
+            ReplicationProgress { failures: 1..FAILURES_BEFORE_OUTAGE, .. } => return,
             ReplicationProgress { behind_since, succeeded_ms, .. } => behind_since.and(succeeded_ms),
         };
         let task = self.what.name();
@@ -331,11 +352,6 @@ impl ReplicationTask {
     fn record_failure(&self, error: String, now_ms: UnixMs) {
         let mut progress = self.progress();
         progress.failures += 1;
-        // Do not warn at the first failure. The WAN connection may still be opening, or may be about to reconnect.
-        if progress.failures == FAILURES_BEFORE_WARNING {
-            let (datacenter, path) = (self.what.source_datacenter(), self.what.full_fetch_request().path);
-            tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");
-        }
         progress.failed_ms = Some(now_ms);
         progress.behind_since = progress.current_at.or(progress.behind_since);
         progress.error = error;
@@ -379,15 +395,9 @@ impl ReplicationTask {
         }
         let mut progress = self.progress();
         if let Some(error) = progress.skipped.error() {
-            if progress.error != error {
-                tracing::warn!(datacenter = %self.what.source_datacenter(), "{error}");
-            }
             let failed_ms = Some(deps.env.clock.wall_ms());
             *progress = ReplicationProgress { index, servers, error, failed_ms, failures: 0, ..progress.clone() };
             return Ok(());
-        }
-        if progress.failures >= FAILURES_BEFORE_WARNING {
-            tracing::info!(datacenter = %self.what.source_datacenter(), path = %self.what.full_fetch_request().path, "replication from another datacenter has resumed");
         }
         let succeeded_ms = Some(deps.env.clock.wall_ms());
         let filtered = is_partial || progress.filtered && !KeyChanges::is_full_listing(&news);
@@ -459,6 +469,10 @@ impl ReplicationTask {
         let call = if blocks { call.blocking(from, BLOCKING_QUERY_WAIT) } else { call };
         let response = get_from_source(deps, self.what.source_datacenter(), &call).await?;
         let index = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
+        if index != Some(from) {
+            // A large change takes long to arrive over a thin link.
+            self.progress().behind_since.get_or_insert_with(Instant::now);
+        }
         let is_partial = response.headers.contains_key(&names::RESULTS_FILTERED_BY_ACLS);
         let status = response.status;
         let body = response.body.collect_limited(RESPONSE_BYTES_MAX).await?;

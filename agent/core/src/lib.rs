@@ -11,7 +11,7 @@
 //! | Queries | [`filter`], [`query`], [`dns`], [`overview`], [`history`], [`subscription`] |
 //! | Local agent | [`local`], [`health`], [`container`], [`discovery`], [`plugin`] |
 //! | Small hosts | [`pressure`], [`disk_space`], [`shortage`], [`crash_guard`] |
-//! | Cluster | [`leader`], [`client`], [`forwarding`], [`level`], [`alert`], [`auto_join`], [`doctor`] |
+//! | Cluster | [`leader`], [`client`], [`forwarding`], [`level`], [`alert`], [`auto_join`], [`doctor`], [`top`] |
 //! | Security | [`acl`], [`ca`], [`origin`], [`secret`] |
 //! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`], [`fleet`] |
 //! | Migration | [`consul_snapshot`] |
@@ -85,6 +85,7 @@ pub mod state;
 pub mod store;
 pub mod subscription;
 pub mod token_bucket;
+pub mod top;
 pub mod trace;
 mod version_0_7;
 pub mod wan;

@@ -14,6 +14,7 @@ use agent_core::dns::config::RecursorStrategy;
 use agent_core::dns::{DnsConfig, OwnerName, QueryType, Record, RecordData, Recursor};
 use agent_runtime::dns_exchange::{is_truncated, query_tcp, query_udp};
 use agent_runtime::env::Env;
+use agent_runtime::faults::FaultKind;
 use agent_runtime::telemetry::RequestId;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -86,7 +87,7 @@ impl Recursors {
         transport: Transport,
         limit: Duration,
     ) -> Option<Vec<u8>> {
-        let mut tried = Vec::new();
+        let (mut tried, mut cause) = (Vec::new(), "it has no usable address".to_owned());
         for _ in 0..2 {
             let mut addresses = self.directory.addresses(recursor, limit).await;
             addresses.retain(|address| !tried.contains(address));
@@ -98,18 +99,23 @@ impl Recursors {
                     Ok(Ok(reply)) => {
                         self.directory.record_response(recursor, address);
                         if is_noerror_or_nxdomain(&reply) {
+                            self.env.faults.clear(FaultKind::Recursor, recursor);
                             return Some(reply);
                         }
+                        let code = ResponseCode::from_low(reply[3] & 0x0f);
                         tracing::debug!(%recursor, %address, "recursor refused a query");
+                        self.env.faults.record(FaultKind::Recursor, recursor, &format!("it answers \"{code}\""));
                         return None;
                     }
-                    Ok(Err(error)) => tracing::debug!(%recursor, %address, %error, "recursor failed"),
-                    Err(_) => tracing::debug!(%recursor, %address, "recursor timed out"),
+                    Ok(Err(error)) => cause = error.to_string(),
+                    Err(_) => cause = "it does not respond".to_owned(),
                 }
+                tracing::debug!(%recursor, %address, "recursor failed: {cause}");
                 tried.push(address);
             }
             self.directory.record_no_response(recursor);
         }
+        self.env.faults.record(FaultKind::Recursor, recursor, &cause);
         None
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use agent_core::dns::Recursor;
 use agent_core::dns::recursor::{ResolvedAddresses, reaches_listener};
 use agent_runtime::env::Env;
+use agent_runtime::faults::FaultKind;
 use agent_runtime::task::{spawn, spawn_blocking};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -44,7 +45,9 @@ impl RecursorAddresses {
 
     /// Replaces the set of recursors, and looks up the addresses of the new recursors.
     pub(super) fn set_recursors(&self, recursors: &[Recursor]) {
-        self.places.lock().retain(|known, _| recursors.contains(known));
+        for (removed, _) in self.places.lock().extract_if(.., |known, _| !recursors.contains(known)) {
+            self.env.faults.clear(FaultKind::Recursor, &removed);
+        }
         for recursor in recursors {
             self.refresh(recursor, &self.recursor_entry(recursor));
         }

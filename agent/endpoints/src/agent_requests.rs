@@ -334,6 +334,7 @@ async fn handle_catalog_rpc(
             if api.consensus.has_left_cluster() {
                 return Err("this server has left the cluster".to_owned());
             }
+            crate::agent::top::record_catalog_update(api, node, &command, payload.len());
             let reply = catalog.write_on_behalf_of_agent(&command, seen_index, token, own_node).await;
             Ok(encode_with_index(&reply, api.store.read(|state| state.index)))
         }

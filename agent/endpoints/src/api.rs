@@ -142,6 +142,10 @@ pub struct AgentApi {
     pub shedding: LoadShedding,
     /// The current resource shortages.
     pub shortages: agent_runtime::shortages::Shortages,
+    /// The problems that the agent has found by itself.
+    pub findings: crate::AgentFindings,
+    /// The busiest callers and data.
+    pub load: crate::LoadMeter,
     /// The login sessions of the web UI.
     pub sessions: Sessions,
     /// The queries that are fetching the next event for a streaming response. Streams with the same path, token and

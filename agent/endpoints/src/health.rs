@@ -9,15 +9,19 @@ use super::ServerApi;
 use super::catalog::list::ListKind;
 use super::catalog::{add_cache_miss_headers, catalog_response, listing, required_name_from_path, serve_list_query};
 use super::read::{ReadOptions, read};
-use super::routes::{Route, ServingLocation, route};
+use super::routes::{Route, RouteSubject, ServingLocation, route};
 use super::view::CheckView;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/health/node/" => list_node_checks),
-    route!(GET "/v1/health/checks/" => list_service_checks),
+    route!(GET "/v1/health/checks/" => list_service_checks).about(RouteSubject::Service),
     route!(GET "/v1/health/state/" => list_checks_in_state),
-    route!(GET "/v1/health/service/" => list_instance_health).with_serving_location(ServingLocation::Peers),
-    route!(GET "/v1/health/connect/" => list_mesh_instance_health).with_serving_location(ServingLocation::Peers),
+    route!(GET "/v1/health/service/" => list_instance_health)
+        .about(RouteSubject::Service)
+        .with_serving_location(ServingLocation::Peers),
+    route!(GET "/v1/health/connect/" => list_mesh_instance_health)
+        .about(RouteSubject::Service)
+        .with_serving_location(ServingLocation::Peers),
 ];
 
 /// Lists the checks of a node and its services.

@@ -30,12 +30,12 @@ use super::ServerApi;
 use super::body_cache::cache_key_with_permissions;
 use super::lists::{self, ListQuery};
 use super::read::{ReadOptions, encode_list, read, read_list, wait_for_query_index};
-use super::routes::{Route, RouteKind, route};
+use super::routes::{Route, RouteKind, RouteSubject, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/kv/" => get).urgent(),
-    route!(PUT "/v1/kv/" => put, KvValue).urgent().of_kind(RouteKind::KvWrite),
-    route!(DELETE "/v1/kv/" => delete).urgent().of_kind(RouteKind::KvWrite),
+    route!(GET "/v1/kv/" => get).about(RouteSubject::Key).urgent(),
+    route!(PUT "/v1/kv/" => put, KvValue).about(RouteSubject::Key).urgent().of_kind(RouteKind::KvWrite),
+    route!(DELETE "/v1/kv/" => delete).about(RouteSubject::Key).urgent().of_kind(RouteKind::KvWrite),
 ];
 
 /// A KV entry in Consul's format.

@@ -102,7 +102,9 @@ use agent_runtime::env::BoxFuture;
 use agent_runtime::telemetry::RequestId;
 use hyper::header::HeaderValue;
 
+pub use agent::doctor::monitor::{AgentFindings, run as monitor_findings};
 pub use agent::process::collect_current_gauges;
+pub use agent::top::LoadMeter;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
 pub use audit::AuditLog;
 pub use body_cache::{BodyCache, cache_key_with_token as question_of};

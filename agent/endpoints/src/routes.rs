@@ -5,6 +5,7 @@
 //! method returns 405 with `Allow`, and `OPTIONS` lists the methods.
 
 mod dispatch;
+mod failures;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -122,6 +123,19 @@ pub enum RouteKind {
     FileChunk,
     /// Is only for agents. After forwarding, a server would take a client's request for the agent's own.
     AgentsOnly,
+    /// Explains an overload, so it is served even to a client that has reached its limit on connections.
+    Diagnosis,
+}
+
+/// What the path after a route's pattern names, for `lictor top`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RouteSubject {
+    /// A key or a key prefix.
+    Key,
+    /// A service.
+    Service,
+    /// Nothing that is shown. It can be a secret.
+    Other,
 }
 
 /// One method of one endpoint.
@@ -142,6 +156,8 @@ pub struct Route {
     pub needs: RouteNeeds,
     /// Any special treatment.
     pub kind: RouteKind,
+    /// What the rest of the path names.
+    pub subject: RouteSubject,
     /// The handler.
     pub handler: Handler,
 }
@@ -173,6 +189,11 @@ impl Route {
 
     pub(crate) const fn of_kind(mut self, kind: RouteKind) -> Route {
         self.kind = kind;
+        self
+    }
+
+    pub(crate) const fn about(mut self, subject: RouteSubject) -> Route {
+        self.subject = subject;
         self
     }
 
@@ -238,6 +259,7 @@ macro_rules! route {
                 false => agent_core::forwarding::RouteNeeds::WRITE,
             },
             kind: $crate::routes::RouteKind::Ordinary,
+            subject: $crate::routes::RouteSubject::Other,
             handler: $crate::routes::Handler::$by(|api, request| Box::pin($handler(api, request))),
         }
     };
@@ -256,6 +278,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     agent::gossip_pool::ROUTES,
     agent::plugin::ROUTES,
     agent::template::ROUTES,
+    agent::top::ROUTES,
     agent::process::ROUTES,
     agent::host::ROUTES,
     agent::identity::ROUTES,

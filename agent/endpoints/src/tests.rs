@@ -301,6 +301,8 @@ async fn start_server(
     let views = agent_cluster::views::Views::new(env.clone(), Arc::clone(&metrics), "n1", 16 << 20, Default::default());
     let agent = AgentApi {
         shortages: Default::default(),
+        findings: Default::default(),
+        load: Default::default(),
         subscriptions: crate::Subscriptions::new(&env, views),
         agent_tls: Arc::default(),
         https_tls: Arc::default(),

@@ -85,12 +85,13 @@ pub(crate) async fn prune_datacenter(api: &ServerApi, name: &str) -> Result<bool
 /// Returns the leader's progress in replicating from other datacenters.
 async fn replication_status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_replicating_leader(api)?;
-    Ok(Response::json(request, api.limits.pretty, &api.replication.progress()))
+    api.replication.probe_sources(&api.wan).await;
+    Ok(Response::json(request, api.limits.pretty, &api.replication.progress(&api.wan)))
 }
 
 /// Fails if replication is configured, but this server does not run it and therefore has no current status.
 pub(crate) fn require_replicating_leader(api: &ServerApi) -> Result<(), ApiError> {
-    if api.replication.progress().is_empty() || api.consensus.leader_term().is_some() {
+    if api.replication.is_empty() || api.consensus.leader_term().is_some() {
         return Ok(());
     }
     Err(ApiError::internal(agent_raft::ReadError::NoLeader))

@@ -92,13 +92,13 @@ function Sites({ route, summary, at }) {
 }
 
 /** @param {Site} site */
-function describe({ Status: status, Report: report, Pending: pending, Warnings: [warning] = [], MissingNodes: missing = {} }) {
+function describe({ Status: status, Report: report, Pending: pending, Warnings: [warning] = [], FindingCount: findings, MissingNodes: missing = {} }) {
   if (status === 'pending') return `${many(pending.length, 'device')} to approve`;
   if (!report) return 'no report';
   const [first] = report.Problems;
   const missingCount = Object.keys(missing).length;
   if (!first && warning) return `${warning.Service || warning.Name} has a warning`;
-  if (!first) return missingCount ? `${many(missingCount, 'node is', 'nodes are')} missing` : '';
+  if (!first) return missingCount ? `${many(missingCount, 'node is', 'nodes are')} missing` : findings ? many(findings, 'finding') : '';
   return `${first.Service || first.Name || first.Node} is failing${report.ProblemCount > 1 ? `, and ${report.ProblemCount - 1} more` : ''}`;
 }
 

@@ -77,7 +77,7 @@ function Headline({ Causes: causes, CauseCount: count, Services: services, Nodes
 const Causes = ({ Causes: causes, CauseCount: count, issues, at }) =>
   count + issues.length > 0 && html`<section aria-label="Needs attention" class="causes">
     ${causes.map(cause => html`<${Cause} key=${`${titleOf(cause)}/${cause.Check}/${cause.Output}`} cause=${cause} at=${at} />`)}
-    ${issues.map(issue => html`<${IssueCard} key=${`${issue.href}/${issue.title}`} ...${issue} at=${at} />`)}
+    ${issues.map(issue => html`<${IssueCard} key=${`${issue.href}/${issue.title}/${issue.detail}`} ...${issue} at=${at} />`)}
     ${count > causes.length && html`<p class="more">and ${count - causes.length} more, marked below</p>`}
   </section>`;
 

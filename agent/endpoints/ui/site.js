@@ -58,15 +58,16 @@ function Known({ site, route, path }) {
 
 /** @param {{ site: Site, at: number, route: Route }} props */
 function Details({ site, at, route }) {
-  const { Report: report, Device: device, Duplicate: duplicate, WarningCount: warningCount = 0 } = site;
+  const { Report: report, Device: device, Duplicate: duplicate, WarningCount: warningCount = 0, FindingCount: findingCount = 0 } = site;
   const missing = Object.entries(site.MissingNodes ?? {}).map(([node, since]) => `${node} for ${duration(at - Date.parse(since))}`);
   return html`
     ${duplicate && html`<p class="note warning">A second device at ${duplicate} uses the key of this site. Its data directory may have been copied.</p>`}
     ${report && site.Status !== 'online' && html`<p class="note warning">This is the last report before the site went offline. It may be out of date.</p>`}
     ${deliveryNotes(site).map(({ condition, title, detail }) => html`<div class="note ${condition}"><b>${title}</b><pre>${detail}</pre></div>`)}
     ${device && html`<${Facts} ...${{ site, device, at }} />`}
-    ${report && report.ProblemCount > 0 && html`<${Problems} problems=${report.Problems} count=${report.ProblemCount} condition="failing" />`}
-    ${warningCount > 0 && html`<${Problems} problems=${site.Warnings} count=${warningCount} condition="warning" />`}
+    ${report && report.ProblemCount > 0 && html`<${Problems} problems=${report.Problems} count=${report.ProblemCount} noun="Problem" />`}
+    ${warningCount > 0 && html`<${Problems} problems=${site.Warnings} count=${warningCount} noun="Warning" />`}
+    ${findingCount > 0 && html`<${Problems} problems=${site.Findings} count=${findingCount} noun="Finding" />`}
     ${missing.length > 0 && html`<p class="note">Missing or in maintenance: ${missing.join(', ')}.</p>`}
     ${device && html`<${Values} site=${site.Name} route=${route} />`}
     ${report && html`<${Services} report=${report} dc=${site.Status === 'online' ? site.Name : ''} />`}
@@ -98,9 +99,9 @@ function Facts({ site: { Report: report, DesiredRevision: desired, Behind: isBeh
   </dl>`;
 }
 
-/** @param {{ problems: Report['Problems'], count: number, condition: 'failing' | 'warning' }} props */
-const Problems = ({ problems, count, condition }) => html`<section aria-label=${condition === 'warning' ? 'Warnings' : 'Problems'}>
-  <h2>${many(count, condition === 'warning' ? 'warning' : 'problem')}</h2>
+/** @param {{ problems: Report['Problems'], count: number, noun: string, condition?: string }} props */
+const Problems = ({ problems, count, noun, condition = noun === 'Problem' ? 'failing' : 'warning' }) => html`<section aria-label="${noun}s">
+  <h2>${many(count, noun.toLowerCase())}</h2>
   <div class="causes">
     ${problems.map(({ Kind: kind, Node: node, Service: service, Name: name, Detail: detail }) => html`<div class="cause ${condition}">
       <${State} of=${condition} />

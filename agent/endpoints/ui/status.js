@@ -1,10 +1,11 @@
 // @ts-check
-/** Problems that the catalog does not show: this agent's shortages, plugins, discoverers and templates, and a hub's sites. */
+/** Problems that the catalog does not show: this agent's findings, shortages, plugins, discoverers and templates, and a hub's sites. */
 import { local } from './client.js';
 import { fleetIssues, fleetPhrases, useFleet } from './fleet-status.js';
 import { useEvery } from './live.js';
 import { many } from './parts.js';
 import { linkTo } from './route.js';
+import { duration } from './time.js';
 
 /** @typedef {import('./parts.js').Issue} Issue */
 /** @typedef {{ name: string, condition: string, detail: string }} Part */
@@ -15,8 +16,22 @@ const FLEET_CAUSES_SHOWN = 3;
 /** @type {(...clauses: unknown[]) => string} */
 const joined = (...clauses) => clauses.filter(Boolean).join('; ');
 
-/** @type {{ title: string, noun: string, path: string, describe: (item: any) => Part }[]} */
+/** These checks have lists of their own below, which change at once. */
+const CHECKS_WITH_LISTS = ['shortages', 'plugins', 'discovery', 'templates'];
+
+/** @type {{ title: string, noun: string, path: string, select?: (data: any) => any[], describe: (item: any) => Part }[]} */
 const KINDS = [
+  {
+    title: 'Findings',
+    noun: 'Doctor check',
+    path: '/v1/agent/findings',
+    select: ({ Current, Ended }) => [...Current.filter((/** @type {any} */ { Check }) => !CHECKS_WITH_LISTS.includes(Check)), ...Ended],
+    describe: ({ Check, Severity, Message, Remedy, SinceMs, EndedMs }) => ({
+      name: Check,
+      condition: EndedMs ? 'passing' : Severity === 'critical' ? 'failing' : 'warning',
+      detail: EndedMs ? `Ended ${duration(Date.now() - EndedMs)} ago, after ${duration(EndedMs - SinceMs)}: ${Message}` : `${Message} Remedy: ${Remedy}`,
+    }),
+  },
   {
     title: 'Shortages',
     noun: 'Resource',
@@ -60,10 +75,13 @@ const KINDS = [
   },
 ];
 
-/** The shortages, plugins, discoverers and templates of the agent that serves the page. */
+/** The findings, shortages, plugins, discoverers and templates of the agent that serves the page. */
 export function useAgentParts() {
   const answers = KINDS.map(({ path }) => useEvery(path, POLL_MS, local));
-  const groups = KINDS.map(({ title, noun, describe }, place) => ({ title, noun, parts: /** @type {Part[]} */ (answers[place].data?.map(describe) ?? []) }));
+  const groups = KINDS.map(({ title, noun, select = list => list, describe }, place) => {
+    const { data } = answers[place];
+    return { title, noun, parts: data ? select(data).map(describe) : [] };
+  });
   return { groups, answers };
 }
 

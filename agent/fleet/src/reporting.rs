@@ -13,7 +13,7 @@ use agent_core::acl::enforcement::bootstrap_disabled_at_index;
 use agent_core::acl::{DefaultPolicy, Permissions};
 use agent_core::fleet::release::{AssignedReleases, RELEASE_PROBLEM_NAME_PREFIX};
 use agent_core::fleet::report::{
-    NodeState, NodeStatusMessage, NodeStatuses, Problem, ProblemKind, Report, SiteFacts, build,
+    NodeState, NodeStatusMessage, NodeStatuses, Problem, ProblemKind, Report, SharedFinding, SiteFacts, build,
 };
 use agent_core::fleet::wire::SiteRequest;
 use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL};
@@ -159,6 +159,12 @@ impl ReceivedNodeStatuses {
     pub(crate) fn withdrawn_checks(&self) -> Vec<Check> {
         self.with_statuses_of_term(self.context.consensus.leadership().term, |table| table.withdrawn_checks())
             .unwrap_or_default()
+    }
+
+    /// See [`NodeStatuses::findings`].
+    pub(crate) fn findings(&self) -> Vec<SharedFinding> {
+        let (term, now) = (self.context.consensus.leadership().term, self.context.env.now());
+        self.with_statuses_of_term(term, |table| table.findings(now)).unwrap_or_default()
     }
 
     /// Returns the state of each of the site's nodes, except those that have left the gossip pool. The `bool` is true

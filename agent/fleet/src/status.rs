@@ -123,6 +123,7 @@ impl Fleet {
         (view.site, view.current_health) = (self.describe_site(site, is_listed), site.current_health().to_owned());
         if let Some(StoredReport { report, departures, .. }) = &site.report {
             (view.warning_count, view.warnings) = (report.details.warning_count, report.details.warnings.clone());
+            (view.finding_count, view.findings) = (report.details.finding_count, report.details.findings.clone());
             view.missing_nodes =
                 departures.iter().map(|(node, since_ms)| (node.clone(), timestamp(*since_ms))).collect();
         }

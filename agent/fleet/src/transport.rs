@@ -13,7 +13,7 @@ use agent_cluster::wan::site_connections::{
 use agent_cluster::wan::{DialFailureView, RemoteError};
 use agent_core::ca::invitation::Invitation;
 use agent_core::fleet::is_valid_name;
-use agent_core::fleet::report::SiteOverview;
+use agent_core::fleet::report::{SharedFinding, SiteOverview};
 use agent_core::state::tables::{Check, DocumentOp};
 use agent_http::message::{Request, Response};
 use agent_runtime::env::{BoxFuture, Stream};
@@ -157,5 +157,9 @@ impl SiteSource for Fleet {
 
     fn withdrawn_checks(&self) -> Vec<Check> {
         self.statuses.withdrawn_checks()
+    }
+
+    fn findings(&self) -> Vec<SharedFinding> {
+        self.statuses.findings()
     }
 }

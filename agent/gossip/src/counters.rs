@@ -39,6 +39,8 @@ pub struct Counters {
     pub pool_full: u64,
     /// Probes started.
     pub probes: u64,
+    /// Probes of this member that have arrived as datagrams.
+    pub pings_received: u64,
     /// Probes that got no ack.
     pub probes_failed: u64,
     /// Probes acknowledged only over a stream.

@@ -127,6 +127,7 @@ impl Gossip {
             self.counters.messages_skipped += 1;
             return;
         }
+        self.counters.pings_received += 1;
         let coordinate = Some(self.locator.coordinate().clone());
         self.send(from, &[Message::Ack { seq, coordinate }]);
     }

@@ -18,6 +18,7 @@ use agent_core::digest::Digest;
 use agent_core::local::{Definitions, Input, LocalState, LocalView, LogLine, LogSeverity, Output, Refusal, Settings};
 use agent_core::state::tables::Status;
 use agent_http::message::ApiError;
+use agent_runtime::faults::FaultKind;
 use agent_runtime::task::{SpawnBoxed, spawn};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -283,6 +284,7 @@ impl SyncLoop {
                 Output::ForgetCheck(id) => changes.push(RecordChange::ForgetCheck(id)),
                 Output::WatchNodes(nodes) => self.mirrors.watch(nodes),
                 Output::Reply(replied) => result = replied.map_err(LocalStateError::Refused),
+                Output::StatusChanged(id) => _ = self.env.faults.record(FaultKind::CheckChange, &id, &""),
                 Output::Log(line) => log(&line),
             }
         }

@@ -115,6 +115,11 @@ impl Consensus {
         self.inner.admission.shortage.subscribe()
     }
 
+    /// The measurements of this server's disk.
+    pub fn disk_health(&self) -> &crate::disk::DiskHealth {
+        &self.inner.admission.meter.health
+    }
+
     /// If the local disk accepts no writes and another server is the leader, returns that leader. Callers must then
     /// forward whole requests to the leader, which authorizes the requests.
     pub fn leader_if_local_disk_is_faulty(&self) -> Option<Server> {

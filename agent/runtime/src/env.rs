@@ -15,11 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::Instant;
+use agent_core::doctor::rates::CpuTimes;
 use agent_core::state::tables::UnixMs;
 pub use agent_http::Stream;
 use rand::Rng;
 use rustix::net::sockopt;
 
+use crate::faults::Faults;
 use crate::task::spawn_blocking;
 
 /// Returns the hostname.
@@ -144,6 +146,11 @@ pub trait Network: Send + Sync {
 pub trait Clock: Send + Sync {
     /// Milliseconds since the Unix epoch.
     fn wall_ms(&self) -> UnixMs;
+
+    /// How long this process has run, and has waited for a CPU. Zero if that is unknown.
+    fn cpu_times(&self) -> CpuTimes {
+        CpuTimes::default()
+    }
 }
 
 /// Randomness.
@@ -161,6 +168,8 @@ pub struct Env {
     pub random: Arc<dyn Random>,
     /// The network.
     pub network: Arc<dyn Network>,
+    /// The agent's recurring failures, which every subsystem reports.
+    pub faults: Arc<Faults>,
     started: tokio::time::Instant,
     started_wall_ms: UnixMs,
 }
@@ -169,7 +178,7 @@ impl Env {
     /// Creates an environment whose time starts now. Must be called inside a runtime.
     pub fn new(clock: Arc<dyn Clock>, random: Arc<dyn Random>, network: Arc<dyn Network>) -> Self {
         let (started, started_wall_ms) = (tokio::time::Instant::now(), clock.wall_ms());
-        Env { clock, random, network, started, started_wall_ms }
+        Env { clock, random, network, faults: Arc::new(Faults::new(started)), started, started_wall_ms }
     }
 
     /// Creates the environment of the real operating system.
@@ -208,6 +217,10 @@ impl Clock for SystemClock {
     fn wall_ms(&self) -> UnixMs {
         let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn cpu_times(&self) -> CpuTimes {
+        crate::cpu_times::read()
     }
 }
 

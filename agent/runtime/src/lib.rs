@@ -11,6 +11,7 @@
 //! - [`mount_table`] and [`unit_sandbox`] tell the host's files from what a systemd unit shows in their place.
 //! - [`shortages`] lists the current resource shortages. [`fair_queue`] shares a bounded resource, such as the threads
 //!   of [`resolver`].
+//! - [`faults`] counts recurring failures, for the findings of `doctor`.
 //! - [`release_files`] stores the downloads of releases, and [`disk_space`] measures free space.
 //! - [`silence`] has the timeout for work between agents, which does not expire while the work makes progress.
 //! - [`task`] spawns tasks without compiling Tokio's task code for each of them.
@@ -22,6 +23,7 @@
 pub mod accept;
 pub mod accounts;
 pub mod control;
+mod cpu_times;
 pub mod crash_guard;
 pub mod crash_log;
 pub mod credential_file;
@@ -33,6 +35,7 @@ pub mod durable_file;
 pub mod env;
 pub mod exhaustion;
 pub mod fair_queue;
+pub mod faults;
 pub mod file_watch;
 pub mod host_memory;
 pub mod interfaces;

@@ -18,8 +18,10 @@ use x509_parser::time::ASN1Time;
 pub struct CertificateExpiry {
     /// The expiry of the port's own certificate.
     pub certificate_ms: Option<UnixMs>,
-    /// The earliest expiry among the trusted CAs.
+    /// The earliest expiry among the trusted CAs. Of built-in CAs, only the newest counts, because it replaces the others.
     pub ca_ms: Option<UnixMs>,
+    /// The earliest expiry among the known issuers of an HTTPS certificate from a file.
+    pub issuer_ms: Option<UnixMs>,
 }
 
 /// The fields of one certificate.

@@ -204,7 +204,9 @@ impl CertificateSources {
             (true, true, None) => return Ok(None),
             _ => return Err(MissingSetting::PortCertificate.into()),
         };
-        let mut expiry = CertificateExpiry { certificate_ms: own.expiry_ms(), ca_ms: None };
+        let issuer_ms = (!cert_file.is_empty()).then(|| crate::roots::issuer_expiry_ms(&own.chain, ca_file, ca_path));
+        let mut expiry =
+            CertificateExpiry { certificate_ms: own.expiry_ms(), ca_ms: None, issuer_ms: issuer_ms.flatten() };
         let builder = protocols.server_config_builder()?;
         let builder = if *verify_incoming {
             let roots = TrustedRoots::read_cas(ca_file, ca_path)?;

@@ -53,10 +53,25 @@ pub struct TrustedRoots {
     authorities: RootCertStore,
     /// The digest of each certificate. Storing the system's certificates in full would take about 250 KB.
     digests: BTreeSet<Digest>,
-    /// The earliest expiry time of any certificate.
-    until_ms: Option<UnixMs>,
+    /// The earliest and the latest expiry time of any certificate.
+    until_ms: Option<(UnixMs, UnixMs)>,
     /// See [`TrustedRoots::allowing_for_slow_clock`].
     last_known_ms: Option<UnixMs>,
+}
+
+/// Returns the earliest expiry among the issuers of `chain`'s leaf, as far as the chain or the CA files contain them. Of
+/// several certificates of one issuer, the last to expire counts.
+pub(super) fn issuer_expiry_ms(chain: &[CertificateDer<'_>], ca_file: &str, ca_folder: &str) -> Option<UnixMs> {
+    // A port that verifies no client works without these files.
+    let authorities = read_files(ca_file, ca_folder).ok().flatten().unwrap_or_default();
+    let known = chain.iter().skip(1).chain(authorities.iter().map(|(_, certificate)| certificate));
+    let known = Vec::from_iter(known.filter_map(|certificate| Certificate::read(certificate)));
+    let issuer_of = |certificate: &Certificate| {
+        let issuers = known.iter().filter(|it| it.subject == certificate.issuer && it.subject != certificate.subject);
+        issuers.max_by_key(|issuer| issuer.until_ms)
+    };
+    let issuers = std::iter::successors(issuer_of(&Certificate::read(chain.first()?)?), |last| issuer_of(last));
+    issuers.take(known.len()).map(|issuer| issuer.until_ms).min()
 }
 
 impl TrustedRoots {
@@ -144,7 +159,10 @@ impl TrustedRoots {
 
     fn pin(&mut self, certificate: &CertificateDer<'_>) {
         self.digests.insert(Digest::of(certificate));
-        self.until_ms = Certificate::read(certificate).map(|read| read.until_ms).into_iter().chain(self.until_ms).min();
+        if let Some(Certificate { until_ms, .. }) = Certificate::read(certificate) {
+            let (earliest, latest) = self.until_ms.unwrap_or((until_ms, until_ms));
+            self.until_ms = Some((earliest.min(until_ms), latest.max(until_ms)));
+        }
     }
 
     /// Also accepts a certificate that is not valid yet by the local clock, unless it had expired at `last_known_ms`.
@@ -170,7 +188,11 @@ impl TrustedRoots {
 
     /// Returns the earliest expiry time of any certificate.
     pub(super) fn earliest_expiry_ms(&self) -> Option<UnixMs> {
-        self.until_ms
+        self.until_ms.map(|(earliest, _)| earliest)
+    }
+
+    pub(super) fn latest_expiry_ms(&self) -> Option<UnixMs> {
+        self.until_ms.map(|(_, latest)| latest)
     }
 
     /// Returns the certificates that are trusted as issuers.

@@ -40,3 +40,17 @@ tests:
         exp_alerts:
           - exp_labels: { job: lictor, site: closed, severity: warning }
             exp_annotations: { summary: "Site closed is not connected to the hub." }
+  - name: one rule covers every finding, with its severity
+    interval: 1m
+    input_series:
+      - { series: 'consul_agent_finding{instance="s1",check="wan"}', values: 0 1 }
+      - { series: 'consul_agent_finding{instance="s1",check="disk"}', values: 0 2 }
+      - { series: 'consul_agent_finding{instance="s1",check="dns"}', values: 1 0 }
+    alert_rule_test:
+      - alertname: LictorFinding
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { instance: s1, check: wan, severity: warning }
+            exp_annotations: { summary: "s1 has a finding of the check wan. Run lictor doctor there." }
+          - exp_labels: { instance: s1, check: disk, severity: critical }
+            exp_annotations: { summary: "s1 has a finding of the check disk. Run lictor doctor there." }

@@ -28,6 +28,7 @@ mod doctor;
 mod dual_stack;
 mod encrypted_dns;
 mod faults;
+mod findings;
 mod fleet;
 mod fleet_directory;
 mod fleet_history;

@@ -37,10 +37,10 @@ fn a_generated_root_is_renewed_when_nearly_or_already_expired() {
 
 #[test]
 fn a_user_supplied_root_causes_a_warning_near_expiry_and_request_failures_after_expiry() {
-    let mut server = Server::start("");
+    let server = Server::start("");
     let root = server.create_root(&["ecparam", "-genkey", "-name", "prime256v1", "-noout"], "/CN=own");
     assert_eq!(server.set_ca_config(&root).status, 200);
-    server.agent.wait_for_line("the mesh root certificate expires soon");
+    assert!(server.agent.run_cli(&["doctor"]).1.contains("The root certificate of the mesh CA expires in"));
     assert!(!server.get("/v1/connect/ca/configuration").to_string().contains("PRIVATE KEY"));
 
     server.set_clock("+11d");

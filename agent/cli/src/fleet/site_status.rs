@@ -207,6 +207,7 @@ fn site_table_row(view @ SiteWithHealth { site, .. }: &SiteWithHealth) -> Vec<St
         notes.extend((unlisted > 0).then(|| format!("{unlisted} more")));
     }
     notes.extend(view.warnings.first().map(|warning| format!("warning: {}", describe_problem(warning))));
+    notes.extend(view.findings.first().map(|finding| format!("finding: {} on {}", finding.name, finding.node)));
     if let Some((node, since)) = view.missing_nodes.iter().max_by_key(|(_, since)| *since) {
         notes.push(match view.missing_nodes.len() {
             1 => format!("{node} missing since {since}"),
@@ -312,7 +313,9 @@ fn health_sections(view: &SiteWithHealth) -> impl Iterator<Item = String> {
     let warnings = view.warnings.iter().map(|warning| vec![describe_problem(warning), warning.detail.clone()]);
     let missing = view.missing_nodes.iter().map(|(node, since)| vec![node.clone(), since.clone()]);
     let warnings = format_truncated_table(&["Warning", "Detail"], warnings.collect(), view.warning_count as usize);
-    warnings.into_iter().chain(format_truncated_table(
+    let findings = view.findings.iter().map(|it| vec![format!("{} on {}", it.name, it.node), it.detail.clone()]);
+    let findings = format_truncated_table(&["Finding", "Detail"], findings.collect(), view.finding_count as usize);
+    warnings.into_iter().chain(findings).chain(format_truncated_table(
         &["Missing node", "Since"],
         missing.collect(),
         view.missing_nodes.len(),

@@ -11,6 +11,7 @@
 
 mod addresses;
 mod consul_peer;
+mod faults;
 mod files;
 mod handle;
 pub mod key_recovery;

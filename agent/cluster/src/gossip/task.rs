@@ -18,9 +18,9 @@ use tokio::task::JoinSet;
 use super::files::{GossipFiles, KeyringError, MembersToRejoin};
 use super::handle::{JoinOutcome, Request, Roster};
 use super::latest_value::LatestValue;
-use super::log;
 use super::streams::{self, InboundFrame, StreamLimits};
 use super::user_events::{ReceivedEvents, UserEventFilter};
+use super::{faults, log};
 
 /// The size of the receive buffer. Valid datagrams are shorter, so a datagram that fills the buffer is rejected as
 /// truncated.
@@ -198,10 +198,14 @@ impl Task {
                 }
                 Output::Event(event) => {
                     log::log_event(&event);
+                    faults::count_event(&self.env.faults, &event);
                     roster_changed |= is_membership_event(&event);
                     self.handle_event(event).await;
                 }
-                Output::Note(note) => log::log_diagnostic(&note),
+                Output::Note(note) => {
+                    log::log_diagnostic(&note);
+                    faults::count_diagnostic(&self.env.faults, &note);
+                }
             }
         }
         if roster_changed {

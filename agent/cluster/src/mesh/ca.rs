@@ -5,7 +5,7 @@ use std::time::Duration;
 use agent_core::mesh::authority::{MeshCaRecord, StoredCa, put_mesh_ca_op};
 use agent_core::mesh::ca_config;
 use agent_core::mesh::leaf::{LeafTemplate, SignedLeaf};
-use agent_core::mesh::rotation::{REPLACE_ROOT_HINT, RootCertError, RootSource, timestamp};
+use agent_core::mesh::rotation::{RootCertError, RootSource};
 use agent_core::mesh::{Entry, Kind, gateway};
 use agent_core::state::State;
 use agent_core::state::document::DocumentBody;
@@ -164,15 +164,14 @@ impl MeshCa<'_> {
         Ok(SignedLeaf { chain, uri, from_ms, until_ms, ca_index: stored.modify_index, signed_ms: now_ms })
     }
 
-    /// Renews the root certificate or warns of its expiry, for as long as the future is polled.
+    /// Renews the root certificate when it is due, for as long as the future is polled.
     pub async fn maintain(self) {
         loop {
             let changed = self.server.store.watch(&[Topic::documents(Collection::MeshAuthority)]);
-            if let Some(stored) = self.server.read(State::stored_mesh_ca).filter(|_| !self.disabled) {
-                match self.renew_if_due(stored).await {
-                    Ok(current) => warn_of_expiry(&current.content.known, self.now_ms()),
-                    Err(error) => tracing::warn!(%error, "could not renew the mesh root certificate"),
-                }
+            if let Some(stored) = self.server.read(State::stored_mesh_ca).filter(|_| !self.disabled)
+                && let Err(error) = self.renew_if_due(stored).await
+            {
+                tracing::warn!(%error, "could not renew the mesh root certificate");
             }
             // Ignore the result: the loop checks the root again after either a timeout or a change.
             let _ = tokio::time::timeout(ROOT_EXPIRY_CHECK_INTERVAL, changed).await;
@@ -199,14 +198,5 @@ impl MeshCa<'_> {
 
     fn now_ms(&self) -> UnixMs {
         self.server.env.clock.wall_ms()
-    }
-}
-
-fn warn_of_expiry(ca: &MeshCaRecord, now_ms: UnixMs) {
-    let Some(root) = ca.active_root().filter(|_| ca.root_needs_renewal(now_ms)) else { return };
-    let expiry = timestamp(root.until_ms);
-    match now_ms < root.until_ms {
-        true => tracing::warn!(expiry, "the mesh root certificate expires soon: {REPLACE_ROOT_HINT}"),
-        false => tracing::error!(expiry, "the mesh root certificate has expired: {REPLACE_ROOT_HINT}"),
     }
 }

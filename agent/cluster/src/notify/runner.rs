@@ -26,6 +26,9 @@ use crate::leader::Leader;
 /// The minimum time between two passes over all sites.
 const SITE_SCAN_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
+/// How often the findings of all nodes are read. They also end without an event, when a node stops reporting them.
+const FINDINGS_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+
 const TASK_FAILED_MESSAGE: &str = "the delivery ended with an internal error";
 
 /// Resolves at or after `earliest`, once a site's record, connection or report has changed. The future is safe to
@@ -59,7 +62,12 @@ pub(super) async fn run(
     let mut statuses = deps.fleet.node_status_changes();
     machine.set_withdrawn_checks(deps.fleet.withdrawn_checks());
     let (mut delivery, mut repetition) = (JoinSet::new(), JoinSet::new());
+    let mut next_findings = settings.sources.findings.then(Instant::now);
     loop {
+        if next_findings.is_some_and(|due| due <= Instant::now()) {
+            machine.set_findings(deps.fleet.findings());
+            next_findings = Some(Instant::now() + FINDINGS_SCAN_INTERVAL);
+        }
         let next_sites = *sites_read_at.get_or_insert_with(|| {
             if has_sites {
                 deps.levels.request_level(SAFE_ROLLOUTS_LEVEL);
@@ -93,7 +101,9 @@ pub(super) async fn run(
                 let settings = reloaded.borrow_and_update();
                 machine.configure(&settings);
                 (has_sites, sites_read_at) = (settings.sources.watches_sites(), None);
+                next_findings = settings.sources.findings.then(Instant::now);
             }
+            () = sleep_until(next_findings.unwrap_or(next_sites)), if next_findings.is_some() => {}
             () = wait_for_site_change(&mut sites, &mut records, next_sites), if has_sites => sites_read_at = None,
             () = &mut changed => {}
             Ok(()) = statuses.changed() => machine.set_withdrawn_checks(deps.fleet.withdrawn_checks()),

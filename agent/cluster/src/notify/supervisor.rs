@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_core::alert::declared_notifiers::{self, UnusedNotifierCleanup};
 use agent_core::alert::settings::NotifierDeclarations;
-use agent_core::fleet::report::SiteOverview;
+use agent_core::fleet::report::{SharedFinding, SiteOverview};
 use agent_core::level::ALERTS_LEVEL;
 use agent_core::state::tables::{Check, Collection, DocumentOp};
 use agent_core::store::{Store, Watch};
@@ -46,6 +46,9 @@ pub trait SiteSource: Send + Sync {
 
     /// Returns the checks of the failed services that nodes keep out of the catalog.
     fn withdrawn_checks(&self) -> Vec<Check>;
+
+    /// Returns the findings of this datacenter's agents.
+    fn findings(&self) -> Vec<SharedFinding>;
 }
 
 /// The dependencies of a server's notifiers.

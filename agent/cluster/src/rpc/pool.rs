@@ -17,6 +17,7 @@ use agent_core::forwarding::timeouts::{
 };
 use agent_raft::Rpc;
 use agent_runtime::env::{Env, Stream};
+use agent_runtime::faults::FaultKind;
 use agent_runtime::silence::{Activity, bounded_timeout, timeout};
 use agent_runtime::task::spawn;
 use agent_runtime::telemetry::{Counter, Metrics};
@@ -234,7 +235,10 @@ impl Pool {
             answer = next.call(head, payload).await;
         }
         match &answer {
-            Ok(_) if peer.is_told.load(Ordering::Relaxed) => peer.is_told.store(false, Ordering::Relaxed),
+            Ok(_) if peer.is_told.load(Ordering::Relaxed) => {
+                peer.is_told.store(false, Ordering::Relaxed);
+                self.env.faults.clear(FaultKind::Rpc, &to);
+            }
             Ok(_) => {}
             Err(error) => self.record_failed_call(&peer, to, error),
         }
@@ -301,6 +305,7 @@ impl Pool {
         if let Some(metrics) = &self.metrics {
             metrics.increment(Counter::RpcUnanswered);
         }
+        self.env.faults.record(FaultKind::Rpc, &to, why);
         if !peer.is_told.swap(true, Ordering::Relaxed) {
             tracing::warn!(server = %to, "an RPC to a server failed: {why}");
         }

@@ -90,6 +90,25 @@ impl Wan {
         listed
     }
 
+    /// Whether a datacenter of the WAN pool has no path that responds.
+    pub(crate) fn is_datacenter_silent(&self, datacenter: &str) -> bool {
+        let Some(links) = self.links_if_running() else { return false };
+        let paths = links.paths(datacenter);
+        match paths.is_empty() {
+            true => links.remote_members().iter().any(|(server, _)| *server.datacenter == *datacenter),
+            false => paths.iter().all(|(_, path)| !path.uplink.is_responsive()),
+        }
+    }
+
+    /// Tests whether the nearest path to a datacenter still responds.
+    pub(crate) async fn probe_datacenter(&self, datacenter: &str) {
+        if let Some((_, path)) = self.links_if_running().and_then(|links| links.paths(datacenter).into_iter().next())
+            && !path.uplink.responds_within(Duration::ZERO).await
+        {
+            path.uplink.expect_reply();
+        }
+    }
+
     /// Describes the current and removed members of the federation.
     pub fn datacenter_views(&self) -> Vec<DatacenterView> {
         let mut records =

@@ -3,7 +3,8 @@
 //! The leader runs one [`Notifier`] for each `notify` block. A notifier has three stages:
 //!
 //! 1. A source turns changes of the state into [`tracker::AlertObservation`]s. [`checks`] is the source for health
-//!    checks, and [`sites`] is the source for a hub's fleet. The later stages do not depend on the kind of source.
+//!    checks, `findings` for the agents' own findings, and [`sites`] for a hub's fleet. The later stages do not depend
+//!    on the kind of source.
 //! 2. The [`tracker`] applies the `for` delay and flap suppression, and decides which messages to add to the [`queue`].
 //! 3. [`delivery`] sends the oldest message, retries it if necessary, and then removes it from the queue. While the
 //!    queue is empty, [`repetition`] sends the open alerts again, for receivers that require repeats.
@@ -15,6 +16,7 @@
 pub mod checks;
 pub mod declared_notifiers;
 pub mod delivery;
+mod findings;
 pub mod queue;
 pub mod repetition;
 pub mod settings;
@@ -25,12 +27,13 @@ mod tests;
 pub mod tracker;
 
 use crate::Instant;
-use crate::fleet::report::SiteOverview;
+use crate::fleet::report::{SharedFinding, SiteOverview};
 use crate::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
 use crate::state::State;
 use crate::state::tables::{Check, DocumentOp, UnixMs};
 use checks::CheckAlertSource;
 use delivery::DeliveryState;
+use findings::FindingAlertSource;
 use queue::Queue;
 use repetition::{RepeatAlertsResult, RepeatSchedule};
 use settings::NotifierSettings;
@@ -42,6 +45,7 @@ use tracker::AlertTracker;
 pub struct Notifier {
     name: String,
     checks: CheckAlertSource,
+    findings: FindingAlertSource,
     fleet: FleetAlertSource,
     tracker: AlertTracker,
     delivery: DeliveryState,
@@ -54,6 +58,7 @@ impl Notifier {
         Notifier {
             name: name.to_owned(),
             checks: CheckAlertSource::new(datacenter, settings.effective_filter()),
+            findings: FindingAlertSource::new(datacenter, settings.sources.findings),
             fleet: FleetAlertSource::new(datacenter, settings.sources, settings.policy.offline_after),
             tracker: AlertTracker::new(settings.policy, seed),
             delivery: DeliveryState::default(),
@@ -64,6 +69,7 @@ impl Notifier {
     /// Applies reloaded settings. Running timers continue, and a failed delivery is retried at once.
     pub fn configure(&mut self, settings: &NotifierSettings) {
         self.checks.set_filter(settings.effective_filter());
+        self.findings.configure(settings.sources.findings);
         self.fleet.configure(settings.sources, settings.policy.offline_after);
         self.tracker.set_policy(settings.policy);
         self.delivery.retry_now();
@@ -74,6 +80,11 @@ impl Notifier {
     /// first [`Notifier::plan_alert_updates`].
     pub fn set_sites(&mut self, sites: Vec<SiteOverview>) {
         self.fleet.set_sites(sites);
+    }
+
+    /// Sets the findings of the datacenter's agents. Call this regularly while the notifier watches them.
+    pub fn set_findings(&mut self, findings: Vec<SharedFinding>) {
+        self.findings.pending = Some(findings);
     }
 
     /// Sets the failing checks whose services their nodes keep out of the catalog.
@@ -93,6 +104,7 @@ impl Notifier {
             self.fleet.request_rescan();
         }
         self.checks.observe(state, |key, observation| self.tracker.observe(now, key, observation));
+        self.findings.observe(now, &queue, |key, observation| self.tracker.observe(now, key, observation));
         self.fleet.observe(now, wall_ms, state, &queue, |key, observation| self.tracker.observe(now, key, observation));
         let mut ops = self.tracker.plan_due_messages(now, wall_ms, &queue);
         ops.extend(self.delivery.dequeue_op(&queue));

@@ -91,6 +91,12 @@ pub struct AlertSources {
     pub missing_nodes: bool,
     /// Whether to watch for rollouts that fail.
     pub rollouts: bool,
+    /// Whether to watch the findings of this datacenter's agents.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub findings: bool,
+    /// Whether to watch the findings that sites report.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub site_findings: bool,
     /// The monthly traffic budget of each site. A site that exceeds it raises an alert. `None` if the notifier does not
     /// watch traffic.
     pub traffic_budget_bytes: Option<u64>,
@@ -105,14 +111,25 @@ impl Default for AlertSources {
             site_warnings: false,
             missing_nodes: false,
             rollouts: false,
+            findings: false,
+            site_findings: false,
             traffic_budget_bytes: None,
         }
     }
 }
 
 /// The valid entries of the `sources` setting.
-const SOURCE_NAMES: [&str; 7] =
-    ["checks", "offline-sites", "unhealthy-sites", "rollouts", "site-traffic", "site-warnings", "missing-nodes"];
+const SOURCE_NAMES: [&str; 9] = [
+    "checks",
+    "offline-sites",
+    "unhealthy-sites",
+    "rollouts",
+    "site-traffic",
+    "site-warnings",
+    "missing-nodes",
+    "findings",
+    "site-findings",
+];
 
 /// Why the `sources` setting is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -136,8 +153,17 @@ impl AlertSources {
         if names.is_empty() || names.iter().any(|name| !SOURCE_NAMES.contains(&name.as_str())) {
             return Err(AlertSourcesError::EmptyOrUnknown);
         }
-        let [checks, offline_sites, unhealthy_sites, rollouts, site_traffic, site_warnings, missing_nodes] =
-            SOURCE_NAMES.map(|known| names.iter().any(|name| name == known));
+        let [
+            checks,
+            offline_sites,
+            unhealthy_sites,
+            rollouts,
+            site_traffic,
+            site_warnings,
+            missing_nodes,
+            findings,
+            site_findings,
+        ] = SOURCE_NAMES.map(|known| names.iter().any(|name| name == known));
         if site_traffic != traffic_budget_mb.is_some() {
             return Err(AlertSourcesError::TrafficBudget);
         }
@@ -149,6 +175,8 @@ impl AlertSources {
             site_warnings,
             missing_nodes,
             rollouts,
+            findings,
+            site_findings,
             traffic_budget_bytes,
         })
     }
@@ -159,6 +187,7 @@ impl AlertSources {
             || self.unhealthy_sites
             || self.site_warnings
             || self.missing_nodes
+            || self.site_findings
             || self.rollouts
             || self.traffic_budget_bytes.is_some()
     }

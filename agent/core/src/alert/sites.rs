@@ -9,7 +9,7 @@
 //! causes.rs        why a site is unhealthy, such as a failed node or service
 //! unhealthy.rs     one alert for each cause at each site, within limits
 //! group_alerts.rs  one alert that stands for many sites
-//! warnings.rs      checks in the warning state, and missing nodes
+//! warnings.rs      checks in the warning state, findings, and missing nodes
 //! traffic.rs       sites that are over their monthly traffic budget
 //! rollout.rs       a rollout that has stopped, or whose revision fails later
 //! ```
@@ -207,6 +207,7 @@ impl FleetAlertSource {
         self.offline.observe(&mut pass, sites_if(self.sources.offline_sites), self.offline_after);
         self.unhealthy.observe(&mut pass, sites_if(self.sources.unhealthy_sites));
         warnings::CHECKS.observe(&mut pass, sites_if(self.sources.site_warnings));
+        warnings::FINDINGS.observe(&mut pass, sites_if(self.sources.site_findings));
         warnings::MISSING_NODES.observe(&mut pass, sites_if(self.sources.missing_nodes));
         traffic::observe_traffic(&mut pass, &self.sites, self.sources.traffic_budget_bytes, wall_ms);
         let rollout = state.rollout_head().filter(|_| self.sources.rollouts).map(|head| head.rollout);

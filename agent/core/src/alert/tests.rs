@@ -1,5 +1,6 @@
 //! Tests of a notifier together with the replicated state and a receiver, on virtual time.
 
+mod findings;
 mod receivers;
 mod sites;
 

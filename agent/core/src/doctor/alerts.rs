@@ -16,7 +16,7 @@ pub(super) fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
             && (status.plugin.is_none() || !servers.contains(&facts.node))
             && !servers.is_empty()
         {
-            findings.add(
+            findings.about(name).add(
                 Warning,
                 format!("Notifier {name} is configured on {}, but not on this server.", format_truncated_list(servers)),
                 "Give all servers the same notify blocks, and run `lictor reload`. Only a server with the block can \

@@ -11,6 +11,9 @@ const SKEW_WARNING_THRESHOLD_MS: u64 = 5000;
 /// The clock skew above which short-lived tokens and logins break.
 const SKEW_CRITICAL_THRESHOLD_MS: u64 = 5 * 60_000;
 
+/// A replica that is further behind has more than a slow link.
+const REPLICATION_LAG_MAX_MS: u64 = 60_000;
+
 /// The earliest plausible time, 2026-01-01. An earlier time predates this software, so the clock was never set.
 const EARLIEST_PLAUSIBLE_TIME_MS: u64 = 1_767_225_600_000;
 
@@ -67,7 +70,7 @@ fn find_fault<'a>(facts: &'a Facts, server: &ServerProbeResult) -> Option<(&'a S
 
 /// Reports the servers that respond, but do not keep up with the leader. [`check_rpc`] reports the others.
 fn check_followers(facts: &Facts, findings: &mut Findings<'_>) {
-    for server in facts.servers.iter().filter(|server| server.status.is_ok()) {
+    for server in facts.servers.iter().filter(|server| server.status.is_ok() && facts.reports_on_others()) {
         let Some((cause, ServerStatus { voters, unhealthy, .. })) = find_fault(facts, server) else { continue };
         let has_quorum = 2 * voters.iter().filter(|voter| !unhealthy.contains_key(voter)).count() > voters.len();
         let (severity, effect) = match (voters.contains(&server.address), has_quorum) {
@@ -75,11 +78,11 @@ fn check_followers(facts: &Facts, findings: &mut Findings<'_>) {
             (true, true) => (Warning, "is unhealthy"),
             (false, _) => (Warning, "cannot become a voter"),
         };
-        findings.add(
+        findings.about(&server.address.to_string()).add(
             severity,
             format!("Server {} {effect}: {cause}.", server.address),
-            "Check that server's disk, and the bandwidth, packet loss and MTU of its link to the leader. The leader's \
-             log has the last error.",
+            "Run `lictor doctor` on that server. Check the bandwidth, packet loss and MTU of its link to the leader. \
+             The leader's log has the last error.",
         );
     }
 }
@@ -90,6 +93,10 @@ pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>
     // Do not warn about a site with a single server. That is the usual setup, and the hub restores the desired state on
     // a replacement server.
     if *is_site && voters.len() == 1 {
+        return;
+    }
+    // Fewer than 3 servers are a choice, which is worth a remark on request but not a permanent finding.
+    if facts.is_unattended && voters.len() < 3 || !facts.reports_on_others() {
         return;
     }
     let healthy_voters = facts
@@ -122,7 +129,7 @@ pub(super) fn check_rpc(facts: &Facts, findings: &mut Findings<'_>) {
                  TLS settings and correct clocks.",
                 address.port()
             );
-            findings.add(
+            findings.about(&address.to_string()).add(
                 Warning,
                 format!("Server {address} does not respond to RPC: {cause}{}", fault.unwrap_or_default()),
                 remedy,
@@ -133,7 +140,7 @@ pub(super) fn check_rpc(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
     let gossip = &facts.gossip;
-    if !gossip.failed.is_empty() {
+    if !gossip.failed.is_empty() && facts.reports_on_others() {
         findings.add(
             Warning,
             format!(
@@ -156,11 +163,18 @@ pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
         );
     }
     for (protocol, members) in [("UDP", &gossip.udp_blocked), ("TCP", &gossip.tcp_blocked)] {
+        let members = Vec::from_iter(members.iter().filter(|name| !gossip.shares_address(name)).cloned());
         if !members.is_empty() {
             findings.add(
                 Warning,
-                format!("Gossip over {protocol} is blocked between this agent and {}.", format_truncated_list(members)),
-                format!("Allow {protocol} on the gossip port (8301 by default) in both directions."),
+                format!(
+                    "Gossip over {protocol} is blocked between this agent and {}.",
+                    format_truncated_list(&members)
+                ),
+                format!(
+                    "Allow {protocol} on the gossip port (8301 by default) in both directions, and check the \
+                     advertise_addr of both agents."
+                ),
             );
         }
     }
@@ -179,7 +193,7 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
         }
     };
     for ComponentFailure { subject, cause } in &federation.unreachable {
-        findings.add(Warning, format!("There is no WAN connection to {subject}: {cause}"), remedy);
+        findings.about(subject).add(Warning, format!("There is no WAN connection to {subject}: {cause}"), remedy);
     }
     if !federation.offline_sites.is_empty() {
         findings.add(
@@ -222,11 +236,19 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
 pub(super) fn check_replication(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(federation) = &facts.federation else { return findings.skip(MISSING_OPERATOR_READ_MESSAGE) };
     for ComponentFailure { subject, cause } in &federation.replication {
-        findings.add(
+        findings.about(subject).add(
             Warning,
             format!("Replication of {subject} is failing: {cause}"),
             "Check the WAN connection and the permissions of acl.tokens.replication. If this datacenter is a site, \
              also check that a site policy at the hub allows access to the replicated data.",
+        );
+    }
+    for (subject, lag_ms) in federation.replication_lags.iter().filter(|(_, ms)| *ms > REPLICATION_LAG_MAX_MS) {
+        findings.about(subject).add(
+            Warning,
+            format!("The replica of {subject} is up to {} old.", format_rounded_duration(*lag_ms)),
+            "The WAN connection is too slow for the changes. Check its bandwidth and packet loss, and look for large or \
+             frequent writes with `lictor top` in the source datacenter.",
         );
     }
 }
@@ -264,7 +286,7 @@ pub(super) fn check_clock(facts: &Facts, findings: &mut Findings<'_>) {
         let skew_ms = offset_ms.unsigned_abs();
         if skew_ms > SKEW_WARNING_THRESHOLD_MS {
             let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
-            findings.add(
+            findings.about(&address.to_string()).add(
                 if skew_ms > SKEW_CRITICAL_THRESHOLD_MS { Critical } else { Warning },
                 format!("Clock skew: this host is {} {direction} server {address}.", format_rounded_duration(skew_ms)),
                 "Synchronize both hosts with NTP. Clock skew makes certificates, tokens and invitations expire early or late.",

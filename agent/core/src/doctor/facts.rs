@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::faults::Fault;
+use super::rates::RateFacts;
 use crate::alert::status::NotifierStatus;
 use crate::fleet::report::RejectedRevision;
 use crate::shortage::ResourceShortage;
@@ -72,6 +74,35 @@ pub struct Facts {
     pub notifiers: Vec<NotifierStatus>,
     /// The node name of each Raft member, by RPC address. Empty on a client agent.
     pub server_names: BTreeMap<SocketAddr, String>,
+    /// Whether the agent runs the checks by itself, and not for a caller.
+    pub is_unattended: bool,
+    /// The failures that keep happening.
+    pub faults: Vec<Fault>,
+    /// What the agent's counters have shown lately.
+    pub rates: RateFacts,
+    /// The usual time of Raft's recent flushes.
+    pub flush_time: Option<Duration>,
+    /// A description of the caller and the data with the most writes at this agent, if they are many.
+    pub busiest_writer: Option<String>,
+    /// Set if the servers do not know the DNS token.
+    pub unknown_dns_token: Option<UnknownDnsToken>,
+}
+
+impl Facts {
+    /// Whether to report the state of other agents. Unasked, only servers do, so that one failure does not cause a
+    /// finding on every client agent.
+    pub(super) fn reports_on_others(&self) -> bool {
+        !self.is_unattended || self.servers.iter().any(|server| server.is_self)
+    }
+}
+
+/// The effect of an unknown DNS token, which DNS replaces with the anonymous token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnknownDnsToken {
+    /// The anonymous token can read no service.
+    HidesServices,
+    /// The anonymous token can read some services.
+    ShowsSomeServices,
 }
 
 /// The parts of the configuration that the checks need. Updated on every reload.
@@ -103,6 +134,8 @@ pub struct ConfigSummary {
     pub directories: Vec<PathBuf>,
     /// The time between scheduled backups.
     pub backup_interval: Duration,
+    /// Whether the profile is `edge`, which is for hosts with flash storage.
+    pub is_edge: bool,
 }
 
 /// A file or directory that the configuration names.
@@ -185,6 +218,12 @@ pub struct GossipFacts {
     pub tcp_blocked: Vec<String>,
     /// The live servers that do not support the datacenter's feature level. Empty on a client agent.
     pub outdated_servers: Vec<String>,
+    /// Each gossip address that several members advertise, with their names.
+    pub shared_addresses: Vec<(SocketAddr, Vec<String>)>,
+    /// This agent's advertised gossip address.
+    pub advertised_address: String,
+    /// Whether no interface of this host has that address. Known only while no member probes this agent.
+    pub is_advertised_address_foreign: bool,
 }
 
 /// The state of WAN federation. Empty on a client agent.
@@ -194,6 +233,8 @@ pub struct FederationFacts {
     pub unreachable: Vec<ComponentFailure>,
     /// The replication tasks whose last attempt failed.
     pub replication: Vec<ComponentFailure>,
+    /// The other replication tasks, each with the milliseconds by which it may be behind its source.
+    pub replication_lags: Vec<(String, u64)>,
     /// Whether this datacenter is a site of some hub.
     pub is_site: bool,
     /// The hub's revision that this site has rejected. Only the site's leader knows it.
@@ -268,6 +309,8 @@ pub enum CertificateSource {
         /// included.
         validity_ms: u64,
     },
+    /// The certificate is the built-in CA's own. The operator must rotate it.
+    BuiltInCaRoot,
     /// The certificate is the mesh CA's root certificate. The operator must rotate it.
     MeshCa,
 }
@@ -297,6 +340,8 @@ pub struct Disk {
     pub total_bytes: u64,
     /// Whether the file system is mounted read-only, as happens after I/O errors.
     pub is_read_only: bool,
+    /// Whether the file system is on an SD card or eMMC.
+    pub is_card: bool,
 }
 
 /// The state of scheduled backups.

@@ -21,7 +21,7 @@ pub(super) fn check_settings(facts: &Facts, findings: &mut Findings<'_>) {
         );
     }
     for key in &facts.config.ignored {
-        findings.add(
+        findings.about(key).add(
             Warning,
             format!("The setting {key} is ignored because lictor does not implement it."),
             "Remove the setting from the configuration files and flags.",
@@ -40,7 +40,7 @@ pub(super) fn check_settings(facts: &Facts, findings: &mut Findings<'_>) {
 pub(super) fn check_sandbox(facts: &Facts, findings: &mut Findings<'_>) {
     for (ConfiguredPath { path, setting, is_written }, cause) in &facts.blocked_paths {
         let (severity, verb) = if *is_written { (Critical, "write") } else { (Warning, "read") };
-        findings.add(
+        findings.about(&path.to_string_lossy()).add(
             severity,
             format!("The agent cannot {verb} {} for {setting}: {cause}.", path.display()),
             "Run `lictor grant` as root.",
@@ -52,7 +52,7 @@ pub(super) fn check_disks(facts: &Facts, findings: &mut Findings<'_>) {
     for disk in &facts.disks {
         match disk {
             Err(ComponentFailure { subject, cause }) => findings.skip(format!("Could not examine {subject}: {cause}")),
-            Ok(Disk { path, is_read_only: true, .. }) => findings.add(
+            Ok(Disk { path, is_read_only: true, .. }) => findings.about(path).add(
                 Critical,
                 format!("The file system of {path} is read-only."),
                 "Check the kernel log for disk errors, and remount the file system or move the directory.",
@@ -60,7 +60,7 @@ pub(super) fn check_disks(facts: &Facts, findings: &mut Findings<'_>) {
             // Warn only if free space is low in both relative and absolute terms, so that the rule suits both small
             // flash chips and large disks.
             Ok(Disk { path, free_bytes, total_bytes, .. }) if *free_bytes < (total_bytes / 10).min(2 << 30) => {
-                findings.add(
+                findings.about(path).add(
                     if *free_bytes < (total_bytes / 50).min(64 << 20) { Critical } else { Warning },
                     format!("Low disk space for {path}: {} of {} MiB free.", free_bytes >> 20, total_bytes >> 20),
                     "Free up disk space. A server rejects writes that do not fit.",
@@ -93,20 +93,20 @@ pub(super) fn check_backups(facts: &Facts, findings: &mut Findings<'_>) {
 pub(super) fn check_discovery(facts: &Facts, findings: &mut Findings<'_>) {
     for DiscovererFacts { name, error, blocked, rejected, first_rejection } in &facts.discoverers {
         if *blocked > 0 {
-            findings.add(
+            findings.about(name).add(
                 Warning,
                 format!("ACLs prevent discoverer {name} from writing {blocked} of its services to the catalog."),
                 "Set token in the discover block to a token that has service:write on these services.",
             );
         }
         if let Some(cause) = error {
-            findings.add(
+            findings.about(name).add(
                 Warning,
                 format!("Discoverer {name} failed, so its services are not being updated: {cause}"),
                 "Check the config in the discover block and the grants in the plugin block, and run `lictor reload`.",
             );
         } else if let Some(ComponentFailure { subject, cause }) = first_rejection {
-            findings.add(
+            findings.about(name).add(
                 Warning,
                 format!("Discoverer {name} did not register {rejected} of its results, such as {subject:?}: {cause}"),
                 "Change the discover block or the device. /v1/agent/discovery lists the rejected results.",
@@ -120,7 +120,7 @@ const VAULT_REMEDY: &str = "Check that Vault is reachable and unsealed, that the
 
 pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
     for ComponentFailure { subject, cause } in &facts.failed_templates {
-        findings.add(
+        findings.about(subject).add(
             Critical,
             format!("The template for {subject} failed: {cause}"),
             "Fix the template, its destination or its command, and run `lictor reload`.",
@@ -138,10 +138,14 @@ pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
             TemplateReadFailure::Vault => VAULT_REMEDY,
             TemplateReadFailure::File => "Create the file, and make it readable by the agent.",
         };
-        findings.add(Critical, format!("The template for {subject} cannot read its data: {cause}"), remedy);
+        findings.about(subject).add(
+            Critical,
+            format!("The template for {subject} cannot read its data: {cause}"),
+            remedy,
+        );
     }
     for ComponentFailure { subject, cause } in &facts.templates_with_hidden_data {
-        findings.add(
+        findings.about(subject).add(
             Warning,
             format!("The template for {subject} got an empty list for {cause}, because ACLs hide its items."),
             "Set token in the template block to a token that can read that data, or add the permission to the token \
@@ -151,7 +155,7 @@ pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
     for UnrenderedTemplate { destination, data, needs_vault } in &facts.waiting_templates {
         let remedy = "Create the data that the template is waiting for, or give the template's token \
                       read access to that data.";
-        findings.add(
+        findings.about(destination).add(
             Warning,
             format!("The template for {destination} has not been rendered. It is waiting for {data}."),
             if *needs_vault { VAULT_REMEDY } else { remedy },
@@ -170,7 +174,7 @@ pub(super) fn check_plugins(facts: &Facts, findings: &mut Findings<'_>) {
             (true, Some(cause)) => {
                 findings.add(Warning, format!("Plugin {name} is running, but its update failed: {cause}"), remedy);
             }
-            (false, None) => findings.add(
+            (false, None) => findings.about(name).add(
                 Warning,
                 format!("Plugin {name} is still being fetched or compiled."),
                 "Wait, and run `lictor doctor` again. Compiling can take minutes on a small host.",

@@ -1,26 +1,37 @@
 //! The rules of `lictor doctor`, which turn [`Facts`] about one agent into a [`Report`] of problems and their remedies.
 //!
 //! The agent collects the facts itself, because reachability, clocks and disks must be measured on the agent's host,
-//! even if the command runs on another host. The rules use only the current state and no cumulative counters, so a
-//! problem disappears from the report once it is fixed.
+//! even if the command runs on another host. The rules use only the current state and recent [`faults`] and [`rates`],
+//! so a problem disappears from the report once it is fixed. The agent also runs them by itself, and the problems that
+//! last become [`findings`].
 
+mod addresses;
 mod alerts;
 mod cluster;
 mod facts;
+pub mod faults;
+pub mod findings;
 mod host;
+mod load;
+pub mod rates;
 mod security;
 mod server_loss;
 #[cfg(test)]
 mod tests;
+mod traffic;
+mod visibility;
 
 use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
+use crate::digest::Digest;
+
 pub use facts::{
     AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, ConfiguredPath,
     DiscovererFacts, Disk, Facts, FederationFacts, GossipFacts, HubAddresses, PluginFacts, ServerDuties,
-    ServerProbeResult, ServerStatus, TemplateReadFailure, UnrenderedTemplate,
+    ServerProbeResult, ServerStatus, TemplateReadFailure, UnknownDnsToken, UnrenderedTemplate,
 };
+pub use load::write_rate_max;
 
 // Version 0.7 exposed this through `agent-api`.
 #[doc(hidden)]
@@ -32,12 +43,14 @@ const LISTED_NAMES_MAX: usize = 10;
 type CheckFn = fn(&Facts, &mut Findings<'_>);
 
 /// All checks, each with the name that identifies it in reports and in the `-skip` flag.
-const CHECKS: [(&str, CheckFn); 21] = [
+const CHECKS: [(&str, CheckFn); 28] = [
     ("quorum", cluster::check_quorum),
     ("failure-tolerance", cluster::check_failure_tolerance),
     ("server-loss", server_loss::check_server_loss),
     ("rpc", cluster::check_rpc),
     ("gossip", cluster::check_gossip),
+    ("addresses", addresses::check_addresses),
+    ("flapping", traffic::check_flapping),
     ("wan", cluster::check_wan),
     ("replication", cluster::check_replication),
     ("migration", cluster::check_migration),
@@ -49,6 +62,11 @@ const CHECKS: [(&str, CheckFn); 21] = [
     ("sandbox", host::check_sandbox),
     ("disk", host::check_disks),
     ("shortages", host::check_shortages),
+    ("slowness", load::check_slowness),
+    ("wear", load::check_wear),
+    ("dns", traffic::check_dns),
+    ("requests", traffic::check_requests),
+    ("connections", traffic::check_connections),
     ("backups", host::check_backups),
     ("discovery", host::check_discovery),
     ("templates", host::check_templates),
@@ -78,6 +96,9 @@ pub struct ReportWithNotes {
     /// Advice about ACL settings that may be intended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The recent findings that have ended, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended: Vec<findings::Finding>,
 }
 
 /// Explains that DNS needs a token, and lists the commands that provide one. `site_policy` is `fleet.dns_policy`.
@@ -114,6 +135,18 @@ pub struct Problem {
     pub message: String,
     /// What the operator should do.
     pub remedy: String,
+    /// What tells this problem from others of its kind, such as a server's address.
+    #[serde(skip)]
+    pub subject: String,
+}
+
+impl Problem {
+    /// Identifies a problem over time and across nodes. The remedy stands for its kind, because unlike the message it
+    /// contains no measurement.
+    pub fn finding_id(&self) -> String {
+        let Problem { check, remedy, subject, .. } = self;
+        Digest::of(format!("{check}\n{remedy}\n{subject}").as_bytes()).hex()[..12].to_owned()
+    }
 }
 
 /// How urgent a problem is.
@@ -124,6 +157,16 @@ pub enum Severity {
     Warning,
     /// A feature of the agent or the cluster does not work, or the API is unprotected.
     Critical,
+}
+
+impl Severity {
+    /// Returns `warning` or `critical`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Severity::Warning => "warning",
+            Severity::Critical => "critical",
+        }
+    }
 }
 
 /// A check that did not run.
@@ -145,7 +188,7 @@ pub fn all_check_names() -> Vec<&'static str> {
 pub fn diagnose(facts: &Facts) -> Report {
     let mut report = Report { node: facts.node.clone(), ..Report::default() };
     for (check, rule) in CHECKS {
-        rule(facts, &mut Findings { check, report: &mut report });
+        rule(facts, &mut Findings { check, subject: String::new(), report: &mut report });
     }
     report.problems.compact_sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     report
@@ -154,13 +197,21 @@ pub fn diagnose(facts: &Facts) -> Report {
 /// Adds the results of one check to a report.
 struct Findings<'a> {
     check: &'static str,
+    /// The subject of the next problem.
+    subject: String,
     report: &'a mut Report,
 }
 
 impl Findings<'_> {
+    /// Names the subject of the next problem, where a check can find several with one remedy.
+    fn about(&mut self, subject: &str) -> &mut Self {
+        subject.clone_into(&mut self.subject);
+        self
+    }
+
     fn add(&mut self, severity: Severity, message: impl Into<String>, remedy: impl Into<String>) {
-        let check = self.check.to_owned();
-        self.report.problems.push(Problem { check, severity, message: message.into(), remedy: remedy.into() });
+        let (check, subject) = (self.check.to_owned(), std::mem::take(&mut self.subject));
+        self.report.problems.push(Problem { check, severity, message: message.into(), remedy: remedy.into(), subject });
     }
 
     fn skip(&mut self, reason: impl Into<String>) {

@@ -20,11 +20,20 @@ pub(super) fn check_certificates(facts: &Facts, findings: &mut Findings<'_>) {
             "Set tls.https.cert_file and tls.https.key_file to readable files, and run `lictor reload`.",
         );
     }
+    let built_in_root = facts.certificates.iter().find(|it| matches!(it.source, CertificateSource::BuiltInCaRoot));
     for Certificate { name, until_ms, source } in &facts.certificates {
         let (notice_ms, remedy) = match source {
             CertificateSource::File => (EXPIRY_WARNING_MS, "Install a new certificate, and run `lictor reload`."),
             CertificateSource::MeshCa => {
                 (EXPIRY_WARNING_MS, "Rotate the mesh root certificate with `lictor connect ca set-config`.")
+            }
+            CertificateSource::BuiltInCaRoot => (
+                EXPIRY_WARNING_MS,
+                "Run `lictor operator ca rotate`. Every agent then renews its certificate by itself.",
+            ),
+            // A certificate that ends with its CA cannot be renewed.
+            CertificateSource::BuiltInCa { .. } if built_in_root.is_some_and(|root| root.until_ms <= *until_ms) => {
+                continue;
             }
             CertificateSource::BuiltInCa { validity_ms } => (
                 validity_ms.saturating_sub(CERTIFICATE_BACKDATE_MS) / 4,
@@ -34,9 +43,17 @@ pub(super) fn check_certificates(facts: &Facts, findings: &mut Findings<'_>) {
         };
         let distance_ms = until_ms.abs_diff(facts.now_ms);
         if *until_ms <= facts.now_ms {
-            findings.add(Critical, format!("The {name} expired {} ago.", format_rounded_duration(distance_ms)), remedy);
+            findings.about(name).add(
+                Critical,
+                format!("The {name} expired {} ago.", format_rounded_duration(distance_ms)),
+                remedy,
+            );
         } else if distance_ms < notice_ms {
-            findings.add(Warning, format!("The {name} expires in {}.", format_rounded_duration(distance_ms)), remedy);
+            findings.about(name).add(
+                Warning,
+                format!("The {name} expires in {}.", format_rounded_duration(distance_ms)),
+                remedy,
+            );
         }
     }
 }

@@ -35,7 +35,7 @@ fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
             [only] => format!("server {only} is down"),
             _ => continue,
         };
-        findings.add(
+        findings.about(&status.name).add(
             Warning,
             format!("Notifier {} sends no alerts while {condition}.", status.name),
             "Give all servers the same notify and plugin blocks, and restart them one at a time.",

@@ -149,8 +149,13 @@ fn the_low_disk_space_threshold_depends_on_the_file_system_size() {
         (5000, 1_000_000, false, None),
         (500, 1_000_000, false, Some(Warning)),
     ] {
-        let disk =
-            Disk { path: "/".to_owned(), free_bytes: free_mib << 20, total_bytes: total_mib << 20, is_read_only };
+        let disk = Disk {
+            path: "/".to_owned(),
+            free_bytes: free_mib << 20,
+            total_bytes: total_mib << 20,
+            is_read_only,
+            is_card: false,
+        };
         expect_problems(severity.map(|severity| ("disk", severity)).as_slice(), |facts| facts.disks.push(Ok(disk)));
     }
 }
@@ -272,4 +277,45 @@ fn a_rejected_revision_is_reported_with_its_reason() {
         facts.federation.as_mut().unwrap().rejected_revision = Some(rejected);
     });
     assert!(format!("{report:?}").contains("rejected revision 7 from its hub: no grant"));
+}
+
+#[test]
+fn unasked_only_servers_report_other_members_and_a_single_server_is_no_problem() {
+    expect_problems(&[], |facts| (facts.is_unattended, facts.servers) = (true, healthy_server_probes(1)));
+    for (is_server, expected) in [(true, &[("gossip", Warning)][..]), (false, &[])] {
+        expect_problems(expected, |facts| {
+            (facts.is_unattended, facts.servers[0].is_self, facts.gossip.failed) = (true, is_server, vec!["c1".into()]);
+        });
+    }
+}
+
+#[test]
+fn a_cause_replaces_the_symptoms_that_it_explains() {
+    expect_problems(&[("addresses", Critical)], |facts| {
+        facts.gossip.shared_addresses = vec![(([172, 17, 0, 1], 8301).into(), vec!["s1".into(), "s2".into()])];
+        (facts.node, facts.rates.is_never_probed, facts.gossip.tcp_blocked) = ("s1".into(), true, vec!["s2".into()]);
+    });
+    let report = expect_problems(&[("slowness", Warning)], |facts| {
+        (facts.rates.cpu_wait_ratio, facts.flush_time) = (Some(99), Some(Duration::from_secs(1)));
+    });
+    assert!(report.problems[0].message.contains("starved of CPU"));
+    let report = expect_problems(&[("certificates", Warning)], |facts| {
+        let sources = [CertificateSource::BuiltInCaRoot, CertificateSource::BuiltInCa { validity_ms: 72 * HOUR_MS }];
+        facts.certificates =
+            sources.map(|source| Certificate { name: "it", until_ms: NOW_MS + HOUR_MS, source }).into();
+    });
+    assert!(report.problems[0].remedy.contains("operator ca rotate"));
+}
+
+#[test]
+fn a_problem_keeps_its_id_while_its_measurements_change() {
+    let ids = |lag_ms| {
+        let report = expect_problems(&[("replication", Warning); 2], |facts| {
+            let lags = [("a", lag_ms), ("b", lag_ms), ("c", 59_000)].map(|(name, ms)| (name.to_owned(), ms));
+            facts.federation.as_mut().unwrap().replication_lags = lags.into();
+        });
+        [0, 1].map(|place| report.problems[place].finding_id())
+    };
+    assert_eq!(ids(75_000), ids(900_000));
+    assert_ne!(ids(75_000)[0], ids(75_000)[1]);
 }

@@ -285,6 +285,8 @@ pub enum Output {
     WatchNodes(Vec<NodeName>),
     /// The reply to the current input.
     Reply(Result<(), Refusal>),
+    /// A result has changed the status of this check.
+    StatusChanged(CheckId),
     /// A message for the log.
     Log(LogLine),
 }

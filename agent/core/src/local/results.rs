@@ -127,12 +127,16 @@ impl LocalState {
         }
         let is_new_status =
             local.check.status != status || is_loading || local.check.output == text::PLUGIN_LOADING_OUTPUT;
+        let has_flipped = local.check.status != status && !is_first && local.spec.sets_tag.is_none();
         let check = &mut Arc::make_mut(local).check;
         check.status = status;
         check.output = output;
         let service_id = check.service_id.clone();
         self.mark_alias_target_changed(&service_id);
         self.mark_view_changed();
+        if has_flipped {
+            self.emit(Output::StatusChanged(id.to_owned()));
+        }
         if is_new_status || self.settings.check_update_interval.is_zero() {
             self.pending.checks.insert(id.to_owned());
         } else {

@@ -93,6 +93,7 @@ impl World {
                     Output::WatchNodes(nodes) => self.watched = nodes,
                     Output::Introduce => self.introductions += 1,
                     Output::Reply(result) => reply = Some(result),
+                    Output::StatusChanged(_) => {}
                     Output::Log(line) if line.severity == LogSeverity::Debug => {}
                     Output::Log(line) => self.log.push(format_log_line(&line)),
                 }

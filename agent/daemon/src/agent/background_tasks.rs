@@ -44,6 +44,8 @@ impl BackgroundTasks {
     /// Starts the background tasks that the settings enable.
     pub fn spawn_configured_tasks(&mut self, settings: &Settings, api: &Arc<Api>) {
         self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
+        let (data_dir, stopped) = (settings.config.data_dir.clone(), self.until_stopped());
+        self.tasks.spawn_boxed(agent_endpoints::monitor_findings(Arc::clone(api), data_dir, stopped));
         self.spawn_until_stopped(admin_promotion::restore_administrator_origins(Arc::clone(api)));
         self.spawn_metrics_sender(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::acl::node_tokens::run(Arc::clone(api)));

@@ -175,6 +175,8 @@ impl Subsystems {
             https_tls,
             access,
             shortages: Default::default(),
+            findings: Default::default(),
+            load: Default::default(),
             shedding,
         }
     }

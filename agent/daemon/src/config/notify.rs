@@ -157,7 +157,7 @@ mod tests {
                 missing_nodes: false,
                 unhealthy_sites: false,
                 rollouts: true,
-                traffic_budget_bytes: None
+                ..AlertSources::default()
             }
         );
         let config: Value = serde_json::from_str(&b.config.to_unredacted_json()).unwrap();

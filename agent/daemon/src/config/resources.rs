@@ -33,6 +33,8 @@ pub struct ResourceLimits {
     pub http_buffer_bytes_max: usize,
     /// Disk tuning for a server's Raft log.
     pub log: DiskTuning,
+    /// Whether the data directory is assumed to be on a card, which few writes wear out.
+    pub has_flash_card: bool,
 }
 
 impl Default for ResourceLimits {
@@ -50,6 +52,7 @@ impl Default for ResourceLimits {
             plugin_memory_bytes_max: 64 << 20,
             http_buffer_bytes_max: 16 << 10,
             log: DiskTuning::default(),
+            has_flash_card: false,
         }
     }
 }
@@ -75,6 +78,7 @@ impl ResourceLimits {
                 plugin_memory_bytes_max: 20 << 20,
                 http_buffer_bytes_max: 8 << 10,
                 log: DiskTuning { commit_pause: Duration::from_millis(10), cache_bytes: 512 << 10 },
+                has_flash_card: true,
             }),
             _ => Err(format!("profile: {profile:?} is not a valid profile; use default or edge")),
         }

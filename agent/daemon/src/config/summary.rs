@@ -27,6 +27,7 @@ impl Config {
             has_tls_port: self.has_tls_port(),
             has_https_file: !self.https_tls.cert_file.is_empty(),
             directories: self.data_dir.iter().chain(backup.map(|backup| &backup.directory)).cloned().collect(),
+            is_edge: self.resources.has_flash_card,
             backup_interval: backup.map(|backup| backup.interval).unwrap_or_default(),
         }
     }

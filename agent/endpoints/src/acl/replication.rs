@@ -57,7 +57,7 @@ pub async fn changes_since(
 pub(super) async fn acl_replication_status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     crate::wan::require_replicating_leader(api)?;
-    let copy = api.replication.acl_progress();
+    let copy = api.replication.acl_progress(&api.wan);
     let (running, index) = copy.as_ref().map_or((false, 0), |copy| (copy.error.is_empty(), copy.index));
     let time = |at: Option<u64>| at.map_or("0001-01-01T00:00:00Z".to_owned(), view::format_consul_time);
     let view = json!({

@@ -13,3 +13,5 @@ pub(super) mod plugin;
 pub(super) mod process;
 pub(super) mod service;
 pub mod template;
+pub(crate) mod top;
+mod viewer;

@@ -88,6 +88,7 @@ pub async fn collect_current_gauges(api: &Api) -> Vec<Gauge> {
     found.extend(gauges::certificate_gauges(api));
     found.extend(gauges::template_gauges(api));
     found.extend(gauges::shortage_gauges(api));
+    found.extend(api.findings.gauges());
     found.extend(api.backup.load().iter().flat_map(|status| status.gauges()));
     found.extend(api.audit.iter().map(|log| log.dropped_events_gauge()));
     found.extend(super::discovery::gauges(api));

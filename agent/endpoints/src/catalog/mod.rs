@@ -17,7 +17,7 @@ use serde::Serialize;
 use self::list::{CatalogList, ListKind};
 use super::ServerApi;
 use super::read::{ReadOptions, ReadResult, check_namespace, encode_list, read, read_list};
-use super::routes::{Route, ServingLocation, route};
+use super::routes::{Route, RouteSubject, ServingLocation, route};
 use super::view::{NodeView, ServiceView, ViewsById};
 use crate::shared_index::wait_for_mesh_instances;
 
@@ -27,8 +27,12 @@ pub(super) const ROUTES: &[Route] = &[
         .allow_without_token(),
     route!(GET "/v1/catalog/nodes" => list_nodes),
     route!(GET "/v1/catalog/services" => list_service_names).with_serving_location(ServingLocation::Peers),
-    route!(GET "/v1/catalog/service/" => list_service_instances).with_serving_location(ServingLocation::Peers),
-    route!(GET "/v1/catalog/connect/" => list_mesh_instances).with_serving_location(ServingLocation::Peers),
+    route!(GET "/v1/catalog/service/" => list_service_instances)
+        .about(RouteSubject::Service)
+        .with_serving_location(ServingLocation::Peers),
+    route!(GET "/v1/catalog/connect/" => list_mesh_instances)
+        .about(RouteSubject::Service)
+        .with_serving_location(ServingLocation::Peers),
     route!(GET "/v1/catalog/node/" => show_node),
     route!(GET "/v1/catalog/node-services/" => list_node_services),
 ];

@@ -11,8 +11,9 @@ use tokio::time::Instant;
 
 use super::{
     AnyAgentHandler, BLOCKED_REQUEST_METRIC_INDEX, Endpoint, Handler, NOT_FOUND_METRIC_INDEX, REDIRECT_METRIC_INDEX,
-    Route, RouteKind, RoutePermission, ServerHandler, ServingLocation, TABLE, UI_METRIC_INDEX, find_endpoint,
+    Route, RouteKind, RoutePermission, ServerHandler, ServingLocation, TABLE, UI_METRIC_INDEX, failures, find_endpoint,
 };
+use crate::agent::top;
 use crate::migration;
 use crate::read::{ReadOptions, check_namespace};
 use crate::subscription::{self, ForwardTarget};
@@ -47,13 +48,13 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
         }
         Some(route) => {
             if let Err(error) = crate::admission::admit_direct_request(api, request, route) {
-                return (error.response(), endpoint.place);
+                return (finalize_response(api, request, route, Err(error)), endpoint.place);
             }
             if let Api::Client(client) = api {
                 crate::attach_default_intention_policy(client, request);
             }
             let answered = serve_or_forward(api, request, route).await;
-            finalize_response(request, answered)
+            finalize_response(api, request, route, answered)
         }
         None => respond_with_allowed_methods(&request.method, endpoint),
     };
@@ -81,11 +82,11 @@ pub(crate) async fn dispatch_forwarded_request(api: &ServerApi, request: &mut Re
         return error.response();
     }
     if let Err(error) = crate::admission::admit_forwarded_request(api, request, route) {
-        return error.response();
+        return finalize_response(api, request, route, Err(error));
     }
     if let Some(peer) = request.of_peer.clone() {
         let answered = Box::pin(answer_peer(api, request, route, &peer)).await;
-        return finalize_response(request, answered);
+        return finalize_response(api, request, route, answered);
     }
     if request.is_remote_origin && route.reach == ServingLocation::Ours {
         return permission_denied_error("this route is not available to other datacenters").response();
@@ -93,11 +94,11 @@ pub(crate) async fn dispatch_forwarded_request(api: &ServerApi, request: &mut Re
     match route.handler {
         Handler::Server(handler) => {
             let answered = dispatch_server_route(api, request, route, handler).await;
-            finalize_response(request, answered)
+            finalize_response(api, request, route, answered)
         }
         Handler::Member(handler) => {
             let answered = dispatch_member_route(api, request, route, handler).await;
-            finalize_response(request, answered)
+            finalize_response(api, request, route, answered)
         }
         Handler::Here(_) => ApiError::bad_request(
             "this endpoint does not accept requests forwarded by another agent: send the \
@@ -126,6 +127,7 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
     match (route.handler, api) {
         (Handler::Here(handler), api) => {
             resolve_token_for_local_request(api, request, route).await?;
+            let _watch = top::track_watch(api, request, route);
             match check_route_access(api, request, route)? {
                 None if api.access.settings.enabled && token_resolution::needs_reauthorization(request) => {
                     Box::pin(token_resolution::run_local_blocking_query(api, request, route, handler)).await
@@ -147,6 +149,7 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
             postprocess_response(api, request, route, answered).await
         }
         (Handler::Server(_), Api::Client(client)) => {
+            let _watch = top::track_watch(api, request, route);
             let answered = match subscription::is_cacheable_or_shareable(request) {
                 true => Box::pin(subscription::read(ForwardTarget::Servers(client), request)).await,
                 false => Box::pin(client.forward_to_server(request)).await,
@@ -336,6 +339,7 @@ async fn serve_with_resolved_token(
     route: &Route,
     handler: ServerHandler,
 ) -> Result<Response, ApiError> {
+    let _watch = top::track_watch(api, request, route);
     if let Some(datacenter) = check_route_access(api, request, route)? {
         if subscription::is_cacheable_or_shareable(request) {
             return Box::pin(subscription::read(ForwardTarget::Datacenter(api, datacenter), request)).await;
@@ -424,9 +428,14 @@ pub(crate) fn no_path_to_datacenter() -> ApiError {
     ApiError::internal("No path to datacenter")
 }
 
-/// Adds the cache and ACL headers to a response, or logs an error and converts it to Consul's format.
-fn finalize_response(request: &Request, answered: Result<Response, ApiError>) -> Response {
-    match answered {
+/// Adds the cache and ACL headers to a response, or converts an error to Consul's format. Counts the request.
+fn finalize_response(
+    api: &AgentApi,
+    request: &Request,
+    route: &Route,
+    answered: Result<Response, ApiError>,
+) -> Response {
+    let response = match answered {
         Ok(response) => {
             let mut response = subscription::add_cache_status_header(request, response);
             if request.method == Method::GET && request.authorizer.was_access_denied() && response.status.is_success() {
@@ -438,16 +447,12 @@ fn finalize_response(request: &Request, answered: Result<Response, ApiError>) ->
             response
         }
         Err(error) => {
-            let (url, from) = (request.redacted_url(), request.client_address_label());
-            let message = request.without_secrets(error.to_string());
-            if error.status().is_server_error() {
-                tracing::warn!(method = %request.method, url = %url, from = %from, error = %message, "Request error");
-            } else {
-                tracing::debug!(method = %request.method, url = %url, from = %from, error = %message, "Request refused");
-            }
+            failures::record_failed_request(api, request, route, &error);
             error.response()
         }
-    }
+    };
+    top::record_request(api, request, route, &response);
+    response
 }
 
 fn respond_with_allowed_methods(method: &Method, endpoint: &Endpoint) -> Response {

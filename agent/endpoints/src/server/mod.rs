@@ -2,14 +2,14 @@
 //!
 //! Each connection has one task. A disconnect drops the task and cancels its handler.
 
+mod connection_limit;
 pub(crate) mod health_check_requests;
 mod linger;
 mod origin;
 mod outgoing;
 mod upload;
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,16 +23,18 @@ use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, RequestOrigin, Response};
 use agent_runtime::accept;
 use agent_runtime::env::{BoxFuture, Listener, Stream};
+use agent_runtime::faults::FaultKind;
+use agent_runtime::task::SpawnBoxed;
 use bytes::Bytes;
 use http_body_util::Limited;
 use hyper::body::{Body, Incoming};
-use hyper::header::UPGRADE;
+use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use parking_lot::Mutex;
-use tokio::io::AsyncWriteExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use self::connection_limit::{ConnectionCounts, ConnectionSlot, DIAGNOSIS_TIMEOUT, Overflow};
 use self::outgoing::{Compressor, ContentCoding};
 use super::audit::AuditedRequest;
 use super::response_memory::{ResponseAdmission, buffer_query_result};
@@ -44,17 +46,9 @@ use super::{Api, respond, stream};
 /// How long connections may drain at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The maximum number of rejected connections that may linger at the same time. A lingering close lets the client read
-/// the error.
-const LINGERING_CONNECTIONS_MAX: usize = 256;
-
 /// The unsent data that the kernel buffers for a client, under a memory limit. By default it takes megabytes, and hides
 /// for minutes that a slow client is still reading.
 const UNSENT_BYTES_MAX: u32 = 32 << 10;
-
-/// Consul's message for a client address with too many connections.
-const TOO_MANY_CONNECTIONS_MESSAGE: &str =
-    "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
 /// Serves connections from `listener` until `stop` resolves, then briefly lets in-flight requests finish.
 ///
@@ -71,17 +65,30 @@ async fn accept_until_stopped(listener: Box<dyn Listener>, api: Arc<Api>, stop: 
     }
     let peers = ConnectionCounts::default();
     let compressor = Arc::new(Compressor::new());
-    let turned_away = Arc::new(Semaphore::new(LINGERING_CONNECTIONS_MAX));
-    let admit = |open: &mut JoinSet<()>, stream, peer| {
-        let max = api.adjustable.load().connections_per_client_max;
-        match peers.reserve_slot(peer, max) {
-            Some(place) => {
-                drop(open.spawn(serve_connection(stream, peer, Arc::clone(&api), Arc::clone(&compressor), place)))
-            }
-            None => drop(open.spawn(reject_connection(stream, Arc::clone(&turned_away).try_acquire_owned().ok()))),
+    let overflow = Arc::new(Overflow::new());
+    let admit = |open: &mut JoinSet<()>, stream, peer: Option<SocketAddr>| {
+        let (max, api) = (api.adjustable.load().connections_per_client_max, Arc::clone(&api));
+        let compressor = Arc::clone(&compressor);
+        if let Some(place) = peers.reserve_slot(peer, max) {
+            return drop(open.spawn(serve_connection(stream, peer, api, compressor, Admission::WithinLimit(place))));
         }
+        peer.iter().for_each(|peer| _ = api.env.faults.record(FaultKind::ConnectionLimit, &peer.ip(), &max));
+        let overflow = Arc::clone(&overflow);
+        open.spawn_boxed(async move {
+            if let Some((stream, _permit)) = overflow.admit_diagnosis(stream).await {
+                let serving = Box::pin(serve_connection(stream, peer, api, compressor, Admission::OneRequest));
+                let _ = timeout(DIAGNOSIS_TIMEOUT, serving).await;
+            }
+        });
     };
     accept::accept_connections(listener, "a connection", admit, stop, DRAIN_TIMEOUT).await;
+}
+
+/// On what terms a connection is served.
+enum Admission {
+    /// A connection to a Unix socket has no slot.
+    WithinLimit(#[expect(dead_code, reason = "dropping it frees the slot")] Option<ConnectionSlot>),
+    OneRequest,
 }
 
 async fn serve_connection(
@@ -89,7 +96,7 @@ async fn serve_connection(
     peer: Option<SocketAddr>,
     api: Arc<Api>,
     compressor: Arc<Compressor>,
-    place: Option<ConnectionSlot>,
+    admission: Admission,
 ) {
     let mut exemption = None;
     if api.shedding.responses.capacity().is_some() {
@@ -117,7 +124,14 @@ async fn serve_connection(
             }
             Ok(request)
         });
-        let answer = Box::pin(answer_request(api, request, body, &compressor, coding));
+        let mut answer: ResponseFuture<'_> = Box::pin(answer_request(api, request, body, &compressor, coding));
+        if let Admission::OneRequest = admission {
+            answer = Box::pin(async {
+                let mut response = answer.await;
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                response
+            });
+        }
         match audited {
             Some(audited) => audited.run_and_record_client_request(api, answer),
             None => answer,
@@ -137,23 +151,7 @@ async fn serve_connection(
         // ended. Boxed to keep the connection's future small.
         None => Box::pin(linger::close(stream)).await,
     }
-    drop(place);
-}
-
-/// Rejects a connection with 429. If `room` holds a permit, uses a lingering close so that the client can read the
-/// response. Otherwise closes the connection at once.
-async fn reject_connection(mut stream: Box<dyn Stream>, room: Option<OwnedSemaphorePermit>) {
-    let head = format!(
-        "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
-        TOO_MANY_CONNECTIONS_MESSAGE.len()
-    );
-    // Ignore a write error, because the client may have disconnected already.
-    let _ =
-        timeout(Duration::from_secs(1), stream.write_all(format!("{head}{TOO_MANY_CONNECTIONS_MESSAGE}").as_bytes()))
-            .await;
-    if room.is_some() {
-        linger::close(stream).await;
-    }
+    drop(admission);
 }
 
 async fn answer_request(
@@ -293,45 +291,6 @@ async fn authorize_streamed_body<'a>(
     let unverified = upload::authorize_upload(api, request, route, BUFFERED_ARCHIVE_BYTES_MAX).await?;
     request.upload = Some(Box::new(body));
     Ok([api.shedding.reserve_body_memory(BUFFERED_ARCHIVE_BYTES_MAX)?, unverified])
-}
-
-/// The number of open connections from each client address.
-#[derive(Clone, Default)]
-struct ConnectionCounts {
-    open: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
-}
-
-/// Counts one open connection against the limit for its client address, until dropped.
-struct ConnectionSlot {
-    peers: ConnectionCounts,
-    address: IpAddr,
-}
-
-impl ConnectionCounts {
-    /// Reserves a slot, or returns `None` if the address already has `max` connections. Unix sockets need no slot.
-    #[expect(clippy::option_option, reason = "outer: admitted, inner: counted")]
-    fn reserve_slot(&self, peer: Option<SocketAddr>, max: usize) -> Option<Option<ConnectionSlot>> {
-        let Some(peer) = peer else { return Some(None) };
-        let mut open = self.open.lock();
-        let count = open.entry(peer.ip()).or_default();
-        if *count >= max {
-            return None;
-        }
-        *count += 1;
-        Some(Some(ConnectionSlot { peers: self.clone(), address: peer.ip() }))
-    }
-}
-
-impl Drop for ConnectionSlot {
-    fn drop(&mut self) {
-        let mut open = self.peers.open.lock();
-        if let Some(count) = open.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                open.remove(&self.address);
-            }
-        }
-    }
 }
 
 /// Decodes the key from a KV path as the router does. For the fuzzer.

@@ -321,7 +321,13 @@ mod tests {
         for accepted in ["gzip", "identity"] {
             let (mut client, stream) = tokio::io::duplex(1 << 16);
             let (peer, compressor) = ("192.0.2.1:1".parse().ok(), Arc::new(Compressor::new()));
-            tokio::spawn(crate::server::serve_connection(Box::new(stream), peer, Arc::clone(&api), compressor, None));
+            tokio::spawn(crate::server::serve_connection(
+                Box::new(stream),
+                peer,
+                Arc::clone(&api),
+                compressor,
+                super::super::Admission::WithinLimit(None),
+            ));
             let request =
                 format!("GET /v1/kv/?recurse HTTP/1.1\r\nAccept-Encoding: {accepted}\r\nConnection: close\r\n\r\n");
             client.write_all(request.as_bytes()).await.unwrap();

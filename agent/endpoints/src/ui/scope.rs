@@ -12,9 +12,10 @@ use hyper::{Method, StatusCode};
 use serde_json::{Map, Value};
 
 /// Path prefixes that a session may read.
-const READABLE_PREFIXES: [&str; 22] = [
+const READABLE_PREFIXES: [&str; 23] = [
     "/v1/agent/checks",
     "/v1/agent/discovery",
+    "/v1/agent/findings",
     "/v1/agent/measurements",
     "/v1/agent/members",
     "/v1/agent/metrics",

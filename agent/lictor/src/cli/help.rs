@@ -13,7 +13,7 @@ use super::commands;
 const TOPICS: [(&str, &[&str]); 8] = [
     ("Get started", &["agent", "init", "members", "services", "catalog", "kv", "doctor"]),
     ("Checks, templates and automation", &["plugin", "template", "confd", "watch", "lock", "event", "notify"]),
-    ("One agent", &["validate", "grant", "reload", "maint", "monitor", "info", "debug"]),
+    ("One agent", &["validate", "grant", "reload", "maint", "monitor", "top", "info", "debug"]),
     ("Clusters", &["invite", "join", "leave", "force-leave", "operator", "snapshot", "import-consul", "rtt"]),
     ("Security", &["acl", "login", "logout", "tls", "keygen", "keyring", "revoke"]),
     ("Service mesh", &["connect", "intention", "config", "peering"]),

@@ -215,10 +215,12 @@ impl StorageBackend for OsFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data().inspect(|()| self.1.record_progress())
+        let started = tokio::time::Instant::now();
+        self.0.sync_data().inspect(|()| self.1.record_flush(started))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.1.record_write(data.len());
         self.0.write_all_at(data, offset)
     }
 }

@@ -1,8 +1,21 @@
 //! The condition of a disk, which its writer publishes and Raft reads without waiting for I/O.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The usual flush time is the median of this many flushes.
+const RECENT_FLUSHES: usize = 7;
+
+/// An older flush says nothing about the disk.
+const FLUSH_AGE_MAX: Duration = Duration::from_secs(3600);
+
+/// A flush rewrites at least one page of this size.
+const PAGE_BYTES: u64 = 4096;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum Fault {
@@ -19,6 +32,9 @@ pub struct DiskHealth {
     free_bytes: AtomicU64,
     /// The number of finished flushes and writes. One write can take many flushes.
     progress: AtomicU64,
+    written_bytes: AtomicU64,
+    /// The start and the duration of the last flushes.
+    flushes: Mutex<VecDeque<(Instant, Duration)>>,
 }
 
 impl Default for DiskHealth {
@@ -28,6 +44,8 @@ impl Default for DiskHealth {
             fault: watch::Sender::new(None),
             free_bytes: AtomicU64::new(u64::MAX),
             progress: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
+            flushes: Mutex::default(),
         }
     }
 }
@@ -62,6 +80,31 @@ impl DiskHealth {
     pub(super) fn record_progress(&self) {
         self.progress.fetch_add(1, Ordering::SeqCst);
         self.fault.send_if_modified(|fault| fault.take_if(|fault| *fault == Fault::Overdue).is_some());
+    }
+
+    pub(super) fn record_write(&self, bytes: usize) {
+        self.written_bytes.fetch_add((bytes as u64).next_multiple_of(PAGE_BYTES), Ordering::Relaxed);
+    }
+
+    pub(super) fn record_flush(&self, started: Instant) {
+        self.record_progress();
+        let mut flushes = self.flushes.lock();
+        flushes.truncate(RECENT_FLUSHES - 1);
+        flushes.push_front((started, started.elapsed()));
+    }
+
+    /// The bytes that have been written, in whole pages.
+    pub fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The median time of the last flushes; `None` unless there were several lately.
+    pub fn usual_flush_time(&self) -> Option<Duration> {
+        let flushes = self.flushes.lock();
+        let times = flushes.iter().filter(|(at, _)| at.elapsed() < FLUSH_AGE_MAX).map(|(_, time)| *time);
+        let is_reached_by_most =
+            |time: &Duration| times.clone().filter(|other| other >= time).count() > RECENT_FLUSHES / 2;
+        times.clone().filter(is_reached_by_most).max()
     }
 
     /// Suspends writes, unless [`DiskHealth::progress`] has moved beyond `stuck_at`. A write error takes precedence.

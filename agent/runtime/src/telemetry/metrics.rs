@@ -99,6 +99,12 @@ impl Metrics {
         self.record_value(COUNTERS.len() + TIMERS.len() + route * METHODS.len() + method, true, ms);
     }
 
+    /// Returns how many durations a timer has recorded.
+    pub fn count_of(&self, timer: Timer) -> u64 {
+        let now = self.clock.wall_ms() / AGGREGATION_INTERVAL_MS;
+        self.places[COUNTERS.len() + timer as usize].get().map_or(0, |series| series.total(now).count)
+    }
+
     /// Counts a blocking query until the returned guard is dropped.
     pub fn track_blocking_query(&self) -> BlockingQueryGuard<'_> {
         self.blocking.fetch_add(1, Ordering::Relaxed);

@@ -157,7 +157,13 @@ impl CertificateSources {
             },
             expiry: CertificateExpiry {
                 certificate_ms: own.as_ref().and_then(OwnCertificate::expiry_ms),
-                ca_ms: roots.as_ref().and_then(|roots| roots.earliest_expiry_ms()),
+                ca_ms: roots.as_ref().and_then(|roots| {
+                    match settings.ca_file.is_empty() && settings.ca_path.is_empty() {
+                        true => roots.latest_expiry_ms(),
+                        false => roots.earliest_expiry_ms(),
+                    }
+                }),
+                issuer_ms: None,
             },
             defect: own.as_ref().and_then(|own| self.find_own_certificate_defect(own, strict_roots.as_ref())),
             last_known_ms: self.last_known_ms(own.as_ref()),

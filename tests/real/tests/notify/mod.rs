@@ -2,6 +2,7 @@
 
 mod causes;
 mod failover;
+mod findings;
 mod operations;
 mod peers;
 mod receiver;

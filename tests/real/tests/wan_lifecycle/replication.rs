@@ -80,6 +80,22 @@ fn the_lag_of_a_replica_survives_a_restart() {
 }
 
 #[test]
+fn a_replica_whose_source_has_gone_silent_is_not_shown_as_current() {
+    let hosts = ["hub", "east"].map(Host::new);
+    let [hub, east] = start_federation(&hosts);
+    let is_failing = || east.run_cli(&["doctor"]).1.contains("Replication of acl from hub is failing");
+    poll_until(AGENT_TIMEOUT, "a current replica", || (acl_status(&east)["BehindMs"] == 0).then_some(()));
+
+    hub.signal(Signal::STOP);
+    // The blocking query and the keepalives would take minutes to notice.
+    poll_until(AGENT_TIMEOUT, "a lag", || acl_status(&east)["BehindMs"].as_u64().filter(|lag| *lag > 0));
+    assert!(is_failing());
+
+    hub.signal(Signal::CONT);
+    poll_until(AGENT_TIMEOUT, "the end of the problem", || (!is_failing()).then_some(()));
+}
+
+#[test]
 fn a_local_token_is_anonymous_in_another_datacenter() {
     let hosts = ["hub", "east"].map(Host::new);
     let [hub, east] = start_federation(&hosts);

@@ -1,4 +1,4 @@
-//! The alert sources whose alerts are only warnings: `site-warnings` and `missing-nodes`.
+//! The alert sources whose alerts are only warnings: `site-warnings`, `site-findings` and `missing-nodes`.
 //!
 //! Each finding at each site has an alert. Beyond `INDIVIDUAL_ALERTS_MAX` findings with one cause, the others share an
 //! alert, so that a common warning does not hide a rare one.
@@ -53,6 +53,14 @@ pub(super) const CHECKS: WarningSource = WarningSource {
     },
 };
 
+pub(super) const FINDINGS: WarningSource = WarningSource {
+    name: "site-findings",
+    site_prefix: "site-finding/",
+    group_prefix: "site-findings/",
+    find: |site| site.last_report().map(agent_findings).unwrap_or_default(),
+    may_hide: |report, _| report.details.finding_count as usize > report.details.findings.len(),
+};
+
 pub(super) const MISSING_NODES: WarningSource = WarningSource {
     name: "missing-nodes",
     site_prefix: "missing-node/",
@@ -98,6 +106,21 @@ fn check_findings(report: &Report) -> Vec<Finding> {
         check: warning_check("unlisted checks", "", "see /v1/health/state/warning at the site".to_owned()),
     });
     details.warnings.iter().map(check_finding).chain(unlisted).collect()
+}
+
+/// The findings of one check at one node share an alert.
+fn agent_findings(report: &Report) -> Vec<Finding> {
+    let mut by_id = BTreeMap::new();
+    for problem @ Problem { node, name, detail, .. } in &report.details.findings {
+        by_id.entry(check_id(problem)).or_insert_with_key(|id| Finding {
+            id: id.clone(),
+            cause: format!("finding:{name}"),
+            text: format!("doctor check {name} has a finding"),
+            node: Some(node.clone()),
+            check: warning_check(&format!("{name} on {node}"), "", detail.clone()),
+        });
+    }
+    by_id.into_values().collect()
 }
 
 fn missing_nodes_finding(report: &Report) -> Finding {

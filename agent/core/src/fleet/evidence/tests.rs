@@ -83,7 +83,12 @@ impl TestSite {
 
     /// Makes the node `name` report `problems`, and that it runs the applied revision.
     fn set_node_status(&mut self, name: &str, problems: Vec<Problem>) {
-        let status = NodeStatus { revision: self.store.state.applied_revision(), settled: true, problems, omitted: 0 };
+        let status = NodeStatus {
+            revision: self.store.state.applied_revision(),
+            settled: true,
+            problems,
+            ..NodeStatus::default()
+        };
         self.members.insert(name.to_owned(), NodeState::Reported(status));
     }
 

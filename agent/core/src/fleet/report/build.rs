@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use agent_compat::sort::CompactSort;
 
+use super::nodes::group_findings;
 use super::{
-    NodeState, NodeStatus, Problem, ProblemCause, ProblemKind, RejectedRevision, Report, ServiceHealth,
+    NodeState, NodeStatus, Problem, ProblemCause, ProblemKind, RejectedRevision, Report, ServiceHealth, SharedFinding,
     SiteReportDetails,
 };
 use crate::acl::{Access, Permissions, Resource};
@@ -88,6 +89,24 @@ impl SiteFacts<'_> {
         }
         (sees_node && (problem.service.is_empty() || self.hub_may_read(Resource::Service(&problem.service))))
             .then_some(problem)
+    }
+
+    /// Returns the findings that the hub may see, and the number of all.
+    fn findings_for_hub(&self, state: &State) -> (Vec<Problem>, usize) {
+        let all = group_findings(self.nodes.iter().filter_map(|(name, node)| match node {
+            NodeState::Reported(status) if !is_in_maintenance(state, name) => Some((name.as_str(), status)),
+            _ => None,
+        }));
+        let count = all.len();
+        let is_visible = |it: &SharedFinding| {
+            self.hub_may_read(Resource::Node(&it.node)) && self.hub_may_read(Resource::Agent(&it.node))
+        };
+        let listed = all.into_iter().filter(is_visible).map(|SharedFinding { finding, node, .. }| {
+            let mut problem = finding.problem;
+            self.hub_policy.into_iter().for_each(|policy| problem.hide_unless_permitted(policy));
+            Problem { name: problem.check, ..node_problem(ProblemKind::Check, &node, problem.message) }
+        });
+        (listed.collect(), count)
     }
 
     /// Returns the text that tells the hub which changed definition is failing, such as `pos is failing`. If the hub
@@ -246,6 +265,7 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     let failing_change = failing_change.map(|problem| facts.describe_failing_definition(problem));
     let list =
         |all: Vec<Problem>| interleave_by_cause(all.into_iter().filter_map(|it| facts.redact_for_hub(it)).collect());
+    let (findings, finding_count) = facts.findings_for_hub(state);
     let report = Report {
         applied: facts.applied,
         converged: facts.is_converged(),
@@ -258,6 +278,8 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
         details: SiteReportDetails {
             warning_count: count(found.warnings.len()),
             warnings: list(found.warnings),
+            findings,
+            finding_count: count(finding_count),
             untested,
             failing_change,
             failed_nodes: evidence.failed_nodes(failed_nodes),

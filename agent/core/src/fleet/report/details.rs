@@ -82,6 +82,13 @@ pub struct SiteReportDetails {
     /// The number of warnings, including those that are not listed.
     #[serde(skip_serializing_if = "is_default")]
     pub warning_count: u32,
+    /// The findings of the site's agents, as far as they fit. Each has the name of its `doctor` check. They affect
+    /// neither the site's health nor a rollout.
+    #[serde(skip_serializing_if = "is_default")]
+    pub findings: Vec<Problem>,
+    /// The number of findings, including those that are not listed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub finding_count: u32,
 }
 
 impl SiteReportDetails {

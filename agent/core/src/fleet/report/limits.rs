@@ -86,7 +86,9 @@ fn truncate_to_limits<T>(items: &mut Vec<T>, count_max: usize, bytes_max: usize,
 impl Report {
     fn sanitize_text(&mut self) {
         self.details.warnings.truncate(WARNINGS_MAX);
-        self.problems.iter_mut().chain(&mut self.details.warnings).for_each(Problem::sanitize_text);
+        self.details.findings.truncate(WARNINGS_MAX);
+        let others = self.details.warnings.iter_mut().chain(&mut self.details.findings);
+        self.problems.iter_mut().chain(others).for_each(Problem::sanitize_text);
         self.details.departed_nodes.iter_mut().for_each(|node| truncate_and_sanitize(node, NAME_BYTES_MAX));
         self.services.iter_mut().for_each(|service| truncate_and_sanitize(&mut service.name, NAME_BYTES_MAX));
         self.rejected
@@ -117,27 +119,29 @@ impl Report {
         truncate_to_limits(&mut self.services, SERVICES_MAX, remaining, |service: &ServiceHealth| {
             encoded_size(service)
         });
-        self.truncate_warnings();
+        let (warnings, findings) =
+            (std::mem::take(&mut self.details.warnings), std::mem::take(&mut self.details.findings));
+        self.details.warnings = self.fit_into_details(warnings);
+        self.details.findings = self.fit_into_details(findings);
         self
     }
 
-    /// Gives the warnings the space that the other details leave. As for problems, their texts count at full length.
-    fn truncate_warnings(&mut self) {
-        let mut warnings = std::mem::take(&mut self.details.warnings);
-        if warnings.is_empty() {
-            return;
+    /// Gives a list the space that the other details leave. As for problems, its texts count at full length.
+    fn fit_into_details(&self, mut list: Vec<Problem>) -> Vec<Problem> {
+        if list.is_empty() {
+            return list;
         }
-        for Problem { detail, .. } in &mut warnings {
+        for Problem { detail, .. } in &mut list {
             while detail.len() + detail.matches(['"', '\\']).count() > PROBLEM_DETAIL_BYTES_MAX {
                 detail.pop();
             }
         }
         let room = DETAILS_BYTES_MAX.saturating_sub(trailer::encode(&self.details).len() + r#","Warnings":[]"#.len());
-        let size = |warning: &Problem| {
-            trailer::encode(&Problem { detail: String::new(), ..warning.clone() }).len() + PROBLEM_DETAIL_BYTES_MAX + 1
+        let size = |item: &Problem| {
+            trailer::encode(&Problem { detail: String::new(), ..item.clone() }).len() + PROBLEM_DETAIL_BYTES_MAX + 1
         };
-        truncate_to_limits(&mut warnings, WARNINGS_MAX, room, size);
-        self.details.warnings = warnings;
+        truncate_to_limits(&mut list, WARNINGS_MAX, room, size);
+        list
     }
 
     /// Makes a received report safe to store and to print. Services and problems keep their positions in their lists,
@@ -149,6 +153,7 @@ impl Report {
         self.sanitize_text();
         self.problem_count = self.problem_count.max(self.problems.len() as u32);
         self.details.warning_count = self.details.warning_count.max(self.details.warnings.len() as u32);
+        self.details.finding_count = self.details.finding_count.max(self.details.findings.len() as u32);
         self.service_count = self.service_count.max(self.services.len() as u32);
         Ok(self)
     }

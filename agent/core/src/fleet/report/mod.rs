@@ -43,7 +43,7 @@ pub use informational_problems::{FILE_LEFT_IN_PLACE_NOTICE, FILE_RESTORED_NOTICE
 pub use limit_summary::{ReportedLimits, ReportedLimitsCache, SitesWithSameLimits};
 pub use limits::{InvalidReport, PROBLEMS_MAX, REPORT_BYTES_MAX, SERVICES_MAX};
 pub use listing::{ConnectionDetails, SiteOverview, SiteQuery, SiteStatus};
-pub use nodes::{NodeState, NodeStatus, NodeStatusMessage, NodeStatuses};
+pub use nodes::{NodeState, NodeStatus, NodeStatusMessage, NodeStatuses, SharedFinding};
 pub use post_rollout_failure::{
     PostRolloutFailure, failed_rollbacks, failures_after_rollout, may_have_failed_after_rollout,
 };

@@ -1,17 +1,19 @@
 //! The status of each node, in the memory of the site's leader.
 //!
 //! A node sends its status to the leader in a request. The leader keeps that request open for as long as it is the
-//! leader, and treats the status as current while the request is open. A node sends no request if it has no revision
-//! and no problems, so datacenters that are not sites have no overhead.
+//! leader, and treats the status as current while the request is open. A node sends no request if it has no revision,
+//! problem or finding, so datacenters that are not sites have no overhead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
 use super::limits::PROBLEMS_MAX;
 use super::{NodeApplyProgress, Problem, ProblemKind};
 use crate::Instant;
+use crate::doctor::findings::{ReportedFinding, limit_reported_findings};
 use crate::fleet::desired::RevisionId;
 use crate::state::tables::{Check, Status};
 
@@ -30,6 +32,9 @@ pub struct NodeStatus {
     pub problems: Vec<Problem>,
     /// The number of problems that are not listed.
     pub omitted: u32,
+    /// The node's findings. They follow the other fields of a [`NodeStatusMessage`], where version 0.10 ignores them.
+    #[serde(skip)]
+    pub findings: Vec<ReportedFinding>,
 }
 
 impl Problem {
@@ -47,7 +52,8 @@ impl NodeStatus {
             |other: &Problem| problems.iter().any(|known| (known.kind, &known.name) == (other.kind, &other.name));
         let others: Vec<Problem> = others.into_iter().filter(|other| !is_known(other)).collect();
         problems.extend(others);
-        NodeStatus { revision, settled: settled || revision == 0, problems, omitted: 0 }.sanitized_for_node(node)
+        NodeStatus { revision, settled: settled || revision == 0, problems, ..NodeStatus::default() }
+            .sanitized_for_node(node)
     }
 
     /// Whether this is the status that the leader assumes for a node that sends no status.
@@ -62,6 +68,7 @@ impl NodeStatus {
         self.omitted = self.omitted.saturating_add(u32::try_from(excess).unwrap_or(u32::MAX));
         self.problems.truncate(PROBLEMS_MAX);
         self.problems.shrink_to_fit();
+        limit_reported_findings(&mut self.findings);
         for problem in &mut self.problems {
             node.clone_into(&mut problem.node);
             problem.sanitize_text();
@@ -87,19 +94,23 @@ pub struct NodeStatusMessage {
 }
 
 impl NodeStatusMessage {
-    /// Encodes the message. Omits the service tags unless it then has at most `bytes_max` bytes.
+    /// Encodes the message. Omits the service tags and findings unless it then has at most `bytes_max` bytes.
     ///
     /// # Errors
     /// Postcard cannot encode it.
     pub fn encode(&self, bytes_max: usize) -> postcard::Result<Vec<u8>> {
-        let whole = postcard::to_allocvec(&(self, &self.service_tags))?;
+        let whole = postcard::to_allocvec(&(self, &self.service_tags, &self.status.findings))?;
         if whole.len() <= bytes_max { Ok(whole) } else { postcard::to_allocvec(self) }
     }
 
     /// Decodes a message of any version.
     pub fn decode(bytes: &[u8]) -> Option<NodeStatusMessage> {
-        let (message, rest) = postcard::take_from_bytes(bytes).ok()?;
-        Some(NodeStatusMessage { service_tags: postcard::from_bytes(rest).unwrap_or_default(), ..message })
+        let (mut message, rest): (NodeStatusMessage, _) = postcard::take_from_bytes(bytes).ok()?;
+        if let Ok((service_tags, rest)) = postcard::take_from_bytes(rest) {
+            (message.service_tags, message.status.findings) =
+                (service_tags, postcard::from_bytes(rest).unwrap_or_default());
+        }
+        Some(message)
     }
 }
 
@@ -123,6 +134,40 @@ struct StatusEntry {
     requests: u32,
     /// When this node's last status request ended, or when the node was first seen.
     since: Instant,
+}
+
+impl StatusEntry {
+    fn current_status(&self, now: Instant) -> Option<&NodeStatus> {
+        let is_current = self.requests > 0 || now < self.since + STATUS_GRACE_PERIOD;
+        self.message.as_ref().filter(|_| is_current).map(|message| &message.status)
+    }
+}
+
+/// A finding, and the nodes that have it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SharedFinding {
+    /// The finding of the first node at which it is worst.
+    pub finding: ReportedFinding,
+    /// That node.
+    pub node: String,
+    /// The number of other nodes.
+    pub other_nodes: usize,
+}
+
+/// Groups the findings of nodes by their IDs. Critical findings come first.
+pub(super) fn group_findings<'a>(statuses: impl Iterator<Item = (&'a str, &'a NodeStatus)>) -> Vec<SharedFinding> {
+    let mut groups = BTreeMap::<&str, SharedFinding>::new();
+    for (node, finding) in statuses.flat_map(|(node, status)| status.findings.iter().map(move |it| (node, it))) {
+        let shared = |other_nodes| SharedFinding { finding: finding.clone(), node: node.to_owned(), other_nodes };
+        match groups.get_mut(finding.id.as_str()) {
+            None => _ = groups.insert(&finding.id, shared(0)),
+            Some(it) if finding.problem.severity > it.finding.problem.severity => *it = shared(it.other_nodes + 1),
+            Some(it) => it.other_nodes += 1,
+        }
+    }
+    let mut findings = Vec::from_iter(groups.into_values());
+    findings.compact_sort_by_key(|it| std::cmp::Reverse(it.finding.problem.severity));
+    findings
 }
 
 /// The node statuses that the site's leader has received in one Raft term.
@@ -157,12 +202,15 @@ impl NodeStatuses {
     /// is new enough to send a status.
     pub fn node_state(&mut self, node: &str, now: Instant) -> NodeState {
         let entry = self.entry(node, now);
-        match &entry.message {
-            Some(message) if entry.requests > 0 || now < entry.since + STATUS_GRACE_PERIOD => {
-                NodeState::Reported(message.status.clone())
-            }
-            _ => NodeState::Silent(now.saturating_since(entry.since)),
+        match entry.current_status(now) {
+            Some(status) => NodeState::Reported(status.clone()),
+            None => NodeState::Silent(now.saturating_since(entry.since)),
         }
+    }
+
+    /// The current findings of all nodes.
+    pub fn findings(&self, now: Instant) -> Vec<SharedFinding> {
+        group_findings(self.0.iter().filter_map(|(node, entry)| Some((node.as_str(), entry.current_status(now)?))))
     }
 
     /// The checks of the services that nodes keep out of the catalog, because ACLs deny their update. They count as

@@ -1,12 +1,12 @@
-//! Detects that ACLs hide every service from DNS.
+//! Detects that the DNS token does not exist, or that ACLs hide every service from DNS.
 //!
-//! That is intended where nothing uses DNS, so it is a note, which does not change the doctor's exit code.
+//! The latter is intended where nothing uses DNS, so it is a note, which does not change the doctor's exit code.
 
 use std::time::Duration;
 
 use agent_cluster::acl::TokenPurpose;
 use agent_core::acl::Resource;
-use agent_core::doctor::dns_token_commands;
+use agent_core::doctor::{UnknownDnsToken, dns_token_commands};
 use hyper::StatusCode;
 
 use crate::Api;
@@ -15,24 +15,38 @@ use crate::token_resolution::resolve_authorizer_on_any_agent;
 /// The time limit for the token lookups, which may need the servers.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the note if it is known that DNS can find no service.
-pub(super) async fn note(api: &Api) -> Option<String> {
-    let site_policy = api.adjustable.load().summary.dns_policy.clone()?;
+/// What is known to be wrong with the DNS token.
+#[derive(Default)]
+pub(super) struct DnsTokenStatus {
+    pub unknown: Option<UnknownDnsToken>,
+    pub note: Option<String>,
+}
+
+pub(super) async fn examine(api: &Api) -> DnsTokenStatus {
+    let Some(site_policy) = api.adjustable.load().summary.dns_policy.clone() else { return DnsTokenStatus::default() };
     let lookup = async {
         match resolve_authorizer_on_any_agent(api, &api.access.token(TokenPurpose::Dns)).await {
             // DNS treats an unknown token as the anonymous token.
-            Err(error) if error.status() == StatusCode::FORBIDDEN => resolve_authorizer_on_any_agent(api, "").await,
-            resolved => resolved,
+            Err(error) if error.status() == StatusCode::FORBIDDEN => {
+                (resolve_authorizer_on_any_agent(api, "").await, true)
+            }
+            resolved => (resolved, false),
         }
     };
-    let authorizer = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok()?.ok()?;
-    let rights = &authorizer.resolved_token()?.rights;
-    if rights.reads_any(|name| Resource::Service(name)) && rights.reads_any(|name| Resource::Node(name)) {
-        return None;
-    }
-    let (title, mut commands) = dns_token_commands(&site_policy);
+    let Ok((Ok(authorizer), is_unknown)) = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await else {
+        return DnsTokenStatus::default();
+    };
+    let finds_services = authorizer.resolved_token().is_none_or(|token| {
+        token.rights.reads_any(|name| Resource::Service(name)) && token.rights.reads_any(|name| Resource::Node(name))
+    });
+    let effect = if finds_services { UnknownDnsToken::ShowsSomeServices } else { UnknownDnsToken::HidesServices };
+    DnsTokenStatus { unknown: is_unknown.then_some(effect), note: (!finds_services).then(|| note(api, &site_policy)) }
+}
+
+fn note(api: &Api, site_policy: &str) -> String {
+    let (title, mut commands) = dns_token_commands(site_policy);
     if api.access.settings.tokens_directory().is_none() {
         commands.push("# To keep the token after a restart, also set acl.tokens.dns.".to_owned());
     }
-    Some(format!("{title}\n  {}", commands.join("\n  ")))
+    format!("{title}\n  {}", commands.join("\n  "))
 }

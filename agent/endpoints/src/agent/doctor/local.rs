@@ -7,15 +7,18 @@ use std::time::Duration;
 use agent_cluster::acl::TokenPurpose;
 use agent_core::acl::DefaultPolicy;
 use agent_core::acl::enforcement::bootstrap_disabled_at_index;
+use agent_core::doctor::faults::{Fault, FaultKind};
+use agent_core::doctor::rates::{RateFacts, Totals};
 use agent_core::doctor::{
     AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, ConfiguredPath, Disk,
-    Facts, PluginFacts, UnrenderedTemplate,
+    Facts, PluginFacts, UnrenderedTemplate, write_rate_max,
 };
 use agent_core::state::State;
+use agent_gossip::Counters;
 use agent_local::plugin::PluginSlot;
 use agent_runtime::task::spawn_blocking;
 use agent_runtime::unit_sandbox::{self, obstacle_to_reading, obstacle_to_writing};
-use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::fs::{StatVfsMountFlags, major, stat, statvfs};
 use tokio::time::timeout;
 
 use crate::Api;
@@ -23,6 +26,9 @@ use crate::Api;
 /// The timeout for reading the disk usage of a directory's file system. A backup directory may be on a network file
 /// system that hangs.
 const DISK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The major device number of SD cards and eMMC.
+const MMC_BLOCK_MAJOR: u32 = 179;
 
 /// The facts that the agent has in memory.
 pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
@@ -50,6 +56,11 @@ pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
             Api::Server(server) => server.notifiers.statuses(&server.store.snapshot()),
             Api::Client(_) => Vec::new(),
         },
+        faults: lasting_faults(api),
+        flush_time: match api {
+            Api::Server(server) => server.consensus.disk_health().usual_flush_time(),
+            Api::Client(_) => None,
+        },
         config,
         ..Facts::default()
     };
@@ -74,6 +85,27 @@ pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
     facts
 }
 
+fn lasting_faults(api: &Api) -> Vec<Fault> {
+    let (mut faults, view) = (api.env.faults.lasting(), api.local.view());
+    faults.retain(|fault| fault.kind != FaultKind::CheckChange || view.checks.contains_key(&fault.subject));
+    faults
+}
+
+/// `facts` must have the configuration and the disks, of which the first is the data directory's.
+pub(super) fn sample_rates(api: &Api, facts: &Facts, gossip: &Counters) -> RateFacts {
+    let totals = Totals {
+        cpu: api.env.clock.cpu_times(),
+        written_bytes: match api {
+            Api::Server(server) => server.consensus.disk_health().written_bytes(),
+            Api::Client(_) => 0,
+        },
+        probes_answered: gossip.probes.saturating_sub(gossip.probes_failed + gossip.probes_by_stream),
+        pings_received: gossip.pings_received,
+    };
+    let is_card = facts.config.is_edge || matches!(facts.disks.first(), Some(Ok(Disk { is_card: true, .. })));
+    api.findings.rates.lock().sample(api.env.now(), totals, write_rate_max(is_card))
+}
+
 fn certificate_facts(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
     let source = |has_file: bool| match api.agent_tls.issued_certificate_validity().filter(|_| !has_file) {
         Some((from_ms, until_ms)) => CertificateSource::BuiltInCa { validity_ms: until_ms.saturating_sub(from_ms) },
@@ -87,9 +119,19 @@ fn certificate_facts(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
         Api::Client(_) => None,
     };
     let (rpc, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
+    let tls = api.agent_tls.settings();
+    let authority = match tls.ca_file.is_empty() && tls.ca_path.is_empty() {
+        true => ("built-in CA", rpc.ca_ms, CertificateSource::BuiltInCaRoot),
+        false => ("CA certificate for RPC", rpc.ca_ms, CertificateSource::File),
+    };
     let all = [
-        ("agent's RPC certificate", rpc.certificate_ms, source(!api.agent_tls.settings().cert_file.is_empty())),
-        ("CA certificate for RPC", rpc.ca_ms, CertificateSource::File),
+        ("agent's RPC certificate", rpc.certificate_ms, source(!tls.cert_file.is_empty())),
+        authority,
+        (
+            "CA that issued the HTTPS certificate",
+            https.issuer_ms.filter(|at| Some(*at) != https.ca_ms),
+            CertificateSource::File,
+        ),
         ("HTTPS certificate", https.certificate_ms, source(config.has_https_file)),
         ("CA certificate for HTTPS", https.ca_ms, CertificateSource::File),
         ("root certificate of the mesh CA", mesh_root_ms, CertificateSource::MeshCa),
@@ -151,11 +193,13 @@ pub(super) async fn measure_disks(directories: Vec<PathBuf>) -> Vec<Result<Disk,
 
 fn measure_disk(directory: &Path) -> rustix::io::Result<Disk> {
     // Measure the nearest directory that exists, because the backup directory does not exist before the first backup.
-    let stats = statvfs(directory.ancestors().find(|path| path.exists()).unwrap_or(directory))?;
+    let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(directory);
+    let stats = statvfs(existing)?;
     Ok(Disk {
         path: directory.display().to_string(),
         free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
         total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
         is_read_only: stats.f_flag.contains(StatVfsMountFlags::RDONLY) && obstacle_to_writing(directory).is_none(),
+        is_card: major(stat(existing)?.st_dev) == MMC_BLOCK_MAJOR,
     })
 }

@@ -1,4 +1,4 @@
-//! `/v1/agent/doctor`: collects the facts that [`agent_core::doctor`] checks.
+//! `/v1/agent/doctor` and `/v1/agent/findings`: collects the facts that [`agent_core::doctor`] checks.
 //!
 //! Nothing here waits for a leader, and every probe has a deadline, because the route is needed most during an outage.
 //! The report includes WAN details only if the token has `operator:read`. It includes the name of a member, service or
@@ -8,75 +8,109 @@
 mod denials;
 mod dns_token;
 mod local;
+mod members;
+pub(crate) mod monitor;
 mod servers;
 
+use agent_cluster::replication::ProgressView;
+use agent_core::doctor::findings::{Finding, FindingList};
 use agent_core::doctor::{
-    ComponentFailure, Facts, FederationFacts, GossipFacts, HubAddresses, Report, ReportWithNotes, diagnose,
+    ComponentFailure, Facts, FederationFacts, HubAddresses, Problem, Report, ReportWithNotes, UnknownDnsToken, diagnose,
 };
 use agent_core::migration::unmigrated_nodes;
 use agent_core::state::State;
 use agent_core::wan;
-use agent_gossip as gossip;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
+use self::servers::ServerProbes;
+use super::viewer::Viewer;
 use crate::Api;
-use crate::routes::{Route, route};
+use crate::routes::{Route, RouteKind, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/doctor" => show_doctor_report).with_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/doctor" => show_doctor_report)
+        .with_agent_permission(Access::Read)
+        .of_kind(RouteKind::Diagnosis),
+    route!(here GET "/v1/agent/findings" => list_findings)
+        .with_agent_permission(Access::Read)
+        .of_kind(RouteKind::Diagnosis),
     route!(GET "/v1/status/server" => servers::show_server_status).allow_without_token(),
 ];
 
 async fn show_doctor_report(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let is_recovery = api.access.resolve_recovery_token(request.authorizer.token()).is_some();
-    let (report, note) = tokio::join!(run_checks(api, &request.authorizer, is_recovery), dns_token::note(api));
-    let report = ReportWithNotes { report: report?, notes: Vec::from_iter(note) };
-    Ok(Response::json(request, api.limits.pretty, &report))
+    let viewer = Viewer::of_request(api, request);
+    let (report, note) = run_checks_with_note(api, viewer).await?;
+    let FindingList { current, mut ended, .. } = visible_findings(api, viewer);
+    // A finding ends only after its problem has been absent for a while.
+    let is_absent = |finding: &Finding| report.problems.iter().all(|problem| problem.check != finding.problem.check);
+    ended.splice(..0, current.into_iter().filter(is_absent));
+    Ok(Response::json(request, api.limits.pretty, &ReportWithNotes { report, notes: Vec::from_iter(note), ended }))
 }
 
-/// Runs all checks for a caller that has `agent:read`. `is_recovery` is set for the agent recovery token.
-pub(crate) async fn run_checks(api: &Api, authorizer: &Authorizer, is_recovery: bool) -> Result<Report, ApiError> {
+async fn list_findings(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    Ok(Response::json(request, api.limits.pretty, &visible_findings(api, Viewer::of_request(api, request))))
+}
+
+fn visible_findings(api: &Api, viewer: Viewer<'_>) -> FindingList {
+    let mut list = FindingList::clone(&api.findings.list.load());
+    list.current.iter_mut().chain(&mut list.ended).for_each(|finding| hide_details(viewer, &mut finding.problem));
+    list
+}
+
+fn hide_details(viewer: Viewer<'_>, problem: &mut Problem) {
+    if let Some(rights) = viewer.restrictions() {
+        problem.hide_unless_permitted(rights);
+    }
+}
+
+/// Runs all checks for a caller that has `agent:read`.
+pub(crate) async fn run_checks(api: &Api, authorizer: &Authorizer) -> Result<Report, ApiError> {
+    Ok(run_checks_with_note(api, Viewer::Token(authorizer)).await?.0)
+}
+
+async fn run_checks_with_note(api: &Api, viewer: Viewer<'_>) -> Result<(Report, Option<String>), ApiError> {
+    let probe_sources = async {
+        if let Api::Server(server) = api {
+            server.replication.probe_sources(&server.wan).await;
+        }
+    };
+    let (probes, dns_token, ()) = tokio::join!(ServerProbes::run(api), dns_token::examine(api), probe_sources);
+    let mut report = diagnose(&collect_facts(api, viewer, probes, dns_token.unknown).await?);
+    report.problems.iter_mut().filter(|it| it.has_unfiltered_message()).for_each(|it| hide_details(viewer, it));
+    Ok((report, dns_token.note))
+}
+
+/// Adds everything that needs no network to the results of the probes.
+async fn collect_facts(
+    api: &Api,
+    viewer: Viewer<'_>,
+    ServerProbes { servers, tcp_blocked, hub_addresses }: ServerProbes,
+    unknown_dns_token: Option<UnknownDnsToken>,
+) -> Result<Facts, ApiError> {
     let config = api.adjustable.load().summary.clone();
-    let (servers, hub_addresses, gossip, disks, blocked_paths) = tokio::join!(
-        servers::probe_rpc(api),
-        servers::resolve_hub_addresses(api),
-        gossip_facts(api, authorizer),
-        local::measure_disks(config.directories.clone()),
-        local::find_blocked_paths(config.paths.clone())
-    );
-    let may_read = |resource: Resource<'_>| is_recovery || authorizer.allows(Access::Read, resource);
-    let federation = may_read(Resource::Operator).then(|| federation_facts(api, hub_addresses));
-    let mut facts =
-        Facts { servers, gossip: gossip?, disks, blocked_paths, federation, ..local::collect_local_facts(api, config) };
-    denials::add_denied_updates(&mut facts, &api.local.view(), may_read);
+    let (disks, blocked_paths) =
+        tokio::join!(local::measure_disks(config.directories.clone()), local::find_blocked_paths(config.paths.clone()));
+    let federation = viewer.may_read(Resource::Operator).then(|| federation_facts(api, hub_addresses));
+    let mut facts = Facts {
+        servers,
+        disks,
+        blocked_paths,
+        federation,
+        unknown_dns_token,
+        ..local::collect_local_facts(api, config)
+    };
+    let counters = api.gossip.inspect(|pool| *pool.counters()).await?;
+    facts.rates = local::sample_rates(api, &facts, &counters);
+    facts.busiest_writer = facts.rates.excessive_write_rate.and_then(|_| super::top::describe_busiest_writer(api));
+    facts.gossip = members::gossip_facts(api, viewer, &facts, &tcp_blocked).await?;
+    denials::add_denied_updates(&mut facts, &api.local.view(), |resource| viewer.may_read(resource));
     if let Api::Server(server) = api {
         facts.server_names = server.consensus.servers().into_iter().map(|peer| (peer.address, peer.node)).collect();
         facts.unmigrated_nodes =
-            server.store.read(unmigrated_nodes).iter().map(|name| visible_node_name(authorizer, name)).collect();
+            server.store.read(unmigrated_nodes).iter().map(|name| viewer.node_name(name)).collect();
     }
-    Ok(diagnose(&facts))
-}
-
-fn visible_node_name(authorizer: &Authorizer, name: &str) -> String {
-    if authorizer.allows(Access::Read, Resource::Node(name)) { name } else { "(name hidden by ACLs)" }.to_owned()
-}
-
-async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<GossipFacts, ApiError> {
-    let (is_encrypted, udp_blocked) =
-        api.gossip.inspect(|pool| (pool.stats().encrypted, pool.members_unreachable_by_udp())).await?;
-    let tcp_blocked = servers::servers_with_unreachable_gossip(api).await;
-    let visible = |name: &str| visible_node_name(authorizer, name);
-    let roster = api.gossip.roster();
-    let failed = roster.members.iter().filter(|member| member.status == gossip::Status::Failed);
-    Ok(GossipFacts {
-        is_encrypted,
-        has_dialed_consul: api.gossip.has_dialed_consul(),
-        failed: failed.map(|member| visible(&member.profile.name)).collect(),
-        udp_blocked: udp_blocked.iter().map(|name| visible(name)).collect(),
-        tcp_blocked: tcp_blocked.iter().map(|name| visible(name)).collect(),
-        outdated_servers: servers::servers_below_feature_level(api).iter().map(|name| visible(name)).collect(),
-    })
+    Ok(facts)
 }
 
 fn federation_facts(api: &Api, hub_addresses: Option<HubAddresses>) -> FederationFacts {
@@ -110,9 +144,13 @@ fn federation_facts(api: &Api, hub_addresses: Option<HubAddresses>) -> Federatio
     // Report replication errors only on the leader, because only the leader replicates. A former leader may still hold
     // errors from its time as leader.
     let is_leader = server.consensus.leadership().is_self;
-    let failing = server.replication.progress().into_iter().filter(|task| is_leader && !task.error.is_empty());
-    let replication = failing
-        .map(|task| ComponentFailure { subject: format!("{} from {}", task.kind, task.datacenter), cause: task.error });
+    let tasks = server.replication.progress(&server.wan).into_iter().filter(|_| is_leader);
+    let (working, failing): (Vec<_>, Vec<_>) = tasks.partition(|task| task.error.is_empty());
+    let subject = |task: &ProgressView| match task.source.as_str() {
+        "" => format!("{} from {}", task.kind, task.datacenter),
+        prefix => format!("{} from {} ({prefix})", task.kind, task.datacenter),
+    };
+    let replication = failing.into_iter().map(|task| ComponentFailure { subject: subject(&task), cause: task.error });
     let diverging = server.wan.datacenters_with_another_primary(&server.store.snapshot()).into_iter();
     let diverging = diverging.map(|(name, primary)| ComponentFailure {
         subject: format!("acl with {name}"),
@@ -123,6 +161,7 @@ fn federation_facts(api: &Api, hub_addresses: Option<HubAddresses>) -> Federatio
         early_invitations: servers::early_invitations(server),
         hub_addresses,
         replication: replication.chain(diverging).collect(),
+        replication_lags: working.iter().map(|task| (subject(task), task.behind_ms)).collect(),
         is_site: !server.fleet.hubs().is_empty(),
         rejected_revision: server.fleet.receiver.final_rejection(&server.store.snapshot()).filter(|_| is_leader),
         offline_sites: server

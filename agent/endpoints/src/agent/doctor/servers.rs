@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::gossip::roster;
@@ -84,8 +85,49 @@ pub(super) async fn show_server_status(api: &ServerApi, request: &Request) -> Re
     Ok(Response::json(request, api.limits.pretty, &ServerStatusView::from_server(api)))
 }
 
+/// The facts that need the network.
+#[derive(Clone, Default)]
+pub(super) struct ServerProbes {
+    pub servers: Vec<ServerProbeResult>,
+    /// See [`servers_with_unreachable_gossip`].
+    pub tcp_blocked: Vec<String>,
+    pub hub_addresses: Option<HubAddresses>,
+}
+
+impl ServerProbes {
+    pub async fn run(api: &Api) -> ServerProbes {
+        let (servers, tcp_blocked, hub_addresses) =
+            tokio::join!(probe_rpc(api), servers_with_unreachable_gossip(api), resolve_hub_addresses(api));
+        ServerProbes { servers, tcp_blocked, hub_addresses }
+    }
+}
+
+/// What this agent knows about the servers without asking them. While it stays the same, so do the results of probes.
+#[derive(PartialEq)]
+pub(super) struct ServerFingerprint {
+    /// The name, status and incarnation of each server.
+    members: Vec<(Arc<str>, Status, u64)>,
+    /// On a server, whether it has a leader and waits for an import, the voters, and the unhealthy servers.
+    raft: Option<(bool, bool, Vec<SocketAddr>, Vec<SocketAddr>)>,
+}
+
+impl ServerFingerprint {
+    pub fn of(api: &Api) -> ServerFingerprint {
+        let roster = api.gossip.roster();
+        let servers = roster.members.iter().filter(|member| member.profile.tags.get("role") == Some("consul"));
+        let raft = match api {
+            Api::Server(server) => Some(ServerStatusView::from_server(server)),
+            Api::Client(_) => None,
+        };
+        ServerFingerprint {
+            members: servers.map(|it| (Arc::clone(&it.profile.name), it.status, it.incarnation)).collect(),
+            raft: raft.map(|it| (it.has_leader, it.is_import_pending, it.voters, it.unhealthy.into_keys().collect())),
+        }
+    }
+}
+
 /// Requests the status of every server that is alive, failed or a Raft peer.
-pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbeResult> {
+async fn probe_rpc(api: &Api) -> Vec<ServerProbeResult> {
     let own_id = &api.identity.node_id;
     let known = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter)
         .into_iter()
@@ -161,7 +203,7 @@ pub(super) fn servers_below_feature_level(api: &Api) -> Vec<String> {
 }
 
 /// The names of the other live servers whose gossip port accepts no TCP connection.
-pub(super) async fn servers_with_unreachable_gossip(api: &Api) -> Vec<String> {
+async fn servers_with_unreachable_gossip(api: &Api) -> Vec<String> {
     let roster = api.gossip.roster();
     let mut probes = Vec::new();
     for member in &roster.members {
@@ -179,7 +221,7 @@ pub(super) async fn servers_with_unreachable_gossip(api: &Api) -> Vec<String> {
 }
 
 /// Resolves the addresses that sites dial.
-pub(super) async fn resolve_hub_addresses(api: &Api) -> Option<HubAddresses> {
+async fn resolve_hub_addresses(api: &Api) -> Option<HubAddresses> {
     let Api::Server(own) = api else { return None };
     let (dialed, servers) = (&own.fleet.settings().addresses, own.consensus.servers());
     if dialed.is_empty() || servers.len() < 2 {

@@ -54,10 +54,11 @@ pub async fn run(api: Arc<Api>) {
     let (mut templates, mut progress) = (api.templates.changes(), api.hub_progress.subscribe());
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.subscribe_to_changes());
     let (mut shortages, mut update) = (api.shortages.subscribe_to_changes(), api.update_status.subscribe());
-    let mut crashes = api.crashes.subscribe();
+    let (mut crashes, mut findings) = (api.crashes.subscribe(), api.findings.reported.subscribe());
     let mut message = NodeStatusMessage { instance: api.env.random.u64(), ..NodeStatusMessage::default() };
     // A server always sends its status, even an empty one. The site's report waits for a status, and at most sites the
-    // server is the only node. A client agent starts sending only when it has something to report.
+    // server is the only node. A client agent starts sending only when it has something to report. It stops after its
+    // last finding, and the leader then lets that status expire.
     let mut is_needed = api.identity.server;
     loop {
         (message.sequence, message.status) = (message.sequence + 1, build_node_status(&api));
@@ -71,6 +72,7 @@ pub async fn run(api: Arc<Api>) {
                     _ = progress.changed() => {}
                     _ = update.changed() => {}
                     _ = crashes.changed() => {}
+                    _ = findings.changed() => {}
                     _ = templates.changed() => {}
                     _ = shortages.changed() => {}
                     view = wait_for_withdrawal(&api, &local) => local = view,
@@ -82,7 +84,7 @@ pub async fn run(api: Arc<Api>) {
         tokio::select! {
             biased;
             () = outdated => {}
-            () = keep_status_request_open(&api, &message), if is_needed => {}
+            () = keep_status_request_open(&api, &message), if is_needed || !message.status.findings.is_empty() => {}
         }
     }
 }
@@ -163,7 +165,10 @@ fn build_node_status(api: &Api) -> NodeStatus {
     problems.extend(template_problems(&api.templates));
     let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
     problems.extend(slots.values().filter_map(|slot| plugin_problem(slot)));
-    NodeStatus::new(&api.identity.node_name, progress, problems)
+    NodeStatus {
+        findings: api.findings.reported.borrow().clone(),
+        ..NodeStatus::new(&api.identity.node_name, progress, problems)
+    }
 }
 
 /// Sends the status to the leader, and sends it again whenever the request ends, so that one request stays open.

@@ -85,7 +85,7 @@ pub async fn answer_query(
     };
     let mut diagnostics = match subject {
         DiagnosticsKind::Logs { age_ms_max } => crash_log::recent_diagnostics(age_ms_max),
-        DiagnosticsKind::Doctor => match crate::agent::doctor::run_checks(api, &authorizer, false).await {
+        DiagnosticsKind::Doctor => match crate::agent::doctor::run_checks(api, &authorizer).await {
             Ok(report) => NodeDiagnostics { problems: report.problems, skipped: report.skipped, ..Default::default() },
             Err(error) => NodeDiagnostics::from_error(error),
         },

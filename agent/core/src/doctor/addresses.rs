@@ -1,0 +1,74 @@
+//! Checks of how other agents find and recognize this one: its address, name, datacenter and gossip key.
+
+use super::Severity::{Critical, Warning};
+use super::faults::{Fault, FaultKind};
+use super::{Facts, Findings, GossipFacts, format_truncated_list};
+
+impl GossipFacts {
+    /// Whether a member's address is also another one's, which explains why it cannot be reached.
+    pub(super) fn shares_address(&self, member: &str) -> bool {
+        self.shared_addresses.iter().any(|(_, names)| names.iter().any(|name| name == member))
+    }
+}
+
+pub(super) fn check_addresses(facts: &Facts, findings: &mut Findings<'_>) {
+    let gossip = &facts.gossip;
+    for (address, names) in &gossip.shared_addresses {
+        if facts.reports_on_others() || names.contains(&facts.node) {
+            findings.about(&address.to_string()).add(
+                Critical,
+                format!("These members advertise the same address, {address}: {}.", format_truncated_list(names)),
+                "Give each host its own IP address. If that is the address of a container bridge or of a NAT, set \
+                 advertise_addr on each agent to an address that the others reach.",
+            );
+        }
+    }
+    if facts.rates.is_never_probed && !gossip.shares_address(&facts.node) {
+        let address = &gossip.advertised_address;
+        let (place, remedy) = match gossip.is_advertised_address_foreign {
+            true => (
+                ", which is not an address of this host",
+                "Set advertise_addr to an address of this host that the other agents reach, and restart the agent. \
+                 Behind NAT, forward the gossip and RPC ports instead.",
+            ),
+            false => (
+                "",
+                "Allow inbound TCP and UDP on that port. If the other agents have no route to that address, set \
+                 advertise_addr to one that they reach, and restart the agent.",
+            ),
+        };
+        findings.add(
+            Critical,
+            format!("No member reaches this agent at its advertised address, {address}{place}."),
+            remedy,
+        );
+    }
+    for Fault { subject, cause, .. } in facts.faults_of(FaultKind::IdentityConflict) {
+        findings.about(subject).add(
+            Warning,
+            format!("Node {subject} is rejected, because {cause}."),
+            "Give each agent its own node_name and node ID. On a copy of a disk image, stop the agent, empty its data \
+             directory and join again.",
+        );
+    }
+    let strangers = [
+        (
+            FaultKind::GossipKey,
+            "has another gossip key, or none",
+            "Compare encrypt and `lictor keyring -list` on both agents. If that host belongs to another cluster, \
+             remove this agent from its retry_join.",
+        ),
+        (
+            FaultKind::GossipPool,
+            "belongs to another datacenter",
+            "Give both agents the same datacenter, or correct retry_join. Datacenters are joined with retry_join_wan.",
+        ),
+    ];
+    for (kind, cause, remedy) in strangers {
+        let senders = facts.subjects_of(kind);
+        if !senders.is_empty() {
+            let senders = format_truncated_list(&senders);
+            findings.add(Warning, format!("Gossip from {senders} is rejected, because it {cause}."), remedy);
+        }
+    }
+}

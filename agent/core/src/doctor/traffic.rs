@@ -1,0 +1,101 @@
+//! Checks of failures that keep happening: DNS, requests, connections and flapping.
+
+use super::Severity::{Critical, Warning};
+use super::faults::{Fault, FaultKind};
+use super::{Facts, Findings, UnknownDnsToken, format_rounded_duration, format_truncated_list};
+
+impl Facts {
+    pub(super) fn faults_of(&self, kind: FaultKind) -> impl Iterator<Item = &Fault> {
+        self.faults.iter().filter(move |fault| fault.kind == kind)
+    }
+
+    pub(super) fn subjects_of(&self, kind: FaultKind) -> Vec<String> {
+        self.faults_of(kind).map(|fault| fault.subject.clone()).collect()
+    }
+}
+
+fn span(fault: &Fault) -> String {
+    format_rounded_duration(fault.span().as_secs().saturating_mul(1000))
+}
+
+pub(super) fn check_dns(facts: &Facts, findings: &mut Findings<'_>) {
+    for Fault { subject, cause, count, .. } in facts.faults_of(FaultKind::Recursor) {
+        findings.about(subject).add(
+            Warning,
+            format!("Recursor {subject} has failed the last {count} DNS queries: {cause}."),
+            "Check that DNS server and the route to it, or change recursors and run `lictor reload`. Names outside the \
+             agent's domain resolve only while a recursor works.",
+        );
+    }
+    let (severity, effect) = match facts.unknown_dns_token {
+        None => return,
+        Some(UnknownDnsToken::HidesServices) => (Critical, "every service is NXDOMAIN"),
+        Some(UnknownDnsToken::ShowsSomeServices) => (Warning, "DNS shows only what the anonymous token may read"),
+    };
+    findings.add(
+        severity,
+        format!("The DNS token has been deleted or has expired, so {effect}."),
+        "Create a token with `lictor acl token create -templated-policy=builtin/dns`, and set it as acl.tokens.dns or \
+         with `lictor acl set-agent-token dns`. Without a DNS token, DNS uses acl.tokens.default.",
+    );
+}
+
+pub(super) fn check_requests(facts: &Facts, findings: &mut Findings<'_>) {
+    for fault @ Fault { subject, cause, count, .. } in facts.faults_of(FaultKind::ServerError) {
+        findings.about(subject).add(
+            Warning,
+            format!("{count} requests have failed in {}. The last was {cause}", span(fault)),
+            "Fix any other problem of this agent first. Otherwise correct the caller. `lictor top` lists the callers, \
+             and `lictor monitor -log-level=debug` shows each request.",
+        );
+    }
+    for fault @ Fault { subject, cause, count, .. } in facts.faults_of(FaultKind::UnknownToken) {
+        findings.about(subject).add(
+            Warning,
+            format!(
+                "{count} requests from {subject} in {} had a deleted or expired token. The last was {cause}.",
+                span(fault)
+            ),
+            "Give that program a valid token. A request without a token uses acl.tokens.default.",
+        );
+    }
+    for fault @ Fault { subject, cause, count, .. } in facts.faults_of(FaultKind::RateLimit) {
+        findings.about(subject).add(
+            Warning,
+            format!("{count} requests from {subject} in {} exceeded a rate limit. The last was {cause}.", span(fault)),
+            "Find the cause of the load with `lictor top`, or raise limits.rpc_rate or limits.request_limits.",
+        );
+    }
+}
+
+pub(super) fn check_connections(facts: &Facts, findings: &mut Findings<'_>) {
+    for Fault { subject, cause, count, .. } in facts.faults_of(FaultKind::ConnectionLimit) {
+        findings.about(subject).add(
+            Warning,
+            format!("Client address {subject} holds all of its {cause} connections, and {count} more were rejected."),
+            "Find the program that keeps them open with `ss -tnp` on that host, and make it close or reuse them. If it \
+             needs that many, raise limits.http_max_conns_per_client.",
+        );
+    }
+}
+
+pub(super) fn check_flapping(facts: &Facts, findings: &mut Findings<'_>) {
+    for fault @ Fault { subject, count, .. } in facts.faults_of(FaultKind::CheckChange) {
+        findings.about(subject).add(
+            Warning,
+            format!("Check {subject:?} is flapping: its status has changed {count} times in {}.", span(fault)),
+            "Read its output at /v1/agent/checks. Raise its timeout or TTL, or set failures_before_critical and \
+             success_before_passing. Each change is a write, and wakes every watch of the service.",
+        );
+    }
+    let mut members = facts.subjects_of(FaultKind::MemberFailure);
+    members.retain(|name| !facts.gossip.shares_address(name));
+    if !members.is_empty() && facts.reports_on_others() {
+        findings.add(
+            Warning,
+            format!("These members are flapping between alive and failed: {}.", format_truncated_list(&members)),
+            "Run `lictor doctor` there. Look for restarts, packet loss, a starved CPU, a wrong advertise_addr, or a \
+             second device with that IP address. If all members flap, look at this host instead.",
+        );
+    }
+}

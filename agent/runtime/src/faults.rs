@@ -1,0 +1,44 @@
+//! The agent's table of recurring failures. The rules are in [`agent_core::doctor::faults`].
+
+use std::fmt::Display;
+
+use agent_core::Instant;
+pub use agent_core::doctor::faults::FaultKind;
+use agent_core::doctor::faults::{Fault, FaultCounts};
+use parking_lot::Mutex;
+
+/// Counts the failures of all subsystems.
+#[derive(Debug)]
+pub struct Faults {
+    started: tokio::time::Instant,
+    counts: Mutex<FaultCounts>,
+}
+
+impl Faults {
+    pub(crate) fn new(started: tokio::time::Instant) -> Faults {
+        Faults { started, counts: Mutex::default() }
+    }
+
+    fn now(&self) -> Instant {
+        Instant::from_start(self.started.elapsed())
+    }
+
+    /// Counts a failure. Neither text may contain a secret. Returns whether it is the first of a series.
+    pub fn record(&self, kind: FaultKind, subject: &dyn Display, cause: &dyn Display) -> bool {
+        let (subject, cause) = (subject.to_string(), cause.to_string());
+        self.counts.lock().record(self.now(), kind, &subject, &cause)
+    }
+
+    /// Ends a series. It is cheap while there is none of that kind.
+    pub fn clear(&self, kind: FaultKind, subject: &dyn Display) {
+        let mut counts = self.counts.lock();
+        if counts.has_any(kind) {
+            counts.clear(kind, &subject.to_string());
+        }
+    }
+
+    /// The series that are long enough to report.
+    pub fn lasting(&self) -> Vec<Fault> {
+        self.counts.lock().lasting(self.now())
+    }
+}
