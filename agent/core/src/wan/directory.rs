@@ -392,11 +392,11 @@ mod tests {
 
     #[test]
     fn a_relay_is_used_only_if_it_saves_more_than_the_cost_of_a_hop() {
-        for (direct_us, expected) in [(21_000, "c1"), (23_000, "a1 c1")] {
+        for (direct_ms, expected) in [(21, "c1"), (23, "a1 c1")] {
             let mut directory = ConnectionDirectory::default();
-            directory.store_connection_list(connection_list("b1", 1, &[("a1", 1_000), ("c1", direct_us)]));
-            directory.store_connection_list(connection_list("a1", 1, &[("b1", 1_000), ("c1", 1_000)]));
-            directory.store_connection_list(connection_list("c1", 1, &[("a1", 1_000), ("b1", direct_us)]));
+            directory.store_connection_list(connection_list("b1", 1, &[("a1", 1), ("c1", direct_ms)]));
+            directory.store_connection_list(connection_list("a1", 1, &[("b1", 1), ("c1", 1)]));
+            directory.store_connection_list(connection_list("c1", 1, &[("a1", 1), ("b1", direct_ms)]));
             assert_eq!(route(&directory, "a1").as_deref(), Some(expected));
         }
     }
