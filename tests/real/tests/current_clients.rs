@@ -53,10 +53,7 @@ fn full_entries() -> Vec<Value> {
 fn loosely_written(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
-            // `Config` has no schema, and sets the protocol only as an object.
-            let rewrite =
-                |name: &str, field: &Value| if name == "Config" { field.clone() } else { loosely_written(field) };
-            json!([Value::from_iter(fields.iter().map(|(name, field)| (name.to_lowercase(), rewrite(name, field))))])
+            json!([Value::from_iter(fields.iter().map(|(name, field)| (name.to_lowercase(), loosely_written(field))))])
         }
         Value::Array(items) => {
             items.iter().map(loosely_written).map(|item| item.get(0).unwrap_or(&item).clone()).collect()

@@ -130,6 +130,12 @@ impl Entry {
         let meta = own.iter().find(|(name, _)| name.eq_ignore_ascii_case("meta")).map(|(name, _)| name.clone());
         let meta = meta.and_then(|name| own.remove(&name)).filter(|meta| !meta.is_null());
         let mut members = shape::read(&own.into(), kind.fields())?;
+        // Converters from HCL to JSON write a block as a list of objects.
+        if let Some(config) = members.get_mut("Config")
+            && let Some(blocks) = config.as_array().filter(|blocks| blocks.iter().all(Value::is_object))
+        {
+            *config = Value::Object(blocks.iter().filter_map(Value::as_object).flat_map(Map::clone).collect());
+        }
         if let Some(meta) = meta {
             members.insert("Meta".to_owned(), meta);
         }
