@@ -30,6 +30,9 @@ const STREAM_ABOVE_FRAGMENT: &str = "#stream-above=";
 /// The part of the URI fragment that lets a server without a leader return the request. Version 0.10 ignores it.
 const MAY_DECLINE_FRAGMENT: &str = "#may-decline";
 
+/// The part of the URI fragment which says that no agent of version 0.10 or earlier has forwarded the request.
+const CURRENT_FORWARDERS_FRAGMENT: &str = "#v2";
+
 /// The header of a response with which a server without a leader has returned a request unprocessed.
 pub const DECLINED_HEADER: &str = "x-lictor-declined";
 
@@ -49,6 +52,9 @@ impl<'a> HttpHead<'a> {
         if let Some(query) = &request.raw_query {
             uri.push('?');
             uri.push_str(query);
+        }
+        if !request.has_older_forwarder {
+            uri.push_str(CURRENT_FORWARDERS_FRAGMENT);
         }
         HttpHead {
             method: request.method.as_str(),
@@ -121,12 +127,13 @@ impl<'a> HttpHead<'a> {
     pub fn into_http_request(self, body: Bytes) -> Result<Request, ApiError> {
         let delivery = if self.streaming_threshold().is_some() { Delivery::Streamed } else { Delivery::Whole };
         let HttpHead { method, uri, token, agent, peer } = self;
+        let has_older_forwarder = !uri.contains(CURRENT_FORWARDERS_FRAGMENT);
         let method = Method::from_bytes(method.as_bytes()).map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let uri: Uri = uri.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let request = Request::new(method, &uri, &HeaderMap::new(), body, peer)?;
         let origin = if agent.is_empty() && peer.is_none() { RequestOrigin::Agent } else { RequestOrigin::Forwarded };
         let authorizer = Authorizer::new(token.to_owned());
-        Ok(Request { authorizer, agent: Some(agent.into()), origin, delivery, ..request })
+        Ok(Request { authorizer, agent: Some(agent.into()), origin, delivery, has_older_forwarder, ..request })
     }
 }
 
@@ -279,7 +286,17 @@ mod tests {
             let extras = (head.request_id(), head.may_be_declined(), head.streaming_threshold());
             assert_eq!(extras, (Some(RequestId(7)), true, Some(9)));
             let received = head.into_http_request(Bytes::new()).unwrap();
+            assert!(!received.has_older_forwarder);
             assert_eq!((received.path, received.raw_query), (sent.path, sent.raw_query));
         }
+    }
+
+    #[test]
+    fn a_request_from_an_older_agent_stays_marked_at_the_next_hop() {
+        let head =
+            HttpHead { method: "GET", uri: "/v1/acl/tokens?a=%23v2".into(), token: "", agent: "old", peer: None };
+        let first = head.into_http_request(Bytes::new()).unwrap();
+        let second = HttpHead::of(&first, "follower").into_http_request(Bytes::new()).unwrap();
+        assert!(first.has_older_forwarder && second.has_older_forwarder);
     }
 }

@@ -55,8 +55,10 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let wanted = |name: &str| request.parameter(name).unwrap_or_default();
     let (policy, role, method) = (wanted("policy"), wanted("role"), wanted("authmethod"));
     let service = wanted("servicename");
-    let sees_secrets =
-        request.authorizer.allows(Access::Write, Resource::Acl) && !request.has_parameter(HIDE_SECRETS_PARAMETER);
+    // An older agent does not tell whether it forwards for a web UI session.
+    let sees_secrets = request.authorizer.allows(Access::Write, Resource::Acl)
+        && !request.has_parameter(HIDE_SECRETS_PARAMETER)
+        && !request.has_older_forwarder;
     super::serve_acl_list(api, request, Collection::AclToken, &|state, token| {
         let is_listed = token.is_unexpired(now_ms)
             && (policy.is_empty() || token.string_list_field("Policies").any(|id| id == policy))
