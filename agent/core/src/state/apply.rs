@@ -1,7 +1,7 @@
 //! Applies a proposal to the state.
 //!
-//! A proposer that times out and retries can put the same proposal in the log twice. As in Consul, both copies are
-//! applied. If deduplication by proposal ID is ever added, it belongs in this module.
+//! Nothing deduplicates proposals: every entry of the log is applied. Raft's `write` therefore retries only a proposal
+//! that has certainly not reached the log. A caller that repeats a write with an unknown outcome may apply it twice.
 
 use super::command::{ApplyResult, Proposal};
 use super::tables::{Index, State};

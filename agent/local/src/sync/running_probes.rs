@@ -1,4 +1,4 @@
-//! Runs probes with bounded concurrency. Each probe has its own task and yields a result even if it panics.
+//! Runs probes with bounded concurrency. Each probe has its own task.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -107,7 +107,7 @@ async fn probe_until_conclusive(prober: &dyn Prober, spec: &CheckSpec, cause: &M
     }
 }
 
-/// Runs a probe and converts a panic into a critical result, so that the check keeps being scheduled.
+/// Runs a probe. In a build that unwinds, a panic becomes a critical result. The shipped binaries abort instead.
 async fn probe_catching_panics(prober: &dyn Prober, spec: &CheckSpec) -> CheckOutcome {
     let mut probe = prober.probe(spec);
     std::future::poll_fn(|context| {
