@@ -106,6 +106,24 @@ fn intention_sources_keep_their_order_and_their_ids_stay_usable() {
 }
 
 #[test]
+fn intentions_of_one_destination_can_be_written_in_parallel() {
+    let agent = start();
+    let in_parallel = |method: &str| {
+        std::thread::scope(|scope| {
+            for number in 0..16 {
+                let path = format!("/v1/connect/intentions/exact?source=s{number}&destination=db");
+                scope.spawn(move || {
+                    let response = request(agent.address, method, &path, br#"{"Action": "allow"}"#);
+                    assert_eq!(response.status, 200, "{}", response.text());
+                });
+            }
+        });
+        get(agent.address, "/v1/connect/intentions").as_array().unwrap().len()
+    };
+    assert_eq!(["PUT", "DELETE"].map(in_parallel), [16, 0]);
+}
+
+#[test]
 fn ca_settings_are_read_back_without_defaults() {
     let agent = start();
     let settings = || get(agent.address, "/v1/connect/ca/configuration")["Config"].clone();

@@ -1,6 +1,7 @@
 //! `/v1/connect/intentions`: the rules that allow or deny connections between services.
 
 use agent_api::definition::{Fields, Source};
+use agent_cluster::ServerError;
 use agent_core::acl::effect::MissingPermission;
 use agent_core::digest::Digest;
 use agent_core::filter::{Filter, RecordKind};
@@ -21,6 +22,7 @@ use serde_json::{Map, Value, json};
 use super::require_entry_write_access;
 use super::settings::connection_policy_for_request;
 use crate::ServerApi;
+use crate::fleet::site::update_documents_with_retry;
 use crate::imported_id::imported_or_generated_id;
 use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
 use crate::routes::{Route, ServingLocation, route};
@@ -159,8 +161,14 @@ async fn store(api: &ServerApi, mut one: Intention, before: Option<&Intention>) 
     one.check().map_err(ApiError::internal)?;
     one.updated_at = format_consul_time(api.env.clock.wall_ms());
     one.created_at = before.map_or_else(|| one.updated_at.clone(), |before| before.created_at.clone());
-    let ops = api.store.read(|state| one.write_ops(state, before)).map_err(ApiError::internal)?;
-    Ok(api.server().update_documents(ops).await?)
+    // The intentions of one destination share an entry, and Terraform writes them in parallel.
+    update_documents_with_retry(api, |state| match before {
+        Some(before) if Intention::by_id(state, &before.id).is_none_or(|now| now.destination != before.destination) => {
+            Err(ServerError::Conflict.into())
+        }
+        _ => one.write_ops(state, before).map_err(ApiError::internal),
+    })
+    .await
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -223,11 +231,7 @@ async fn authorize_and_delete_intention(
     before: &Intention,
 ) -> Result<(), ApiError> {
     require_intention_write(api, request, &before.destination)?;
-    let ops = api.store.read(|state| before.delete_ops(state));
-    if !ops.is_empty() {
-        api.server().update_documents(ops).await?;
-    }
-    Ok(())
+    update_documents_with_retry(api, |state| Ok(before.delete_ops(state))).await
 }
 
 /// Returns the value of a required query parameter.
