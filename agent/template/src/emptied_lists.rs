@@ -11,15 +11,63 @@ use agent_runtime::env::BoxFuture;
 const DENIAL: &str = "Permission denied: ACLs hide the whole list, because the request has no token and the anonymous \
                       token has no permissions";
 
+const ANONYMOUS_DENIAL: &str = "Permission denied: ACLs hide the whole list from a request without a token: set token or token_file in the consul block";
+
 /// Returns a client that gets status 403 for a list that ACLs have emptied, if it has no permission at all.
 pub fn deny_emptied_lists(client: Client) -> Client {
     Client::new(DenyingTransport(client))
 }
 
+/// Like [`deny_emptied_lists`], for a client that has no token and may be talking to Consul. Consul does not tell such
+/// a caller that it has filtered a list, so each empty list costs a second request.
+pub fn deny_emptied_lists_without_token(client: Client) -> Client {
+    Client::new(AnonymousTransport(client))
+}
+
+fn is_empty(response: &RawResponse) -> bool {
+    response.status == 404 || matches!(response.body.trim_ascii(), b"[]" | b"{}" | b"null")
+}
+
 /// Whether a response is empty because of ACLs.
 pub(crate) fn is_emptied(response: &RawResponse) -> bool {
-    let is_empty = response.status == 404 || matches!(response.body.trim_ascii(), b"[]" | b"{}" | b"null");
-    is_empty && response.headers.contains_key("x-consul-results-filtered-by-acls")
+    is_empty(response) && response.headers.contains_key("x-consul-results-filtered-by-acls")
+}
+
+struct AnonymousTransport(Client);
+
+impl Transport for AnonymousTransport {
+    fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
+        Box::pin(async move {
+            let probe = permission_probe(&call);
+            let response = self.0.send(call).await?;
+            let Some(probe) = probe.filter(|_| is_empty(&response)) else { return Ok(response) };
+            let probed = self.0.send(probe).await?;
+            match probed.status {
+                403 => {}
+                200 if is_empty(&probed) => {}
+                200 | 404 => return Ok(response),
+                _ => return Ok(probed),
+            }
+            Ok(RawResponse { status: 403, body: ANONYMOUS_DENIAL.into(), ..response })
+        })
+    }
+}
+
+/// Returns a request that is denied, or gets an empty list, only if the caller cannot see any item of `list`.
+fn permission_probe(list: &Call) -> Option<Call> {
+    let has_parameter = |wanted: &str| list.query.iter().any(|(name, _)| name == wanted);
+    let path = match list.path.split('/').nth(2)? {
+        // A read of one key is denied instead of filtered. It needs a name.
+        "kv" if has_parameter("recurse") || has_parameter("keys") => format!("{}_", list.path),
+        // Every datacenter has nodes, and an instance is visible only with its node.
+        "health" => "/v1/catalog/nodes".to_owned(),
+        "catalog" if list.path != "/v1/catalog/services" => "/v1/catalog/nodes".to_owned(),
+        // Every datacenter has the service "consul".
+        "catalog" => list.path.clone(),
+        _ => return None,
+    };
+    let query = list.query.iter().filter(|(name, _)| matches!(name.as_str(), "dc" | "stale")).cloned().collect();
+    (list.method == "GET").then(|| Call { query, ..Call::get(path) })
 }
 
 struct DenyingTransport(Client);

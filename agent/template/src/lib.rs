@@ -56,7 +56,7 @@ mod vault;
 mod watcher;
 mod writing;
 
-pub use emptied_lists::deny_emptied_lists;
+pub use emptied_lists::{deny_emptied_lists, deny_emptied_lists_without_token};
 pub use host::SystemHost;
 pub use ledger::{CleanupContext, Ledger};
 pub use plugin::{PluginRenderer, PluginResult, PluginTemplate};

@@ -103,6 +103,36 @@ fn consul_gets_the_token_of_a_template_but_never_that_of_the_agent() {
 }
 
 #[test]
+fn without_a_token_a_list_that_consul_has_filtered_replaces_no_file() {
+    let (consul, folder) = (start_consul_with_data(), tempfile::tempdir().unwrap());
+    let start = |template: Value| {
+        let config = json!({
+            "consul": {"address": format!("{}:8500", consul.address)},
+            "plugin": {"nginx": {"path": precompiled_component_path("nginx-upstreams")}},
+            "template": [template],
+        });
+        let config = write_config_file(folder.path(), "agent.json", &config.to_string());
+        Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")])
+    };
+    let file = write_config_file(folder.path(), "output", "working");
+    let list = |query: &str| json!({"contents": format!("count {{{{ len ({query}) }}}}"), "destination": file});
+    let renderer = json!({"renderer": "nginx", "config": {"services": [{"name": "web"}]}, "destination": file});
+    for template in [list(r#"service "web""#), list("services"), list("nodes"), list(r#"ls "app""#), renderer] {
+        start(template).wait_for_line("ACLs hide the whole list");
+        assert_eq!(fs::read_to_string(&file).unwrap(), "working");
+    }
+
+    let rules = ["node", "service", "key"].map(|kind| format!(r#"{kind}_prefix "" {{ policy = "read" }}"#));
+    put(&consul, "acl/policy", &json!({"Name": "read", "Rules": rules.join("\n")}));
+    put(&consul, "acl/token/00000000-0000-0000-0000-000000000002", &json!({"Policies": [{"Name": "read"}]}));
+    for query in [r#"service "none""#, r#"ls "app""#] {
+        fs::write(&file, "working").unwrap();
+        let _agent = start(list(query));
+        wait_for_file(Path::new(&file), "count 0");
+    }
+}
+
+#[test]
 fn a_join_at_the_gossip_port_of_consul_names_consul() {
     for flags in [&[][..], &["-encrypt=q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="]] {
         let (consul, folder) = (start_consul(flags), tempfile::tempdir().unwrap());
