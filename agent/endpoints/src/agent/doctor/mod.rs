@@ -35,7 +35,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/findings" => list_findings)
         .with_agent_permission(Access::Read)
         .of_kind(RouteKind::Diagnosis),
-    route!(GET "/v1/status/server" => servers::show_server_status).allow_without_token(),
+    route!(GET "/v1/status/server" => servers::show_server_status).allow_without_token().of_kind(RouteKind::Status),
 ];
 
 async fn show_doctor_report(api: &Api, request: &Request) -> Result<Response, ApiError> {
