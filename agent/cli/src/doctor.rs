@@ -35,8 +35,8 @@ pub const COMMANDS: &[Command] = &[Command {
         recent findings that have ended. They do not affect the exit code.\n\n\
         The checks are quorum, failure-tolerance, server-loss, rpc, gossip, addresses, flapping, wan,\n\
         replication, migration, clock, certificates, acl, encryption, settings, sandbox, disk,\n\
-        shortages, slowness, wear, dns, requests, connections, backups, discovery, templates, plugins\n\
-        and notifiers.\n\n\
+        shortages, slowness, wear, dns, requests, connections, backups, discovery, templates, watches,\n\
+        plugins and notifiers.\n\n\
         With ACLs enabled, this requires agent:read. The wan and replication checks also require\n\
         operator:read, and member names require node:read. The agent recovery token sees everything.\n\
         Without a token and an address, the command uses /etc/lictor.d/agent.token if it can.\n\n\

@@ -5,7 +5,7 @@
 //! method returns 405 with `Allow`, and `OPTIONS` lists the methods.
 
 mod dispatch;
-mod failures;
+pub(crate) mod failures;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

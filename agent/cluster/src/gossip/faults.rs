@@ -1,7 +1,25 @@
 //! Counts the gossip events that become findings if they recur.
 
+use agent_core::doctor::JoinRejection;
 use agent_gossip::{Diagnostic, Event};
 use agent_runtime::faults::{FaultKind, Faults};
+
+use super::consul_peer::CONSUL_PEER_MESSAGE;
+
+/// The gossip protocol carries the reason of a rejection as text.
+const JOIN_REJECTIONS: [(&str, JoinRejection); 7] = [
+    (CONSUL_PEER_MESSAGE, JoinRejection::Consul),
+    ("has conflicting name", JoinRejection::Name),
+    ("has conflicting node ID", JoinRejection::NodeId),
+    ("No installed keys", JoinRejection::GossipKey),
+    ("remote state is not encrypted", JoinRejection::GossipKey),
+    ("encryption is not configured", JoinRejection::GossipKey),
+    ("belongs to another gossip pool", JoinRejection::Datacenter),
+];
+
+pub(super) fn classify_join_failure(reason: &str) -> Option<JoinRejection> {
+    JOIN_REJECTIONS.into_iter().find_map(|(text, rejection)| reason.contains(text).then_some(rejection))
+}
 
 pub(super) fn count_event(faults: &Faults, event: &Event) {
     match event {

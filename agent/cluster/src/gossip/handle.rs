@@ -6,16 +6,19 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use agent_compat::go::error_list;
+use agent_core::doctor::JoinRejection;
 use agent_gossip::{Gossip, Input, Key, KeyOperation, KeyOperationReport, Member, Tags, UserEventContent};
 use agent_http::message::ApiError;
 use agent_runtime::env::Network;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::addresses;
 use super::consul_peer::{CONSUL_PEER_MESSAGE, is_consul_without_key};
+use super::faults::classify_join_failure;
 use super::latest_value::LatestValue;
 use super::streams::{CLOSED_MESSAGE, StreamLimits};
 use super::user_events::ReceivedEvents;
@@ -84,7 +87,7 @@ pub struct GossipHandle {
     /// The network, for resolving host names.
     network: Arc<dyn Network>,
     port: u16,
-    has_dialed_consul: Arc<AtomicBool>,
+    join_rejection: Arc<Mutex<Option<JoinRejection>>>,
     /// The fingerprint of the key that the latest keyring query needs.
     pub(super) wanted_key: watch::Receiver<Option<Key>>,
 }
@@ -99,7 +102,7 @@ impl GossipHandle {
         port: u16,
         wanted_key: watch::Receiver<Option<Key>>,
     ) -> Self {
-        GossipHandle { requests, roster, heard, limits, network, port, has_dialed_consul: Arc::default(), wanted_key }
+        GossipHandle { requests, roster, heard, limits, network, port, join_rejection: Arc::default(), wanted_key }
     }
 
     /// This agent's gossip port, which is also the default for join addresses.
@@ -112,9 +115,9 @@ impl GossipHandle {
         self.limits.refused.load(Ordering::Relaxed)
     }
 
-    /// Whether the last attempt to join has reached a Consul agent.
-    pub fn has_dialed_consul(&self) -> bool {
-        self.has_dialed_consul.load(Ordering::Relaxed)
+    /// Why the last attempt to join has failed, if an agent has responded.
+    pub fn join_rejection(&self) -> Option<JoinRejection> {
+        *self.join_rejection.lock()
     }
 
     /// The current members. The roster is updated when a member joins, changes, fails, leaves or is reaped.
@@ -174,8 +177,7 @@ impl GossipHandle {
         {
             CONSUL_PEER_MESSAGE.clone_into(reason);
         }
-        let is_consul = failures.iter().any(|(_, reason)| reason == CONSUL_PEER_MESSAGE);
-        self.has_dialed_consul.store(is_consul, Ordering::Relaxed);
+        *self.join_rejection.lock() = failures.iter().find_map(|(_, reason)| classify_join_failure(reason));
         reasons.extend(failures.iter().map(|(to, reason)| format!("Failed to join {}: {reason}", to.ip())));
         if contacted > 0 { Ok(contacted) } else { Err(JoinError { reasons }) }
     }

@@ -2,7 +2,8 @@
 
 use super::Severity::{Critical, Warning};
 use super::{
-    ComponentFailure, Facts, Findings, ServerProbeResult, ServerStatus, format_rounded_duration, format_truncated_list,
+    ComponentFailure, Facts, Findings, JoinRejection, ServerProbeResult, ServerStatus, format_rounded_duration,
+    format_truncated_list,
 };
 
 /// The clock skew above which NTP is assumed not to work.
@@ -26,11 +27,9 @@ fn status_if_healthy(server: &ServerProbeResult) -> Option<&ServerStatus> {
 
 pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
     let reachable: Vec<_> = facts.servers.iter().filter_map(|server| server.status.as_ref().ok()).collect();
-    let (message, remedy) = if facts.servers.is_empty() && facts.gossip.has_dialed_consul {
-        (
-            "This agent has not discovered any server: its join address belongs to a Consul agent.",
-            "lictor cannot join a Consul cluster. Join lictor servers, or see the guide \"Try lictor beside Consul\".",
-        )
+    let is_alone = facts.servers.iter().all(|server| server.is_self && status_if_healthy(server).is_none());
+    let (message, remedy) = if let Some(rejection) = facts.gossip.join_rejection.filter(|_| is_alone) {
+        explain_join_rejection(rejection)
     } else if facts.servers.is_empty() {
         (
             "This agent has not discovered any server.",
@@ -62,6 +61,35 @@ pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
     check_followers(facts, findings);
 }
 
+/// Returns the message and the remedy.
+fn explain_join_rejection(rejection: JoinRejection) -> (&'static str, &'static str) {
+    match rejection {
+        JoinRejection::Consul => (
+            "This agent has not discovered any server: its join address belongs to a Consul agent.",
+            "lictor cannot join a Consul cluster. Join lictor servers, or see the guide \"Try lictor beside Consul\".",
+        ),
+        JoinRejection::Name => (
+            "This agent cannot join, because another member has its node name.",
+            "Give this agent its own node_name, or stop the other member, whose address is in this agent's log. On a \
+             copy of a disk image, stop the agent, empty its data directory and join again.",
+        ),
+        JoinRejection::NodeId => (
+            "This agent cannot join, because another member has its node ID.",
+            "On a copy of a disk image, stop the agent, empty its data directory and join again. Otherwise give it \
+             its own node_id.",
+        ),
+        JoinRejection::GossipKey => (
+            "This agent cannot join, because its gossip key differs from that of the other agents.",
+            "Set encrypt to the key that `lictor keyring -list` shows there, delete serf/local.keyring in this \
+             agent's data directory, and restart the agent.",
+        ),
+        JoinRejection::Datacenter => (
+            "This agent cannot join, because its join address belongs to another datacenter.",
+            "Correct datacenter or retry_join. Datacenters are joined with retry_join_wan.",
+        ),
+    }
+}
+
 /// Why the leader considers a server unhealthy, and the leader's status.
 fn find_fault<'a>(facts: &'a Facts, server: &ServerProbeResult) -> Option<(&'a String, &'a ServerStatus)> {
     let mut statuses = facts.servers.iter().filter_map(status_if_healthy);
@@ -81,8 +109,8 @@ fn check_followers(facts: &Facts, findings: &mut Findings<'_>) {
         findings.about(&server.address.to_string()).add(
             severity,
             format!("Server {} {effect}: {cause}.", server.address),
-            "Run `lictor doctor` on that server. Check the bandwidth, packet loss and MTU of its link to the leader. \
-             The leader's log has the last error.",
+            "Run `lictor doctor` on that server. If its disk and CPU are fine, check the bandwidth, packet loss and \
+             MTU of its link to the leader. The leader's log has the last error.",
         );
     }
 }
@@ -188,8 +216,8 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
              is reachable, run `lictor site list` at the hub to see this site's status."
         }
         false => {
-            "Check that the server is running and that its WAN port (8302 by default) is open for UDP or TCP. If \
-             the server rejects this datacenter, create a new invitation with `lictor invite -wan`."
+            "Check that the server is running and that its WAN port (8302 by default) is open for UDP or TCP, \
+             also for large packets (MTU). If the server rejects this datacenter, create a new invitation with `lictor invite -wan`."
         }
     };
     for ComponentFailure { subject, cause } in &federation.unreachable {

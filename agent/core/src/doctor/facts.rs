@@ -208,8 +208,8 @@ pub struct HubAddresses {
 pub struct GossipFacts {
     /// Whether a gossip key is installed.
     pub is_encrypted: bool,
-    /// Whether the last attempt to join has reached a Consul agent.
-    pub has_dialed_consul: bool,
+    /// Why the last attempt to join has failed, if an agent has responded.
+    pub join_rejection: Option<JoinRejection>,
     /// The members that are marked as failed.
     pub failed: Vec<String>,
     /// The live members that respond to probes only over TCP.
@@ -224,6 +224,21 @@ pub struct GossipFacts {
     pub advertised_address: String,
     /// Whether no interface of this host has that address. Known only while no member probes this agent.
     pub is_advertised_address_foreign: bool,
+}
+
+/// Why an agent that responds cannot be joined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JoinRejection {
+    /// It is a Consul agent.
+    Consul,
+    /// A member has this agent's name.
+    Name,
+    /// A member has this agent's node ID.
+    NodeId,
+    /// The gossip keys differ, or only one side has a key.
+    GossipKey,
+    /// It belongs to another datacenter.
+    Datacenter,
 }
 
 /// The state of WAN federation. Empty on a client agent.

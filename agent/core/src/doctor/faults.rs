@@ -22,6 +22,12 @@ pub enum FaultKind {
     UnknownToken,
     /// A client address has exceeded a rate limit.
     RateLimit,
+    /// A client address has sent a body that exceeds a limit.
+    BodyLimit,
+    /// The servers do not know the agent token. There is no subject.
+    AgentToken,
+    /// The last run of this watch handler has failed.
+    WatchHandler,
     /// A client address has reached its limit on connections.
     ConnectionLimit,
     /// A call to a server address failed.
@@ -51,8 +57,12 @@ impl FaultKind {
     fn threshold(self) -> Threshold {
         let (count_min, span_s, pause_s) = match self {
             // A success ends these series, so a pause says nothing.
-            FaultKind::Recursor | FaultKind::Rpc => (3, 0, 600),
-            FaultKind::ServerError | FaultKind::UnknownToken | FaultKind::RateLimit => (5, 30, 45),
+            FaultKind::Recursor | FaultKind::Rpc | FaultKind::AgentToken => (3, 0, 600),
+            // A handler runs again only when its data changes.
+            FaultKind::WatchHandler => (1, 0, 86_400),
+            FaultKind::ServerError | FaultKind::UnknownToken | FaultKind::RateLimit | FaultKind::BodyLimit => {
+                (5, 30, 45)
+            }
             FaultKind::ConnectionLimit => (1, 0, 45),
             FaultKind::CheckChange => (6, 0, 150),
             FaultKind::MemberFailure => (3, 0, 600),

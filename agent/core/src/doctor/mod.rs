@@ -28,7 +28,7 @@ use crate::digest::Digest;
 
 pub use facts::{
     AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, ConfiguredPath,
-    DiscovererFacts, Disk, Facts, FederationFacts, GossipFacts, HubAddresses, PluginFacts, ServerDuties,
+    DiscovererFacts, Disk, Facts, FederationFacts, GossipFacts, HubAddresses, JoinRejection, PluginFacts, ServerDuties,
     ServerProbeResult, ServerStatus, TemplateReadFailure, UnknownDnsToken, UnrenderedTemplate,
 };
 pub use load::write_rate_max;
@@ -43,7 +43,7 @@ const LISTED_NAMES_MAX: usize = 10;
 type CheckFn = fn(&Facts, &mut Findings<'_>);
 
 /// All checks, each with the name that identifies it in reports and in the `-skip` flag.
-const CHECKS: [(&str, CheckFn); 28] = [
+const CHECKS: [(&str, CheckFn); 29] = [
     ("quorum", cluster::check_quorum),
     ("failure-tolerance", cluster::check_failure_tolerance),
     ("server-loss", server_loss::check_server_loss),
@@ -70,6 +70,7 @@ const CHECKS: [(&str, CheckFn); 28] = [
     ("backups", host::check_backups),
     ("discovery", host::check_discovery),
     ("templates", host::check_templates),
+    ("watches", traffic::check_watches),
     ("plugins", host::check_plugins),
     ("notifiers", alerts::check_notifiers),
 ];

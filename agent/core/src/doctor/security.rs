@@ -1,6 +1,7 @@
 //! Checks of certificates, ACLs and encryption.
 
 use super::Severity::{Critical, Warning};
+use super::faults::FaultKind;
 use super::{
     AclState, Certificate, CertificateSource, ComponentFailure, Facts, Findings, format_rounded_duration,
     format_truncated_list,
@@ -82,13 +83,12 @@ fn check_denied_catalog_writes(facts: &Facts, findings: &mut Findings<'_>) {
              check. A definition without a token uses acl.tokens.config_file_service_registration or acl.tokens.default.",
         );
     }
+    let remedy = "Set acl.tokens.agent to a valid token that has node:write on this node, such as one created with \
+                  `lictor acl token create -node-identity`.";
     if !facts.denied_agent_updates.is_empty() {
-        findings.add(
-            Critical,
-            format!("ACLs deny {}.", list(&facts.denied_agent_updates)),
-            "Set acl.tokens.agent to a valid token that has node:write on this node, such as one created with \
-             `lictor acl token create -node-identity`.",
-        );
+        findings.add(Critical, format!("ACLs deny {}.", list(&facts.denied_agent_updates)), remedy);
+    } else if facts.faults_of(FaultKind::AgentToken).next().is_some() {
+        findings.add(Warning, "The agent token has been deleted or has expired.", remedy);
     }
 }
 

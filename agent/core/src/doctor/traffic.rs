@@ -1,4 +1,4 @@
-//! Checks of failures that keep happening: DNS, requests, connections and flapping.
+//! Checks of failures that keep happening: DNS, requests, connections, watch handlers and flapping.
 
 use super::Severity::{Critical, Warning};
 use super::faults::{Fault, FaultKind};
@@ -23,8 +23,8 @@ pub(super) fn check_dns(facts: &Facts, findings: &mut Findings<'_>) {
         findings.about(subject).add(
             Warning,
             format!("Recursor {subject} has failed the last {count} DNS queries: {cause}."),
-            "Check that DNS server and the route to it, or change recursors and run `lictor reload`. Names outside the \
-             agent's domain resolve only while a recursor works.",
+            "Check that DNS server and the route to it, and that it does not forward these queries back to this agent. \
+             Or change recursors and run `lictor reload`.",
         );
     }
     let (severity, effect) = match facts.unknown_dns_token {
@@ -56,7 +56,15 @@ pub(super) fn check_requests(facts: &Facts, findings: &mut Findings<'_>) {
                 "{count} requests from {subject} in {} had a deleted or expired token. The last was {cause}.",
                 span(fault)
             ),
-            "Give that program a valid token. A request without a token uses acl.tokens.default.",
+            "Give that program a valid token. A request without a token uses acl.tokens.default. If the caller is \
+             an agent, run `lictor doctor` there.",
+        );
+    }
+    for fault @ Fault { subject, cause, count, .. } in facts.faults_of(FaultKind::BodyLimit) {
+        findings.about(subject).add(
+            Warning,
+            format!("{count} requests from {subject} in {} were too large. The last was {cause}", span(fault)),
+            "Make that program send less at once, or raise the limit that the message names, on every agent.",
         );
     }
     for fault @ Fault { subject, cause, count, .. } in facts.faults_of(FaultKind::RateLimit) {
@@ -75,6 +83,16 @@ pub(super) fn check_connections(facts: &Facts, findings: &mut Findings<'_>) {
             format!("Client address {subject} holds all of its {cause} connections, and {count} more were rejected."),
             "Find the program that keeps them open with `ss -tnp` on that host, and make it close or reuse them. If it \
              needs that many, raise limits.http_max_conns_per_client.",
+        );
+    }
+}
+
+pub(super) fn check_watches(facts: &Facts, findings: &mut Findings<'_>) {
+    for Fault { subject, cause, .. } in facts.faults_of(FaultKind::WatchHandler) {
+        findings.about(subject).add(
+            Warning,
+            format!("The last run of watch handler {subject} has failed: {cause}"),
+            "Fix the handler, and run `lictor reload`, which runs it again. The debug log has its output.",
         );
     }
 }

@@ -13,7 +13,8 @@ impl Problem {
         let (is_permitted, needed) = match self.check.as_str() {
             "wan" | "replication" | "server-loss" => (rights.allows(Access::Read, Resource::Operator), "operator:read"),
             "gossip" | "addresses" | "flapping" | "migration" | "acl" => (catalog(), "read on all nodes and services"),
-            "requests" | "wear" => (
+            // The output of an HTTP handler may repeat the watched data.
+            "requests" | "wear" | "watches" => (
                 catalog() && rights.reads_all_keys("") && rights.allows(Access::Read, Resource::Acl),
                 "acl:read, and read on all nodes, services and keys",
             ),
@@ -26,6 +27,6 @@ impl Problem {
 
     /// Whether the check builds its message without regard to the caller, even when it runs on request.
     pub fn has_unfiltered_message(&self) -> bool {
-        matches!(self.check.as_str(), "addresses" | "flapping" | "requests" | "wear")
+        matches!(self.check.as_str(), "addresses" | "flapping" | "requests" | "wear" | "watches")
     }
 }

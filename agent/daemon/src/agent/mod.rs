@@ -183,11 +183,7 @@ impl Agent {
     pub(crate) fn replace_watches(&mut self, watches: Vec<Watch>) {
         self.watches = JoinSet::new();
         for watch in watches {
-            self.watches.spawn_boxed(run_watch(
-                InProcessApi::new(Arc::clone(&self.api)),
-                Arc::clone(&self.prober),
-                watch,
-            ));
+            self.watches.spawn_boxed(run_watch(Arc::clone(&self.api), Arc::clone(&self.prober), watch));
         }
     }
 

@@ -6,13 +6,38 @@ use agent_api::Response;
 use agent_api::watch::{Handler, Watch, WatchState};
 use agent_core::secret::Redactor;
 use agent_core::state::tables::Status;
+use agent_endpoints::Api;
 use agent_endpoints::in_process_api::InProcessApi;
 use agent_local::checks::Prober;
+use agent_runtime::faults::{FaultKind, Faults};
 use serde_json::Value;
 
+/// Reports the last result of a handler, for as long as its watch runs.
+struct HandlerStatus<'a> {
+    faults: &'a Faults,
+    name: String,
+}
+
+impl HandlerStatus<'_> {
+    fn set(&self, result: Result<(), String>) {
+        match result {
+            Ok(()) => self.faults.clear(FaultKind::WatchHandler, &self.name),
+            Err(cause) => _ = self.faults.record(FaultKind::WatchHandler, &self.name, &cause),
+        }
+    }
+}
+
+impl Drop for HandlerStatus<'_> {
+    fn drop(&mut self) {
+        self.set(Ok(()));
+    }
+}
+
 /// Runs a watch until the future is dropped.
-pub async fn run_watch(api: InProcessApi, prober: Arc<dyn Prober>, watch: Watch) {
+pub async fn run_watch(agent: Arc<Api>, prober: Arc<dyn Prober>, watch: Watch) {
     let Watch { plan, handler } = watch;
+    let status = HandlerStatus { faults: &agent.env.faults, name: handler.name() };
+    let api = InProcessApi::new(Arc::clone(&agent));
     let client = api.with_token(&plan.token).client();
     let mut query = plan.query(&client);
     let mut progress = WatchState::default();
@@ -32,7 +57,7 @@ pub async fn run_watch(api: InProcessApi, prober: Arc<dyn Prober>, watch: Watch)
             Ok(Response { index, value }) => {
                 let value = plan.handler_input(progress.index(), value);
                 if let Some(news) = progress.record(index, value) {
-                    invoke_watch_handler(&*prober, &handler, index, news).await;
+                    status.set(invoke_watch_handler(&*prober, &handler, index, news).await);
                 }
             }
             Err(error) => {
@@ -43,20 +68,21 @@ pub async fn run_watch(api: InProcessApi, prober: Arc<dyn Prober>, watch: Watch)
     }
 }
 
-/// Invokes the handler with a new result. Handler failures are only logged.
-async fn invoke_watch_handler(prober: &dyn Prober, handler: &Handler, index: u64, news: &Value) {
+/// Invokes the handler with a new result. A failure is logged, and the handler is not run again.
+async fn invoke_watch_handler(prober: &dyn Prober, handler: &Handler, index: u64, news: &Value) -> Result<(), String> {
     let name = handler.name();
     let body = news.to_string();
     match handler {
-        Handler::Script(script) => match script.run(Some(index), format!("{body}\n").as_bytes()).await {
-            Ok(ran) => {
-                if let Err(error) = ran.result() {
-                    tracing::error!(watch_handler = %name, %error, "Failed to run watch handler");
+        Handler::Script(script) => {
+            let result = match script.run(Some(index), format!("{body}\n").as_bytes()).await {
+                Ok(ran) => {
+                    tracing::debug!(watch_handler = %name, output = %ran.output, "watch handler output");
+                    ran.result()
                 }
-                tracing::debug!(watch_handler = %name, output = %ran.output, "watch handler output");
-            }
-            Err(error) => tracing::error!(watch_handler = %name, %error, "Failed to run watch handler"),
-        },
+                Err(error) => Err(error.to_string()),
+            };
+            result.inspect_err(|error| tracing::error!(watch_handler = %name, %error, "Failed to run watch handler"))
+        }
         Handler::Http(target) => {
             let mut outcome = prober.probe(&target.request(index, body)).await;
             let mut redactor = Redactor::default();
@@ -64,10 +90,12 @@ async fn invoke_watch_handler(prober: &dyn Prober, handler: &Handler, index: u64
             outcome.output = redactor.apply(outcome.output);
             match outcome.status {
                 Status::Passing => {
-                    agent_core::trace!(watch = %name, output = %outcome.output, "http watch handler output")
+                    agent_core::trace!(watch = %name, output = %outcome.output, "http watch handler output");
+                    Ok(())
                 }
                 Status::Warning | Status::Critical => {
                     tracing::error!(watch = %name, error = %outcome.output, "Failed to invoke http watch handler");
+                    Err(outcome.output)
                 }
             }
         }

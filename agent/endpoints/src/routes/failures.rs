@@ -4,35 +4,45 @@ use agent_core::doctor::faults::{FaultKind, error_class};
 use agent_http::message::{ApiError, Request, RequestOrigin};
 use hyper::StatusCode;
 
-use super::Route;
+use super::{Route, route_of};
 use crate::AgentApi;
 
 pub(super) fn record_failed_request(api: &AgentApi, request: &Request, route: &Route, error: &ApiError) {
     let (method, url, from) = (&request.method, request.redacted_url(), request.client_address_label());
     let message = request.without_secrets(error.to_string());
-    let caller = || {
-        let node = request.agent.as_deref().filter(|name| !name.is_empty()).map(|name| format!(" at node {name}"));
-        let client = match (request.peer, request.origin) {
-            (Some(peer), _) => peer.ip().to_string(),
-            (None, RequestOrigin::UnixSocket) => "the Unix socket".to_owned(),
-            (None, RequestOrigin::Forwarded) => "a forwarding agent".to_owned(),
-            (None, _) => "the agent itself".to_owned(),
-        };
-        client + node.as_deref().unwrap_or_default()
-    };
     // The pattern contains no name and no secret.
     let (faults, call) = (&api.env.faults, format_args!("{method} {}", route.pattern));
     if error.status().is_server_error() {
-        let cause = format!("{call} from {}: {message}", caller());
+        let cause = format!("{call} from {}: {message}", caller(request));
         if faults.record(FaultKind::ServerError, &error_class(&message), &cause) {
             return tracing::warn!(%method, %url, %from, error = %message, "Request error");
         }
         return tracing::debug!(%method, %url, %from, error = %message, "Request error");
     }
     if error.status() == StatusCode::TOO_MANY_REQUESTS {
-        faults.record(FaultKind::RateLimit, &caller(), &call);
+        faults.record(FaultKind::RateLimit, &caller(request), &call);
     } else if request.authorizer.is_token_unknown() && error.status() == StatusCode::FORBIDDEN {
-        faults.record(FaultKind::UnknownToken, &caller(), &call);
+        faults.record(FaultKind::UnknownToken, &caller(request), &call);
     }
     tracing::debug!(%method, %url, %from, error = %message, "Request refused");
+}
+
+/// Counts a request whose body was not read, if the cause is its size.
+pub(crate) fn record_oversized_request(api: &AgentApi, request: &Request, error: &ApiError) {
+    if error.status() == StatusCode::PAYLOAD_TOO_LARGE {
+        let pattern = route_of(&request.method, &request.path).map_or("an unknown route", |route| route.pattern);
+        let cause = format_args!("{} {pattern}: {error}", request.method);
+        api.env.faults.record(FaultKind::BodyLimit, &caller(request), &cause);
+    }
+}
+
+fn caller(request: &Request) -> String {
+    let node = request.agent.as_deref().filter(|name| !name.is_empty()).map(|name| format!(" at node {name}"));
+    let client = match (request.peer, request.origin) {
+        (Some(peer), _) => peer.ip().to_string(),
+        (None, RequestOrigin::UnixSocket) => "the Unix socket".to_owned(),
+        (None, RequestOrigin::Forwarded) => "a forwarding agent".to_owned(),
+        (None, _) => "the agent itself".to_owned(),
+    };
+    client + node.as_deref().unwrap_or_default()
 }

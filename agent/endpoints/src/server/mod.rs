@@ -38,6 +38,7 @@ use self::connection_limit::{ConnectionCounts, ConnectionSlot, DIAGNOSIS_TIMEOUT
 use self::outgoing::{Compressor, ContentCoding};
 use super::audit::AuditedRequest;
 use super::response_memory::{ResponseAdmission, buffer_query_result};
+use super::routes::failures::record_oversized_request;
 use super::routes::{BodyLimit, DEFAULT_BODY_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
 use super::snapshot::BUFFERED_ARCHIVE_BYTES_MAX;
 use super::ui::scope::restrict_ui_session_invitations;
@@ -172,7 +173,10 @@ async fn answer_request(
                     Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), &request, &last)).await,
                     None => respond_with_load_shedding(api, &mut request, &mut charge).await,
                 },
-                Err(error) => error.response_with_connection_close(),
+                Err(error) => {
+                    record_oversized_request(api, &request, &error);
+                    error.response_with_connection_close()
+                }
             },
             Err(error) => error.response_with_connection_close(),
         },

@@ -58,3 +58,25 @@ fn a_flapping_member_is_named_until_it_leaves() {
     poll_until(TIMEOUT, "leave", || pool.request(1, "PUT", "/v1/agent/leave", b"").ok());
     expect_no_problem("flapping", || doctor_at(pool.host(0)));
 }
+
+#[test]
+fn a_rejected_agent_says_why_it_cannot_join() {
+    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let id = "-node-id=7a1f0c52-3b6d-4e8a-9c01-5d2e3f4a6b7c";
+    let _server = start(&network, &directory, 0, &[id]);
+    for (flag, cause) in [
+        (id, "another member has its node ID"),
+        ("-node=n0", "another member has its node name"),
+        ("-encrypt=q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=", "its gossip key differs"),
+        ("-datacenter=dc2", "belongs to another datacenter"),
+    ] {
+        let data = tempfile::tempdir().unwrap();
+        let flags = ["-retry-join=10.77.0.1", "-retry-interval=1s", flag].map(str::to_owned);
+        let flags = [&flags[..], &[format!("-data-dir={}", data.path().display())]].concat();
+        let client = Agent::start_on_host(network.host(1), &[], &flags);
+        expect_problem("quorum", cause, || doctor_at(network.host(1)));
+        client.kill();
+    }
+    let _corrected = start(&network, &directory, 1, &[]);
+    expect_no_problem("quorum", || doctor_at(network.host(1)));
+}

@@ -90,3 +90,45 @@ fn a_flapping_check_is_named() {
     expect_problem("flapping", r#"Check "pump" is flapping"#, || doctor(&agent));
     expect_no_problem("flapping", || doctor(&agent));
 }
+
+#[test]
+fn oversized_writes_are_named() {
+    let agent = start_dev(&["-hcl=limits { kv_max_value_size = 100 }"]);
+    let problem = expect_problem("requests", "were too large", || {
+        assert_eq!(request(agent.address, "PUT", "/v1/kv/large", &[b'x'; 101]).status, 413);
+        doctor(&agent)
+    });
+    assert!(problem.contains("kv_max_value_size"), "{problem}");
+    expect_no_problem("requests", || doctor(&agent));
+}
+
+#[test]
+fn a_failing_watch_handler_is_named_until_it_succeeds() {
+    let agent = start_dev(&[r#"-hcl=watches = [{ type = "key", key = "color", args = ["grep", "-q", "color"] }]"#]);
+    expect_problem("watches", "grep -q color has failed: exit status 1", || doctor(&agent));
+    assert_eq!(request(agent.address, "PUT", "/v1/kv/color", b"red").status, 200);
+    expect_no_problem("watches", || doctor(&agent));
+}
+
+#[test]
+fn a_client_agent_names_its_deleted_agent_token() {
+    let (folder, address) = (tempfile::tempdir().unwrap(), unique_address());
+    let server = start_dev(&[ACL_FLAG]);
+    let acl = format!(
+        r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ agent_recovery = "{ROOT_TOKEN}" }} }}"#
+    );
+    let own = [format!("-data-dir={}", folder.path().display()), format!("-retry-join={}", server.address)];
+    let client = Agent::start_at(address, Binary::Lictor, &["-node=c1", &acl, &own[0], &own[1]]);
+    let set_new_token = |name| {
+        let [accessor, secret] = create_token(&server, name, r#"node "c1" { policy = "write" }"#);
+        let command = ["acl", "set-agent-token", "-token", ROOT_TOKEN, "agent", &secret];
+        poll_until(TIMEOUT, "the client", || client.run_cli(&command).0.then_some(()));
+        expect_no_problem("quorum", || doctor(&client));
+        expect_no_problem("acl", || doctor(&client));
+        accessor
+    };
+    let accessor = set_new_token("first");
+    server.run_cli_ok(&["acl", "token", "delete", "-token", ROOT_TOKEN, "-id", &accessor]);
+    expect_problem("acl", "Set acl.tokens.agent", || doctor(&client));
+    set_new_token("second");
+}

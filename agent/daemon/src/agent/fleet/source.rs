@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::{Call, Error};
+use agent_api::{Call, Error, Rejection};
 use agent_compat::go::escape_path;
 use agent_core::fleet::applied::upcoming::{UpcomingReleases, upcoming_releases_topic};
 use agent_core::fleet::applied::{self, NodeDefinitions};
@@ -14,6 +14,7 @@ use agent_core::state::tables::Index;
 use agent_endpoints::in_process_api::InProcessApi;
 use agent_endpoints::{Api, ServerApi};
 use agent_runtime::durable_file;
+use agent_runtime::faults::FaultKind;
 use agent_runtime::task::spawn_blocking;
 use serde_json::{Map, Value};
 use tokio::time::sleep;
@@ -140,6 +141,12 @@ async fn watch_definitions_via_servers(hub: &HubDefinitions) {
                 continue;
             }
         };
+        // Every agent holds this query, so it is the first to notice that the agent token is gone.
+        if matches!(response, Err(Error::Status { reason: Rejection::UnknownToken, .. })) {
+            hub.api.env.faults.record(FaultKind::AgentToken, &"", &"");
+            continue;
+        }
+        hub.api.env.faults.clear(FaultKind::AgentToken, &"");
         match response {
             Ok(response) => {
                 has_warned = false;

@@ -30,7 +30,7 @@ pub(super) async fn gossip_facts(
     let failed = roster.members.iter().filter(|member| member.status == Status::Failed);
     Ok(GossipFacts {
         is_encrypted,
-        has_dialed_consul: api.gossip.has_dialed_consul(),
+        join_rejection: api.gossip.join_rejection(),
         failed: failed.map(|member| viewer.node_name(&member.profile.name)).collect(),
         udp_blocked: visible(&udp_blocked),
         tcp_blocked: visible(tcp_blocked),

@@ -7,6 +7,7 @@
 
 mod denials;
 mod dns_token;
+mod findings_file;
 mod local;
 mod members;
 pub(crate) mod monitor;

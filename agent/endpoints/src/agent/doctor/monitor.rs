@@ -5,31 +5,23 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use agent_core::doctor::faults::FaultKind;
 use agent_core::doctor::findings::{FindingChange, FindingList, FindingTracker, ReportedFinding, SHORT_INTERVAL};
 use agent_core::doctor::rates::Rates;
 use agent_core::doctor::{Facts, Problem, Severity, UnknownDnsToken, all_check_names, diagnose};
 use agent_core::state::tables::UnixMs;
-use agent_runtime::durable_file::{self, Durability};
-use agent_runtime::task::spawn_blocking;
 use agent_runtime::telemetry::Timer;
 use agent_runtime::telemetry::exposition::Gauge;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use super::findings_file::{FILE_NAME, load, save};
 use super::servers::{ServerFingerprint, ServerProbes};
 use super::{Viewer, collect_facts, dns_token};
 use crate::Api;
-
-/// The file in the data directory that keeps the findings across a restart.
-const FILE_NAME: &str = "findings.json";
-
-/// A hung disk must delay neither the findings nor a shutdown.
-const FILE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A larger step of the wall clock may have caused or removed a skew.
 const CLOCK_STEP_MAX_MS: u64 = 2_000;
@@ -158,23 +150,5 @@ fn log_change(change: &FindingChange) {
             tracing::error!(%check, remedy, "finding: {message}")
         }
         FindingChange::Ended(Problem { check, message, .. }) => tracing::info!(%check, "finding has ended: {message}"),
-    }
-}
-
-/// A damaged file loses only the history.
-async fn load(file: Option<PathBuf>) -> Option<FindingList> {
-    let file = file?;
-    let bytes =
-        timeout(FILE_TIMEOUT, spawn_blocking(move || durable_file::read_bounded(&file))).await.ok()?.ok()?.ok()?;
-    serde_json::from_slice(&bytes).ok()
-}
-
-async fn save(tracker: &mut FindingTracker, file: Option<&PathBuf>) {
-    let (Some(file), Ok(bytes)) = (file.cloned(), serde_json::to_vec(&tracker.list())) else { return };
-    match timeout(FILE_TIMEOUT, spawn_blocking(move || durable_file::replace(&file, &bytes, Durability::Synced))).await
-    {
-        // A slow write goes on, and repeating it would only take another thread.
-        Ok(Ok(Ok(()))) | Err(_) => tracker.record_save(),
-        Ok(failed) => tracing::debug!(?failed, "could not save the findings"),
     }
 }

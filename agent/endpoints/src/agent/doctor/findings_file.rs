@@ -1,0 +1,33 @@
+//! Keeps an agent's findings across a restart.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use agent_core::doctor::findings::{FindingList, FindingTracker};
+use agent_runtime::durable_file::{self, Durability};
+use agent_runtime::task::spawn_blocking;
+use tokio::time::timeout;
+
+/// The name of the file in the data directory.
+pub(super) const FILE_NAME: &str = "findings.json";
+
+/// A hung disk must delay neither the findings nor a shutdown.
+const FILE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A damaged file loses only the history.
+pub(super) async fn load(file: Option<PathBuf>) -> Option<FindingList> {
+    let file = file?;
+    let bytes =
+        timeout(FILE_TIMEOUT, spawn_blocking(move || durable_file::read_bounded(&file))).await.ok()?.ok()?.ok()?;
+    serde_json::from_slice(&bytes).ok()
+}
+
+pub(super) async fn save(tracker: &mut FindingTracker, file: Option<&PathBuf>) {
+    let (Some(file), Ok(bytes)) = (file.cloned(), serde_json::to_vec(&tracker.list())) else { return };
+    match timeout(FILE_TIMEOUT, spawn_blocking(move || durable_file::replace(&file, &bytes, Durability::Synced))).await
+    {
+        // A slow write goes on, and repeating it would only take another thread.
+        Ok(Ok(Ok(()))) | Err(_) => tracker.record_save(),
+        Ok(failed) => tracing::debug!(?failed, "could not save the findings"),
+    }
+}
