@@ -80,7 +80,7 @@ export function useAgentParts() {
   const answers = KINDS.map(({ path }) => useEvery(path, POLL_MS, local));
   const groups = KINDS.map(({ title, noun, select = list => list, describe }, place) => {
     const { data } = answers[place];
-    return { title, noun, parts: data ? select(data).map(describe) : [] };
+    return { title, noun, parts: /** @type {Part[]} */ (data ? select(data).map(describe) : []) };
   });
   return { groups, answers };
 }
