@@ -118,7 +118,10 @@ fn without_a_token_a_list_that_consul_has_filtered_replaces_no_file() {
     let list = |query: &str| json!({"contents": format!("count {{{{ len ({query}) }}}}"), "destination": file});
     let renderer = json!({"renderer": "nginx", "config": {"services": [{"name": "web"}]}, "destination": file});
     for template in [list(r#"service "web""#), list("services"), list("nodes"), list(r#"ls "app""#), renderer] {
-        start(template).wait_for_line("ACLs hide the whole list");
+        let agent = start(template);
+        poll_until(AGENT_TIMEOUT, "the denial", || {
+            agent.run_cli(&["doctor"]).1.contains("ACLs hide the whole list").then_some(())
+        });
         assert_eq!(fs::read_to_string(&file).unwrap(), "working");
     }
 

@@ -336,12 +336,12 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
         pool.put(full, "forwarded", "1").then_some(())
     });
     assert_eq!(pool.read_kv_value(full, "forwarded", "").as_deref(), Some("1"));
-    // `doctor` needs each server's own view. Only the leader knows which servers are unhealthy.
-    let status_of = |server| pool.get_json(server, "/v1/status/server");
-    poll_until(WAIT_TIMEOUT, "the leader's verdict", || {
-        status_of(pool.leader_seen_by(other)?)?.get("Unhealthy").cloned()
+    // The full server still responds to the probe, so the cause is not mistaken for the network.
+    let report = poll_until(WAIT_TIMEOUT, "the leader's verdict", || {
+        let report = pool.get_json(other, "/v1/agent/doctor")?.to_string();
+        report.contains("the last response to the leader").then_some(report)
     });
-    assert_eq!(status_of(full).expect("a status").get("Unhealthy"), None);
+    assert!(!report.contains("does not respond to RPC"), "{report}");
     pool.request(full, "PUT", "/v1/agent/service/register", br#"{"Name": "late"}"#).expect("a response");
     poll_until(WAIT_TIMEOUT, "a service of the full server", || {
         pool.get_json(other, "/v1/catalog/service/late")?.get(0).cloned()
