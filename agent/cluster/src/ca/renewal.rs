@@ -33,6 +33,9 @@ use crate::gossip::{GossipHandle, Roster, roster};
 /// The backoff after a failed certificate request. The minimum backoff is also the shortest interval between renewals.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
+/// The delays between comparisons with the servers' clock, while this host's clock is behind its certificate.
+const CLOCK_TEST_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(3600));
+
 /// The delay before certificates are requested again, if a server issued one for RPC but none for HTTPS.
 const HTTPS_CERTIFICATE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
@@ -88,6 +91,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
             () = timer.wait(wait) => {}
             () = wait_for_new_ca(&deps, held.as_ref(), &announced) => {}
             () = wait_for_certificate_rejection(&deps, held.as_ref()), if is_unchecked => {}
+            () = wait_for_server_clock_correction(&deps, held.as_ref()) => {}
         }
         (timer, announced, is_unchecked) = (RenewalTimer::start(env), announced_cas(&deps.gossip.roster()), false);
         match request_certificate(&deps, held.as_ref()).await.and_then(|issued| check_dates(issued, env)) {
@@ -155,6 +159,23 @@ async fn wait_for_certificate_rejection(deps: &Deps, held: Option<&IssuedCertifi
             Err(error) => tracing::debug!(%error, "could not test this agent's certificate; retrying"),
         }
         sleep(backoff.next_delay()).await;
+    }
+    std::future::pending().await
+}
+
+/// Resolves when the servers' clock has been set back to before the start of `held`.
+///
+/// A certificate that is not valid yet usually shows that this host's clock is slow. But the issuer's clock may have
+/// been ahead instead, and once that is corrected, the servers reject the certificate.
+async fn wait_for_server_clock_correction(deps: &Deps, held: Option<&IssuedCertificate>) {
+    let (from_ms, mut backoff) = (held.map(validity_period).unwrap_or_default().from_ms, CLOCK_TEST_BACKOFF);
+    while let Some(held) = held.filter(|_| deps.env.clock.wall_ms() < from_ms) {
+        sleep(backoff.next_delay()).await;
+        let servers = wait_for_live_servers(deps, Some(held)).await;
+        let issued = renew_certificate(&deps.env, &deps.applicant, servers, held).await;
+        if issued.is_ok_and(|issued| validity_period(&issued.agent).issued_ms() < from_ms) {
+            return;
+        }
     }
     std::future::pending().await
 }
