@@ -14,6 +14,7 @@
 //! | [`spelling`] | Suggestions for mistyped settings, commands and flags |
 //! | [`text`] | The only decoder of user-written text (UTF-8 and UTF-16); KV values stay bytes |
 //! | [`time`] | The monotonic time type that state machines take as input |
+//! | [`url`] | The parts of a URL as they were written; the `url` crate would normalize or reject them |
 
 pub mod cidr;
 pub mod duration;
@@ -26,3 +27,4 @@ pub mod sort;
 pub mod spelling;
 pub mod text;
 pub mod time;
+pub mod url;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::sort::CompactSort;
+use agent_compat::url::UrlParts;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -314,9 +315,8 @@ fn split_authority(url_without_scheme: &str) -> (&str, &str) {
 }
 
 fn without_url_secrets(word: &str) -> String {
-    let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
-    let before_path = &rest[..rest.find(['/', '?', '#']).unwrap_or(rest.len())];
-    let (host, path) = split_authority(&rest[before_path.rfind('@').map_or(0, |at| at + 1)..]);
+    let url @ UrlParts { scheme: Some(scheme), .. } = UrlParts::of(word) else { return word.to_owned() };
+    let (host, path) = split_authority(&word[word.len() - url.target.len() - url.host().len()..]);
     let punctuation = &path[path.trim_end_matches([':', ',', ';', '"']).len()..];
     match path.is_empty() {
         true => format!("{scheme}://{host}"),

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 
 use agent_compat::go::unescape_path;
 use agent_compat::sort::CompactSort;
+use agent_compat::url::UrlParts;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -63,12 +64,12 @@ struct Url<'a> {
 impl<'a> Url<'a> {
     fn parse(text: &'a str) -> Url<'a> {
         let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
-        let authority = |text: &'a str| &text[..text.find(['/', '?', '#']).unwrap_or(text.len())];
+        let authority = |text: &'a str| UrlParts::after_scheme(text).authority;
         // If a password contains a slash, the text before the slash looks like a host with an invalid port. In that
         // case, look for the `@` beyond the slash.
         let has_bad_port = authority(rest).rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
         // A password such as `123/abc` or `p@ss/word` leaves a valid address, but hardly one with a dot in its host.
-        let host = authority(rest).rsplit('@').next().unwrap_or_default();
+        let host = UrlParts::after_scheme(rest).host();
         let is_doubtful = authority(rest).contains(':') && !host.contains(['.', '[']) && !host.starts_with("localhost");
         let has_second_address =
             |text: &&str| text.rsplit_once('@').is_some_and(|(_, end)| end.contains(['.', ':', '/']));

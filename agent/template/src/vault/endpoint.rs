@@ -3,6 +3,7 @@
 use std::fmt;
 
 use agent_api::Address;
+use agent_compat::url::UrlParts;
 
 /// Why an address is unusable. The message never quotes the address, which may contain a password.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,8 +44,8 @@ impl Endpoint {
     /// `location` is the redirect's `Location` header. Rejects a redirect from HTTPS to HTTP, which would expose the
     /// token.
     pub fn follow_redirect(&self, location: &str, api_path: &str) -> Result<Endpoint, AddressError> {
-        let (scheme, rest) = without_query(location).split_once("://").unwrap_or_default();
-        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let url = UrlParts::of(location);
+        let (scheme, host, path) = (url.scheme.unwrap_or_default(), url.authority, url.path());
         let is_host = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c));
         match scheme {
             "http" if self.address.https => {
@@ -57,10 +58,6 @@ impl Endpoint {
             _ => Err(AddressError("its Location header is not an HTTP or HTTPS URL")),
         }
     }
-}
-
-fn without_query(url: &str) -> &str {
-    url.split(['?', '#']).next().unwrap_or_default()
 }
 
 /// Removes the empty and `.` segments of a path, because Vault responds with a redirect if a path has such segments.

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use agent_compat::go;
+use agent_compat::url::UrlParts;
 use agent_core::secret::url_without_credentials;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -41,8 +42,7 @@ impl Host for RunState {
 }
 
 fn url_for_errors(url: &str) -> String {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let (authority, target) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let UrlParts { authority, target, .. } = UrlParts::of(url);
     if authority.contains(':') && may_end_password(authority.split(':').next().unwrap_or_default(), target) {
         DOUBTFUL_URL.to_owned()
     } else if url.contains('@') {

@@ -1,6 +1,7 @@
 //! The address of an agent, in the notations of `-http-addr`.
 
 use agent_compat::go::unescape_path;
+use agent_compat::url::UrlParts;
 
 use crate::Error;
 
@@ -41,20 +42,20 @@ impl Address {
     /// Parses `[SCHEME://][USER:PASSWORD@]HOST[:PORT][/PATH]` or `unix://PATH`. Also returns `USER:PASSWORD`.
     #[doc(hidden)]
     pub fn parse_with_credentials(text: &str, https: bool) -> Result<(Address, Option<String>), Error> {
-        let (https, rest) = match text.trim().split_once("://") {
-            None => (https, text.trim()),
-            Some(("http", rest)) => (false, rest),
-            Some(("https", rest)) => (true, rest),
-            Some(("unix", path)) => return Ok((Address { https: false, target: Target::Unix(path.to_owned()) }, None)),
-            Some((scheme, _)) => return Err(Error::Config(format!("Unknown protocol scheme: {scheme}"))),
+        if let Some(path) = text.trim().strip_prefix("unix://") {
+            return Ok((Address { https: false, target: Target::Unix(path.to_owned()) }, None));
+        }
+        let url = UrlParts::of(text.trim());
+        let https = match url.scheme {
+            None => https,
+            Some("http") => false,
+            Some("https") => true,
+            Some(scheme) => return Err(Error::Config(format!("Unknown protocol scheme: {scheme}"))),
         };
-        let (authority, path) = split_path(rest.split(['?', '#']).next().unwrap_or_default());
-        let (credentials, host) =
-            authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
         let invalid = || Error::Config("the user name or password has invalid percent-encoding".to_owned());
-        let credentials = credentials.map(|text| unescape_path(text).ok_or_else(invalid)).transpose()?;
-        let segments = path.split('/').filter(|segment| !matches!(*segment, "" | "."));
-        let target = [host].into_iter().chain(segments.flat_map(|segment| ["/", segment])).collect();
+        let credentials = url.user().map(|text| unescape_path(text).ok_or_else(invalid)).transpose()?;
+        let segments = url.path().split('/').filter(|segment| !matches!(*segment, "" | "."));
+        let target = [url.host()].into_iter().chain(segments.flat_map(|segment| ["/", segment])).collect();
         Ok((Address { https, target: Target::Tcp(target) }, credentials))
     }
 
@@ -82,7 +83,7 @@ impl Address {
     /// The `Host` header.
     pub(super) fn host_header(&self) -> &str {
         match &self.target {
-            Target::Tcp(target) => split_path(target).0,
+            Target::Tcp(target) => UrlParts::after_scheme(target).authority,
             Target::Unix(_) => "localhost",
         }
     }
@@ -90,14 +91,10 @@ impl Address {
     /// The escaped path before `/v1/`. Empty, or starts with a slash.
     pub(super) fn path_prefix(&self) -> &str {
         match &self.target {
-            Target::Tcp(target) => split_path(target).1,
+            Target::Tcp(target) => UrlParts::after_scheme(target).target,
             Target::Unix(_) => "",
         }
     }
-}
-
-fn split_path(target: &str) -> (&str, &str) {
-    target.split_at(target.find('/').unwrap_or(target.len()))
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Path rewriting for requests, and the reverse translation for redirect URLs in responses.
 
+use agent_compat::url::UrlParts;
+
 /// The result of a route's path rewrite.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rewrite {
@@ -95,7 +97,7 @@ fn split_origin<'a>(url: &'a str, host: &str) -> Option<(&'a str, &'a str)> {
         return Some(("", url));
     }
     let (scheme, rest) = url.split_once("//")?;
-    let (authority, target) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let UrlParts { authority, target, .. } = UrlParts::after_scheme(rest);
     let is_http = ["", "http:", "https:"].iter().any(|known| scheme.eq_ignore_ascii_case(known));
     (is_http && authority.eq_ignore_ascii_case(host)).then(|| url.split_at(url.len() - target.len()))
 }

@@ -3,6 +3,8 @@
 //! Characters that are invalid in a request line (spaces, quotes, non-ASCII) are escaped, as browsers do. Error
 //! messages match Go's.
 
+use agent_compat::url::UrlParts;
+
 /// A parsed URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Url {
@@ -39,14 +41,9 @@ impl Url {
                 }),
             };
         };
-        let (authority, behind) = match rest.strip_prefix("//") {
-            Some(rest) => rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len())),
-            None => ("", rest),
-        };
-        let (user, host) = match authority.rsplit_once('@') {
-            Some((user, host)) => (Some(user.to_owned()), host),
-            None => (None, authority),
-        };
+        let without_authority = UrlParts { scheme: None, authority: "", target: rest };
+        let parts = rest.strip_prefix("//").map_or(without_authority, UrlParts::after_scheme);
+        let (user, host, behind) = (parts.user().map(str::to_owned), parts.host(), parts.target);
         // What looks like a port may be the start of a password.
         let hint = r#"invalid port "..." after host; in a password, write / as %2F and ? as %3F"#;
         check_host(host).map_err(|error| if behind.contains('@') { hint.to_owned() } else { error })?;
