@@ -188,8 +188,9 @@ impl Lock {
     /// writes were slow when the session was created.
     pub async fn keep_alive(&self) {
         // A renewal starts on time even if the previous one is still under way, so that one late response costs nothing.
+        // The first one is due at once: the agent opens a connection for it, which a link that slows down would delay.
         let renewals = async {
-            let (mut running, mut due) = (FuturesUnordered::new(), self.renewed_at() + RENEW_INTERVAL);
+            let (mut running, mut due) = (FuturesUnordered::new(), Instant::now());
             loop {
                 tokio::select! {
                     biased;
