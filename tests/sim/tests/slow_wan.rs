@@ -7,6 +7,8 @@ use sim::seeds::Seeds;
 #[test]
 fn datacenters_join_read_write_and_replicate() {
     Seeds { ci: 2, all: 40 }.assert_all_pass(slow_wan::run_federation);
+    // With this seed, the largest value is still in the send buffer of a connection that has become surplus.
+    slow_wan::run_federation(24).assert_passed();
 }
 
 #[test]

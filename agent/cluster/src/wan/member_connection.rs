@@ -21,6 +21,10 @@ pub(super) const SURPLUS_CLOSE_REASON: &str = "the two datacenters have enough o
 /// How long a connection must be both surplus and unused before it is closed.
 const SURPLUS_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
+/// A connection that sends more within that period is in use: a response that has been written may wait in the send
+/// buffer for minutes. Gossip and keepalives take less.
+const SURPLUS_SENT_BYTES_MAX: u64 = 8 << 10;
+
 /// An open connection to an authenticated server.
 pub(super) struct MemberConnection {
     pub links: Arc<Links>,
@@ -110,9 +114,10 @@ impl MemberConnection {
             (is_surplus && uplink.is_responsive() && uplink.tunnel_count() == 0).then(|| uplink.stream_activity())
         };
         loop {
-            let before = activity_if_surplus();
+            let (before, sent_before) = (activity_if_surplus(), uplink.traffic_counters().bytes_sent);
             sleep(SURPLUS_GRACE_PERIOD).await;
-            if before.is_some() && before == activity_if_surplus() {
+            let is_sending = uplink.traffic_counters().bytes_sent - sent_before > SURPLUS_SENT_BYTES_MAX;
+            if before.is_some() && before == activity_if_surplus() && !is_sending {
                 return;
             }
         }
