@@ -244,7 +244,9 @@ impl ValueOutbox {
         let mut queue = self.queue_of(instance)?;
         // A hub of version 0.8 tells no time, so the guess stands.
         let hub_ms = time_ms.unwrap_or(queue.backlog.clock.time_at(asked));
-        queue.backlog.clock.correct(hub_ms, asked, self.context.env.now());
+        if !queue.backlog.clock.try_correct(hub_ms, asked, self.context.env.now()) {
+            return Err(io::Error::other("the hub's time has arrived too late to set this site's clock").into());
+        }
         queue.needs_time = false;
         if !is_ordered_by_node && acknowledged_sequence == 0 {
             queue.pacer.wait_for_all_nodes(self.context.env.now());

@@ -23,6 +23,14 @@ fn only_a_clear_error_changes_the_estimate_of_the_hubs_time() {
 }
 
 #[test]
+fn a_slow_response_replaces_a_wrong_guess_only_at_the_fourth_try() {
+    let tries = |mut clock: HubClock| [20; 4].map(|second| clock.try_correct(NOW_MS, at_second(0), at_second(second)));
+    assert_eq!(tries(HubClock::guess(5, at_second(0))), [false, false, false, true]);
+    assert_eq!(tries(HubClock::guess(NOW_MS, at_second(0))), [true; 4]);
+    assert!(HubClock::guess(5, at_second(0)).try_correct(NOW_MS, at_second(0), at_second(3)));
+}
+
+#[test]
 fn the_hub_ignores_repeated_values_and_counts_late_ones_and_gaps() {
     let mut values = RecentValues::default();
     for (instance, sequence, age_s, dropped) in
