@@ -82,6 +82,15 @@ impl Store {
         self.readiness.load(Ordering::Acquire) == StateReadiness::Ready as u8 && !self.is_import_pending()
     }
 
+    /// Resolves once stale reads and DNS may use the state.
+    pub async fn wait_until_ready_for_stale_reads(&self) {
+        // An import ends with a change of this topic.
+        let mut changed = self.watch(&[Topic::documents(Collection::Setting)]);
+        while !self.is_ready_for_stale_reads() {
+            (&mut changed).await;
+        }
+    }
+
     /// Whether the state lacks the data of the Consul cluster that it replaces: see [`crate::migration`].
     pub fn is_import_pending(&self) -> bool {
         self.is_import_pending.load(Ordering::Acquire)
@@ -126,12 +135,17 @@ impl Store {
         wake(due);
     }
 
-    /// Raises the readiness to `readiness`. Never lowers it.
+    /// Raises the readiness to `readiness`. Never lowers it. Wakes all readers when the state becomes ready.
     pub fn advance_readiness(&self, readiness: StateReadiness) {
         // Every request reads the `readiness` field, so avoid needless writes to it. Once the state is ready, the
         // readiness cannot rise any further.
-        if !self.is_ready_for_stale_reads() {
-            self.readiness.fetch_max(readiness as u8, Ordering::AcqRel);
+        if self.is_ready_for_stale_reads() {
+            return;
+        }
+        let previous = self.readiness.fetch_max(readiness as u8, Ordering::AcqRel);
+        if readiness == StateReadiness::Ready && previous != readiness as u8 {
+            let due = self.waiting.lock().mark_all_due_and_take_wakers();
+            wake(due);
         }
     }
 

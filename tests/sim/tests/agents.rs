@@ -44,6 +44,11 @@ fn a_server_with_a_full_disk_answers_a_stale_read_that_a_restarted_leader_cannot
 }
 
 #[test]
+fn a_stale_query_returns_from_a_dead_leader_once_the_local_disk_has_recovered() {
+    outages::run(148, 3).assert_passed();
+}
+
+#[test]
 fn a_server_with_a_faulty_disk_repeats_a_read_after_the_leader_fails() {
     Seeds { ci: 3, all: 50 }.assert_all_pass(outages::run_leader_loss);
 }

@@ -162,7 +162,11 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
 /// Whether the request is a `stale` read, and this server has everything that the leader is known to have committed.
 /// A leader that has restarted and lacks a quorum could not answer such a read.
 fn is_answerable_without_leader(api: &ServerApi, request: &Request) -> bool {
-    request.method == Method::GET && request.has_parameter("stale") && api.store.is_ready_for_stale_reads()
+    is_stale_read(request) && api.store.is_ready_for_stale_reads()
+}
+
+fn is_stale_read(request: &Request) -> bool {
+    request.method == Method::GET && request.has_parameter("stale")
 }
 
 /// Serves a request, or forwards it to the leader while this server cannot write to its disk. The disk can also fail
@@ -182,7 +186,15 @@ async fn serve_unless_disk_is_faulty(
         shorten_wait(request, started);
     }
     let forwarded = Instant::now();
-    match Box::pin(api.forward_to_leader(request)).await {
+    // A `stale` query returns once this server has recovered. It would miss changes if that leader lost power later.
+    let at_leader = Box::pin(async {
+        tokio::select! {
+            biased;
+            answered = api.forward_to_leader(request) => answered,
+            () = api.store.wait_until_ready_for_stale_reads(), if is_stale_read(request) => None,
+        }
+    });
+    match at_leader.await {
         // The old data may have become usable, because the leader is gone.
         Some(Err(_)) if is_answerable_without_leader(api, request) => {}
         Some(answered) => return answered,
