@@ -25,6 +25,8 @@ fn a_lock_holder_keeps_its_lock_on_the_worst_uplink_and_stops_before_its_success
 #[test]
 fn a_lock_holder_keeps_its_lock_when_its_uplink_gets_slow_later() {
     Seeds { ci: 1, all: 20 }.assert_all_pass(|seed| run_lock_holder(seed, true));
+    // With this seed, a connection that is opened on the slow link takes longer than the hold time.
+    run_lock_holder(2, true).assert_passed();
 }
 
 #[test]
@@ -60,6 +62,8 @@ fn leadership_survives_transfers_and_a_long_partition() {
 #[test]
 fn renewals_do_not_wait_behind_bulk_data() {
     Seeds { ci: 2, all: 10 }.assert_all_pass(run_renewals_beside_bulk_data);
+    // With this seed, other traffic delays the first frame, so the link seems longer than it is.
+    run_renewals_beside_bulk_data(6).assert_passed();
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! TCP fills the queue in front of a slow link, and then heartbeats and renewals wait in that queue for many seconds, even
 //! on their own connections. So the receiver confirms bulk frames, and the sender stays only about one round trip ahead.
-//! The window doubles with each round trip until the link is full, so it does not limit a fast one.
+//! The window grows with each round trip until the link is full, so it does not limit a fast one.
 
 use std::time::Duration;
 
@@ -42,8 +42,10 @@ impl SendWindow {
         bytes * (-now.saturating_duration_since(at).div_duration_f64(self.horizon)).exp()
     }
 
+    /// The minimum is added only at the start. On top of the longest horizon, it would delay a renewal beyond its timeout.
     fn size_bytes(&self, now: Instant) -> usize {
-        WINDOW_BYTES_MIN.saturating_add(self.recent_bytes(now) as usize)
+        let recent = self.recent_bytes(now) as usize;
+        recent.max(WINDOW_BYTES_MIN + recent.min(WINDOW_BYTES_MIN))
     }
 
     /// Whether another frame may be sent. Only a receipt opens a closed window.
@@ -86,11 +88,13 @@ mod tests {
 
     use super::*;
 
-    /// Sends for a minute. Returns the share of the link that was used, and the longest wait in its queue.
-    fn transfer(round_trip_ms: u64, bytes_per_second: u32) -> (f64, Duration) {
+    /// Sends for a minute, on a link that is busy for `busy` first. Returns the share of the link that was used, and the
+    /// longest wait in its queue.
+    fn transfer(round_trip_ms: u64, bytes_per_second: u32, busy: Duration) -> (f64, Duration) {
         let started = Instant::now();
         let mut window = SendWindow { is_enabled: true, ..SendWindow::new(started) };
-        let (mut now, mut free_at, mut waited, mut receipts) = (started, started, Duration::ZERO, VecDeque::new());
+        let (mut now, mut free_at, mut waited, mut receipts) =
+            (started, started + busy, Duration::ZERO, VecDeque::new());
         while now < started + Duration::from_secs(60) {
             while window.is_open(now) {
                 let bytes = window.frame_bytes(now);
@@ -115,9 +119,15 @@ mod tests {
             (300, 8_000, 3_500),
             (2_000, 8_000, 5_000),
         ] {
-            let (used, waited) = transfer(round_trip_ms, rate);
+            let (used, waited) = transfer(round_trip_ms, rate, Duration::ZERO);
             assert!(used > 0.85 && waited.as_millis() < wait_ms_max, "{round_trip_ms} {rate}: {used} {waited:?}");
         }
+    }
+
+    #[test]
+    fn other_traffic_at_the_start_leaves_time_for_a_renewal() {
+        let (_, waited) = transfer(300, 8_000, Duration::from_secs(2));
+        assert!(waited < Duration::from_millis(4_500), "{waited:?}");
     }
 
     #[test]
