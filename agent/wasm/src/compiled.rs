@@ -69,7 +69,7 @@ pub(crate) fn load_freshly_compiled_code(engine: &Engine, code: &[u8]) -> wasmti
 }
 
 /// # Safety
-/// The code must be the unchanged output of wasmtime's compiler.
+/// The code must be the output of wasmtime's compiler, unchanged or converted by `previous_engine`.
 unsafe fn deserialize(engine: &Engine, code: &[u8]) -> wasmtime::Result<Code> {
     // SAFETY: the caller guarantees the code's origin.
     unsafe {

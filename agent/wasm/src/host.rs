@@ -31,6 +31,9 @@ use tokio::time::Instant;
 use wasmtime::Engine;
 use wasmtime::component::Linker;
 
+const PREVIOUS_ENGINE_WARNING: &str = "the plugin was precompiled by lictor 0.10 or earlier, whose compiler has faults that \
+    weaken the sandbox: precompile it again with this version";
+
 /// The configuration of the plugin host.
 #[derive(Clone)]
 pub struct HostSettings {
@@ -213,6 +216,12 @@ impl Host {
                 loaded => {
                     let (digest, (engine, code)) = loaded?;
                     let description = load::fetch_description(&self.shared, digest, &engine, &code).await?;
+                    if let Encoding::Precompiled { is_deflated } = encoding
+                        && (PrecompiledFile { bytes: file, is_deflated }).is_from_previous_engine()
+                    {
+                        let (plugin, message) = (&description.0.name, PREVIOUS_ENGINE_WARNING);
+                        self.shared.settings.log.line(&LogLine { plugin, subject: "", level: LogLevel::Warn, message });
+                    }
                     return Ok(Plugin::new(self.shared.clone(), digest, engine, code, description, begun.elapsed()));
                 }
             }
@@ -264,7 +273,8 @@ impl HostState {
 
     fn load_precompiled(&self, digest: Digest, file: &PrecompiledFile) -> Result<(Engine, LinkedCode), LoadError> {
         let log = |level, message: &str| self.log(level, message);
-        let copy = self.cache.as_ref().and_then(|cache| cache.keep_precompiled(digest, file, &log));
+        let cache = self.cache.as_ref().filter(|_| !file.is_from_previous_engine());
+        let copy = cache.and_then(|cache| cache.keep_precompiled(digest, file, &log));
         let (code, machine) = match copy.map(|copy| self.load_on_matching_engine(&|engine| copy.map(engine))) {
             Some(Ok(mapped)) => mapped,
             _ => {

@@ -47,6 +47,7 @@ mod platform;
 mod plugin;
 mod precompiled;
 mod preview1;
+mod previous_engine;
 pub mod proc_files;
 mod program;
 mod quotas;

@@ -2,12 +2,12 @@
 
 use agent_core::plugin::release::{EngineVersion, Platform};
 
-use crate::{LoadError, checksum, compiled, engine};
+use crate::{LoadError, checksum, compiled, engine, precompiled};
 
-/// The version of the precompiled code format. Change it whenever this build can no longer load the previous build's
-/// precompiled code. That happens after a major upgrade of wasmtime or a change to `engine::config`. To detect a missed
-/// change, a test loads a checked-in file that was compiled for this version.
-const ENGINE: EngineVersion = EngineVersion { wasmtime: 48, revision: 1 };
+/// The version of the precompiled code format. Change it whenever this build and the previous one cannot load each
+/// other's precompiled code. That can happen after any upgrade of wasmtime or a change to `engine::config`. To detect a
+/// missed change, tests load checked-in files.
+const ENGINE: EngineVersion = EngineVersion { wasmtime: 48, revision: 2 };
 
 /// The platform of this build.
 pub const PLATFORM: Platform =
@@ -32,8 +32,8 @@ pub fn engine_of_binary(binary: &[u8]) -> Option<EngineVersion> {
 /// # Errors
 /// The file is damaged, or was compiled for another CPU or engine version.
 pub fn check_precompiled(file: &[u8]) -> Result<(), LoadError> {
-    let file = checksum::verify(file)?;
-    let load = |engine: wasmtime::Result<wasmtime::Engine>| compiled::load_trusted_code(&engine?, file).map(drop);
+    let file = precompiled::to_current_layout(checksum::verify(file)?.into())?;
+    let load = |engine: wasmtime::Result<wasmtime::Engine>| compiled::load_trusted_code(&engine?, &file).map(drop);
     load(engine::native_engine())
         .or_else(|error| load(engine::portable_engine()).map_err(|_| error))
         .map_err(|error| LoadError::IncompatiblePrecompiled(error.root_cause().to_string()))

@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use bytes::Bytes;
 use flate2::read::DeflateDecoder;
 
-use crate::{LoadError, checksum};
+use crate::{LoadError, checksum, previous_engine};
 
 pub(crate) struct PrecompiledFile {
     pub(crate) bytes: Bytes,
@@ -19,6 +19,11 @@ impl PrecompiledFile {
         if self.is_deflated { Box::new(DeflateDecoder::new(&self.bytes[..])) } else { Box::new(&self.bytes[..]) }
     }
 
+    /// Whether the code must be converted, so that a copy of it cannot be mapped.
+    pub(crate) fn is_from_previous_engine(&self) -> bool {
+        previous_engine::has_compiled(&mut self.reader())
+    }
+
     /// The size of the code, or `None` if the file is damaged.
     pub(crate) fn image_size(&self) -> Option<u64> {
         checksum::read_header(&mut self.reader()).map(|(_, size)| size as u64)
@@ -29,8 +34,12 @@ impl PrecompiledFile {
         checksum::copy_image(&mut self.reader(), out).map(drop)
     }
 
-    /// Returns the verified code.
+    /// Returns the verified code, in the layout of this engine.
     pub(crate) fn image(&self) -> Result<Cow<'_, [u8]>, LoadError> {
+        to_current_layout(self.verified_image()?)
+    }
+
+    fn verified_image(&self) -> Result<Cow<'_, [u8]>, LoadError> {
         if !self.is_deflated {
             return checksum::verify(&self.bytes).map(Cow::Borrowed);
         }
@@ -39,4 +48,13 @@ impl PrecompiledFile {
         self.copy_image(&mut image).map_err(|_| LoadError::DamagedPrecompiled)?;
         Ok(Cow::Owned(image))
     }
+}
+
+/// Converts verified code if it is from the previous engine.
+pub(crate) fn to_current_layout(image: Cow<'_, [u8]>) -> Result<Cow<'_, [u8]>, LoadError> {
+    if !previous_engine::has_compiled(&mut &image[..]) {
+        return Ok(image);
+    }
+    let unknown = || LoadError::IncompatiblePrecompiled("its layout is unknown".to_owned());
+    previous_engine::convert(image.into_owned()).map(Cow::Owned).ok_or_else(unknown)
 }

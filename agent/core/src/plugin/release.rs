@@ -66,13 +66,20 @@ pub(crate) fn plugin_name_with_suffix(plugin: &str, suffix: &str) -> String {
     format!("{prefix}-{hash}{suffix}")
 }
 
-/// Identifies the format of precompiled code. Code runs only on an engine with the same version.
+/// Identifies the format of precompiled code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EngineVersion {
     /// The major version of wasmtime.
     pub wasmtime: u32,
     /// The revision of lictor's compiler settings within that major version of wasmtime.
     pub revision: u32,
+}
+
+impl EngineVersion {
+    /// Whether this engine runs the code that `compiler` has precompiled: its own, or one that it converts.
+    pub fn runs_code_of(self, compiler: EngineVersion) -> bool {
+        self == compiler || [self, compiler].map(|engine| (engine.wasmtime, engine.revision)) == [(48, 2), (48, 1)]
+    }
 }
 
 impl fmt::Display for EngineVersion {
@@ -129,7 +136,8 @@ impl Variant {
 
     /// Whether this variant's precompiled code runs on `platform`.
     pub fn runs_on(&self, platform: &Platform) -> bool {
-        self.engine == platform.engine && [platform.architecture, PORTABLE_TARGET].contains(&self.target.as_str())
+        platform.engine.runs_code_of(self.engine)
+            && [platform.architecture, PORTABLE_TARGET].contains(&self.target.as_str())
     }
 }
 
@@ -247,7 +255,7 @@ impl Manifest {
     ///
     /// The first index is the variant to run now. The others are spares, one for each newer engine version. With them,
     /// the plugin still runs if the agent is upgraded while no server is reachable. Native code is preferred over
-    /// portable code.
+    /// portable code, and then the engine's own code over converted code.
     ///
     /// # Errors
     /// The agent cannot run any variant.
@@ -260,7 +268,8 @@ impl Manifest {
 
     fn best_variant(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<usize, VariantError> {
         let mut matching: Vec<_> = self.variants.iter().enumerate().filter(|(_, one)| one.runs_on(platform)).collect();
-        matching.compact_sort_by_key(|(_, variant)| variant.target == PORTABLE_TARGET);
+        matching
+            .compact_sort_by_key(|(_, variant)| (variant.target == PORTABLE_TARGET, variant.engine != platform.engine));
         let mut error = VariantError::Missing;
         for (position, variant) in matching {
             match variant.verify(&self.component, trusted) {

@@ -91,6 +91,11 @@ pub struct SavedVersion {
 }
 
 impl SavedVersion {
+    /// The file to run on `platform`. Of several, it is the one for the newest engine.
+    pub fn artifact_for(&self, platform: &Platform) -> Option<&PluginArtifact> {
+        self.artifacts.iter().rfind(|artifact| artifact.runs_on_platform(platform))
+    }
+
     /// Whether this is a bundled plugin.
     pub fn is_bundled(&self) -> bool {
         self.artifacts.iter().any(|artifact| artifact.provenance == FileProvenance::Bundled)

@@ -148,7 +148,7 @@ impl PluginValidator<'_> {
         version: &SavedVersion,
         read: impl FnOnce(&Digest) -> io::Result<bytes::Bytes>,
     ) -> io::Result<()> {
-        let artifact = version.artifacts.iter().find(|artifact| artifact.runs_on_platform(&self.platform));
+        let artifact = version.artifact_for(&self.platform);
         let artifact = artifact.ok_or_else(|| self.no_precompiled_build_error(&version.digest))?;
         let may_be_native = artifact.check_trust(&version.digest, self.trust).map_err(|error| {
             io::Error::other(format!(

@@ -90,6 +90,22 @@ fn an_agent_also_selects_precompiled_code_for_future_wasm_engine_upgrades() {
 }
 
 #[test]
+fn engine_48_2_runs_the_code_of_48_1_until_it_has_its_own() {
+    let (key, engine) = (signing_key_from_seed(1), EngineVersion { wasmtime: 48, revision: 2 });
+    let selected = |release: &Release| {
+        let platform = Platform { engine, architecture: "aarch64", compiles: false };
+        let positions = release.manifest.select_variants(&platform, &[key.public()]).unwrap();
+        positions.into_iter().map(|position| release.manifest.variants[position].to_string()).collect::<Vec<_>>()
+    };
+    let mut release = release_with_variants(&[(48, "aarch64")], &key);
+    assert_eq!(selected(&release), ["aarch64/48.1"]);
+    release.add_variant(engine, "aarch64", b"new code".to_vec(), &key);
+    assert_eq!(selected(&release), ["aarch64/48.2"]);
+    assert_eq!(selected_variants(&release, 48, &[key.public()]).unwrap(), ["aarch64/48.1", "aarch64/48.2"]);
+    assert!(!engine_version(48).runs_code_of(engine));
+}
+
+#[test]
 fn precompiled_code_is_selected_only_with_a_trusted_signature() {
     let portable = release_with_variants(&[(48, PORTABLE_TARGET)], &signing_key_from_seed(1));
     let unknown = Err(VariantError::Untrusted(SignatureError::Unknown(signing_key_from_seed(1).public())));

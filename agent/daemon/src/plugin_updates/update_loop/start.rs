@@ -78,8 +78,7 @@ impl UpdateLoop {
             return found.ok_or_else(|| "the bundled plugin is no longer installed".to_owned());
         }
         let platform = self.deps.plugins.options().platform;
-        let artifact = version.artifacts.iter().find(|artifact| artifact.runs_on_platform(&platform));
-        let artifact = artifact.ok_or_else(|| {
+        let artifact = version.artifact_for(&platform).ok_or_else(|| {
             format!("the saved version is not precompiled for this agent's WebAssembly engine {}", platform.engine)
         })?;
         let file =

@@ -130,7 +130,7 @@ fn missing_variant_warning(
         let for_cpu = variants.iter().filter(|it| it.target == PORTABLE_TARGET || platform.starts_with(&it.target));
         let mut engines: Vec<_> = for_cpu.map(|variant| variant.engine).collect();
         engines.extend(file(plugin).is_some_and(Host::is_compiled).then_some(PLATFORM.engine));
-        (!engines.is_empty() && !engines.contains(&engine)).then(|| {
+        (!engines.is_empty() && !engines.iter().any(|compiler| engine.runs_code_of(*compiler))).then(|| {
             format!(
                 "plugin {plugin:?} is not precompiled for engine {engine} of release {} ({platform}), so nodes without \
                  the compiler will refuse the release: run `lictor plugin sign -release` with the new version",
