@@ -41,6 +41,8 @@ fn a_gateway_responds_when_its_site_has_lost_power() {
 #[test]
 fn lookups_succeed_behind_a_download() {
     Seeds { ci: 2, all: 20 }.assert_all_pass(slow_wan::run_lookups_behind_download);
+    // With this seed, the relay has two connections to the remote server, and a sibling's download delays both.
+    slow_wan::run_lookups_behind_download(18).assert_passed();
 }
 
 #[test]

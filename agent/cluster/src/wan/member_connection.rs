@@ -85,6 +85,8 @@ impl MemberConnection {
             spawn(Arc::clone(&self.links).sync_membership_with(Arc::clone(&self.server.name)));
         } else {
             tracing::info!(server = %self.server.name, "WAN connection does not respond; preferring other routes");
+            // Until an idle second connection has failed too, this server goes on offering the route.
+            self.links.probe(&self.server.name);
         }
     }
 
