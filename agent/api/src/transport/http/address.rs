@@ -68,15 +68,17 @@ impl Address {
         }
     }
 
-    /// The Unix socket path or the `host:port` to connect to. A host without a port gets the scheme's default port.
+    /// The Unix socket path or the `host:port` to connect to. A host without a port gets the scheme's default port, and
+    /// a port without a host is on this machine, as in Go.
     pub(super) fn dial_target(&self) -> String {
         let port = if self.https { 443 } else { 80 };
         let host = self.host_header();
-        let has_port = host.rsplit_once(':').is_some_and(|(name, _)| !name.contains(':') || name.ends_with(']'));
-        match &self.target {
-            Target::Tcp(_) if has_port => host.to_owned(),
-            Target::Tcp(_) => format!("{host}:{port}"),
-            Target::Unix(path) => path.clone(),
+        let name_and_port = host.rsplit_once(':').filter(|(name, _)| !name.contains(':') || name.ends_with(']'));
+        match (&self.target, name_and_port.unwrap_or((host, ""))) {
+            (Target::Unix(path), _) => path.clone(),
+            (Target::Tcp(_), (name, "")) => format!("{name}:{port}"),
+            (Target::Tcp(_), ("", port)) => format!("127.0.0.1:{port}"),
+            (Target::Tcp(_), _) => host.to_owned(),
         }
     }
 
@@ -113,5 +115,19 @@ mod tests {
             assert_eq!(Address::parse(text, false).unwrap().url_root(), root);
         }
         assert_eq!(Address::parse("ftp://h", false).unwrap_err().to_string(), "Unknown protocol scheme: ftp");
+    }
+
+    #[test]
+    fn an_omitted_host_or_port_has_its_default() {
+        for (text, dialed) in [
+            (":8500", "127.0.0.1:8500"),
+            ("https://:8501/consul", "127.0.0.1:8501"),
+            ("http://h:", "h:80"),
+            ("https://[::1]", "[::1]:443"),
+            ("[::1]:8500", "[::1]:8500"),
+            ("::1", "::1:80"),
+        ] {
+            assert_eq!(Address::parse(text, false).unwrap().dial_target(), dialed);
+        }
     }
 }
