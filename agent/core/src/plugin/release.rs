@@ -254,8 +254,8 @@ impl Manifest {
     /// Selects the precompiled variants that an agent downloads, and returns their indexes.
     ///
     /// The first index is the variant to run now. The others are spares, one for each newer engine version. With them,
-    /// the plugin still runs if the agent is upgraded while no server is reachable. Native code is preferred over
-    /// portable code, and then the engine's own code over converted code.
+    /// the plugin still runs if the agent is upgraded while no server is reachable. The engine's own code is preferred
+    /// over converted code, and then native code over portable code.
     ///
     /// # Errors
     /// The agent cannot run any variant.
@@ -269,7 +269,7 @@ impl Manifest {
     fn best_variant(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<usize, VariantError> {
         let mut matching: Vec<_> = self.variants.iter().enumerate().filter(|(_, one)| one.runs_on(platform)).collect();
         matching
-            .compact_sort_by_key(|(_, variant)| (variant.target == PORTABLE_TARGET, variant.engine != platform.engine));
+            .compact_sort_by_key(|(_, variant)| (variant.engine != platform.engine, variant.target == PORTABLE_TARGET));
         let mut error = VariantError::Missing;
         for (position, variant) in matching {
             match variant.verify(&self.component, trusted) {

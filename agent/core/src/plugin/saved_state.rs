@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::release::{Platform, Variant};
+use super::release::{EngineVersion, Platform, Variant};
 use super::signature::{self, PublicKey, Signature, SignatureError};
 use crate::digest::Digest;
 
@@ -78,6 +78,14 @@ impl PluginArtifact {
             _ => self.is_precompiled || platform.compiles,
         }
     }
+
+    /// The engine that compiled the file, if it is a variant of a release.
+    pub fn engine(&self) -> Option<EngineVersion> {
+        match &self.provenance {
+            FileProvenance::Variant(variant) => Some(variant.engine),
+            _ => None,
+        }
+    }
 }
 
 /// A plugin version, with the agent's local files for that version.
@@ -86,14 +94,26 @@ pub struct SavedVersion {
     /// The digest that identifies the version. If the files come from a plugin release, this is the digest of the
     /// component that they were compiled from.
     pub digest: Digest,
-    /// The file to run, followed by any precompiled files for newer versions of the WebAssembly engine.
+    /// The file to run, followed by any precompiled files for other versions of the WebAssembly engine.
     pub artifacts: Vec<PluginArtifact>,
 }
 
 impl SavedVersion {
     /// The file to run on `platform`. Of several, it is the one for the newest engine.
     pub fn artifact_for(&self, platform: &Platform) -> Option<&PluginArtifact> {
-        self.artifacts.iter().rfind(|artifact| artifact.runs_on_platform(platform))
+        let usable = self.artifacts.iter().filter(|artifact| artifact.runs_on_platform(platform));
+        usable.max_by_key(|artifact| artifact.engine())
+    }
+
+    /// Adds the variant for the previous engine from `earlier`, which has the same digest. With it, the plugin still runs
+    /// if the agent's upgrade is rolled back while no server is reachable.
+    pub fn with_previous_engine_of(mut self, earlier: Option<&SavedVersion>, platform: &Platform) -> SavedVersion {
+        let current = self.artifact_for(platform).and_then(PluginArtifact::engine);
+        let is_previous =
+            |one: &&PluginArtifact| one.engine().is_some() && one.engine() < current && one.runs_on_platform(platform);
+        let earlier = earlier.filter(|earlier| earlier.digest == self.digest);
+        self.artifacts.extend(earlier.and_then(|earlier| earlier.artifacts.iter().find(is_previous)).cloned());
+        self
     }
 
     /// Whether this is a bundled plugin.

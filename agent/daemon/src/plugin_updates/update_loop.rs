@@ -10,7 +10,7 @@ use std::sync::Arc;
 use agent_core::digest::Digest;
 use agent_core::local;
 use agent_core::plugin::rollout::{Rollout, RolloutAction, RolloutEvent};
-use agent_core::plugin::saved_state::{SavedPluginState, VersionRejection};
+use agent_core::plugin::saved_state::{FileProvenance, SavedPluginState, VersionRejection};
 use agent_local::plugin::{LoadFailure, PluginSlot};
 use agent_runtime::task::SpawnBoxed;
 use tokio::task::{JoinError, JoinSet};
@@ -122,14 +122,26 @@ impl UpdateLoop {
         let digest = offer.version.digest;
         (self.is_restored, self.saved.is_removed) = (false, false);
         if self.rollout.active_version() == Some(&digest) {
-            // This version is already active, but save it again. It may now have a new signature, or precompiled
-            // variants for another engine version.
-            self.saved.active = Some(offer.version.clone());
-            self.save_state(Some(&offer)).await;
-            self.slot.update_state(|state| state.source = offer.source());
+            self.refresh_active_version(&offer).await;
         }
         self.offered = Some(offer);
         Some(RolloutEvent::Wanted(digest))
+    }
+
+    /// Saves the active version again, because it may now have a new signature or variants for another engine version.
+    /// If one of them suits this agent better, it takes over without a trial, since the component is the same.
+    async fn refresh_active_version(&mut self, offer: &OfferedVersion) {
+        let platform = self.deps.plugins.options().platform;
+        self.saved.active = Some(offer.version.clone().with_previous_engine_of(self.saved.active.as_ref(), &platform));
+        self.save_state(Some(offer)).await;
+        self.slot.update_state(|state| state.source = offer.source());
+        if let FileProvenance::Variant(variant) = &offer.version.artifacts[0].provenance
+            && variant.to_string() != self.slot.rollout_state().code
+            && let Err(error) = self.activate_untested_version(offer.clone(), false).await
+        {
+            tracing::warn!(plugin = %self.slot.name, %variant, %error, "could not load a new variant of a plugin: the \
+                previous one stays active");
+        }
     }
 
     fn set_source_error(&self, error: Option<&SourceError>) {

@@ -2,6 +2,7 @@
 //! `tests/edge` also runs these tests with the edge build.
 
 use std::env::consts::ARCH;
+use std::io::Read;
 
 use agent_core::plugin::release::EngineVersion;
 
@@ -177,6 +178,30 @@ fn write_release_for_other_wasmtime(site: &Site, file: &str, offset: i32) -> Eng
     let engine = variants::replace_variants(file, &site.key, offset, b"code for another engine");
     site.run(&["plugin", "sign", &path, "-key", &site.key]);
     engine
+}
+
+#[test]
+fn a_variant_for_this_engine_replaces_converted_code_at_once_which_stays_saved_for_a_rollback() {
+    let site = Site::new();
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK];
+    let (server, edge) = (site.start_server(&[]), site.start_edge_client(&config));
+    let file = write_file(site.directory.path(), "old.wasm", include_bytes!("../../../cases/data/devices-0.7.wasm"));
+    let (previous, mut code) = (&include_bytes!("../../../cases/data/devices-0.9.cwasm")[..], Vec::new());
+    flate2::read::DeflateEncoder::new(previous, flate2::Compression::fast()).read_to_end(&mut code).unwrap();
+    site.run(&["plugin", "sign", &file, "-key", &site.key, "-release", "-target=portable"]);
+    variants::replace_variants_with(&file, &site.key, |ours| EngineVersion { revision: 1, ..ours }, "portable", &code);
+    site.run(&["plugin", "sign", &format!("{file}.release"), "-key", &site.key]);
+    site.run(&["plugin", "push", &file, "-name=trivial"]);
+    wait_for_plugin_status(&edge, "/Serving/Code", "portable/48.1");
+
+    site.run(&["plugin", "push", &file, "-name=trivial", "-variants-only", "-target=portable", "-key", &site.key]);
+
+    assert_eq!(wait_for_plugin_status(&edge, "/Serving/Code", "portable/48.2")["Swapped"], 0);
+    edge.kill();
+    server.kill();
+    wait_for_plugin_status(&site.start_edge_client(&config), "/Serving/Code", "portable/48.2");
+    let saved = files_in(&site.path("edge/plugins/active/trivial"));
+    assert!(saved.iter().any(|path| std::fs::read(path).unwrap() == code), "{saved:?}");
 }
 
 #[test]

@@ -99,6 +99,8 @@ fn engine_48_2_runs_the_code_of_48_1_until_it_has_its_own() {
     };
     let mut release = release_with_variants(&[(48, "aarch64")], &key);
     assert_eq!(selected(&release), ["aarch64/48.1"]);
+    release.add_variant(engine, PORTABLE_TARGET, b"new code".to_vec(), &key);
+    assert_eq!(selected(&release), ["portable/48.2"]);
     release.add_variant(engine, "aarch64", b"new code".to_vec(), &key);
     assert_eq!(selected(&release), ["aarch64/48.2"]);
     assert_eq!(selected_variants(&release, 48, &[key.public()]).unwrap(), ["aarch64/48.1", "aarch64/48.2"]);

@@ -104,7 +104,11 @@ impl UpdateLoop {
 
     /// Activates the version in `offer` without testing it first. With `replaces_saved`, also saves it as the last good
     /// version.
-    async fn activate_untested_version(&mut self, offer: OfferedVersion, replaces_saved: bool) -> Result<(), String> {
+    pub(super) async fn activate_untested_version(
+        &mut self,
+        offer: OfferedVersion,
+        replaces_saved: bool,
+    ) -> Result<(), String> {
         let loaded = offered_version::verify_and_load(&self.deps, &self.slot, &offer)
             .await
             .map_err(|failure| self.record_load_failure(failure))?;
