@@ -3,7 +3,7 @@ description: Provides what tests/setup and cross/setup expect of the machine.
 runs:
   using: composite
   steps:
-    # The setup scripts get oras, actionlint and Helm from conda-forge.
+    # The setup scripts get Node.js, oras, actionlint and Helm from conda-forge.
     - uses: mamba-org/setup-micromamba@v3
       with:
         micromamba-binary-path: /usr/local/bin/micromamba
