@@ -1,5 +1,6 @@
 //! The interface through which anti-entropy accesses the catalog, on servers and on client agents.
 
+use agent_core::encoding::{self, DecodeError};
 use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::Index;
@@ -21,15 +22,15 @@ pub type WriteReply = Result<Reply, WriteError>;
 /// # Panics
 /// The message cannot be serialized.
 pub fn encode_with_index(message: &impl Serialize, index: Index) -> Vec<u8> {
-    postcard::to_allocvec(&(message, index)).expect("commands and replies are serializable")
+    postcard::to_vec(&(message, index)).expect("commands and replies are serializable")
 }
 
 /// Decodes the result of [`encode_with_index`], or a message without an index.
 ///
 /// # Errors
 /// The message is malformed.
-pub fn decode_with_index<T: DeserializeOwned>(bytes: &[u8]) -> postcard::Result<(T, Option<Index>)> {
-    postcard::take_from_bytes(bytes).map(|(message, rest)| (message, postcard::from_bytes(rest).ok()))
+pub fn decode_with_index<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<Index>), DecodeError> {
+    encoding::take_from_bytes(bytes).map(|(message, rest)| (message, encoding::from_bytes(rest).ok()))
 }
 
 /// Reads and writes the catalog: through Raft on a server, or through any reachable server on a client agent.

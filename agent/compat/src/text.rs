@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn text_that_is_not_valid_utf8_or_utf16_is_rejected_with_a_remedy() {
         let half_a_pair = encode_as_utf16("a\nbc", u16::to_le_bytes).into_iter().chain([0x3c, 0xd8]).collect();
-        let cut_short = encode_as_utf16("ab", u16::to_le_bytes).into_iter().chain([b'c']).collect();
+        let cut_short = encode_as_utf16("ab", u16::to_le_bytes).into_iter().chain(*b"c").collect();
         let utf32 = |text: &str| text.chars().flat_map(|letter| u32::from(letter).to_le_bytes()).collect();
         let cases: [(Vec<u8>, &str); 7] = [
             (

@@ -54,8 +54,8 @@ impl Digest {
         if !well_formed {
             return Err(InvalidDigest { shown: text.chars().take(80).collect() });
         }
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            *byte = hex_digit_value(pair[0]) << 4 | hex_digit_value(pair[1]);
+        for (byte, &[high, low]) in bytes.iter_mut().zip(digits.as_chunks().0) {
+            *byte = hex_digit_value(high) << 4 | hex_digit_value(low);
         }
         Ok(Digest(bytes))
     }

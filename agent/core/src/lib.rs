@@ -15,7 +15,7 @@
 //! | Security | [`acl`], [`ca`], [`origin`], [`secret`] |
 //! | Mesh and remote datacenters | [`mesh`], [`peering`], [`wan`], [`replication`], [`fleet`] |
 //! | Migration | [`consul_snapshot`] |
-//! | Shared utilities | [`backoff`], [`digest`], [`token_bucket`], [`split_mix`], [`interpolation`], [`host_address`] |
+//! | Shared utilities | [`backoff`], [`digest`], [`encoding`], [`token_bucket`], [`split_mix`], [`interpolation`], [`host_address`] |
 //!
 //! # Invariants
 //!
@@ -57,6 +57,7 @@ pub mod discovery;
 pub mod disk_space;
 pub mod dns;
 pub mod doctor;
+pub mod encoding;
 pub mod eviction;
 pub mod filter;
 pub mod fleet;

@@ -93,7 +93,7 @@ impl LastKnownDns {
     pub async fn save_permissions(&self, token: &str, permissions: TokenPermissions) {
         let permissions = permissions.as_deref();
         let is_lasting = permissions.is_none_or(|resolved| resolved.expires_ms == 0);
-        let value = postcard::to_allocvec(&permissions).ok().filter(|_| is_lasting);
+        let value = postcard::to_vec(&permissions).ok().filter(|_| is_lasting);
         self.permissions.set(self.acl_context_digest(token), value, self.newest_response_order()).await;
     }
 
@@ -105,7 +105,7 @@ impl LastKnownDns {
             let Some(view) = reading.contents.as_instances_view() else { continue };
             let instances = self.instances_to_save(&view.state, &subject);
             let is_worth_saving = !instances.is_empty() && reading.contents.expires_ms.is_none();
-            let value = postcard::to_allocvec(&instances).ok().filter(|_| is_worth_saving);
+            let value = postcard::to_vec(&instances).ok().filter(|_| is_worth_saving);
             let slot = self.store.handle_for(SavedResultKind::DnsInstances, &storage_key_parts(&subject));
             slot.set(self.acl_context_digest(&token), value, self.newest_response_order()).await;
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use agent_core::dns::DnsConfig;
 use agent_core::dns::config::SoaConfig;
+use agent_core::encoding;
 use serde::{Deserialize, Serialize};
 
 /// The maximum size of a client agent's encoded DNS policy, in bytes. This is enough for about 1,000 per-service TTLs.
@@ -71,7 +72,7 @@ fn serialize_dns_settings(config: &DnsConfig, service_ttl_s: BTreeMap<String, u3
         soa_s: [soa.refresh_s, soa.retry_s, soa.expire_s, soa.min_ttl_s],
         recursion: !config.recursors.is_empty(),
     };
-    postcard::to_stdvec(&wire).expect("DNS settings are serializable")
+    postcard::to_vec(&wire).expect("DNS settings are serializable")
 }
 
 /// Decodes a policy.
@@ -82,7 +83,7 @@ pub fn decode(bytes: &[u8]) -> Result<Policy, String> {
     if bytes.len() > POLICY_BYTES_MAX {
         return Err(format!("the client agent's DNS settings are larger than {POLICY_BYTES_MAX} bytes"));
     }
-    let wire: SerializedPolicy = match postcard::take_from_bytes(bytes) {
+    let wire: SerializedPolicy = match encoding::take_from_bytes(bytes) {
         Ok((wire, [])) => wire,
         Ok((_, rest)) => {
             return Err(format!(

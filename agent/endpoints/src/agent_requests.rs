@@ -16,6 +16,7 @@ use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::{CatalogRequestHead, DnsHead, HttpHead, RpcHandlers};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
+use agent_core::encoding;
 use agent_core::fleet::forward::ForwardRequest;
 use agent_core::forwarding::timeouts::DNS_CACHE_FALLBACK_DELAY;
 use agent_core::migration::IMPORT_PENDING_MESSAGE;
@@ -142,7 +143,8 @@ impl RpcHandlers for ServerRpcHandlers {
     fn gossip_key(&self, is_from_server: bool, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move {
-            crate::keyring::handle_key_request(&api, is_from_server, &request).await.map_err(|error| error.to_string())
+            let request = encoding::from_bytes(&request).map_err(|error| error.to_string())?;
+            crate::keyring::handle_key_request(&api, is_from_server, request).await.map_err(|error| error.to_string())
         })
     }
 
@@ -339,12 +341,12 @@ async fn handle_catalog_rpc(
             Ok(encode_with_index(&reply, api.store.read(|state| state.index)))
         }
         CatalogRequestHead::Read { node, past } => {
-            postcard::to_allocvec(&catalog.read_node_filtered_by_acls(&node, past, token, own_node).await)
+            postcard::to_vec(&catalog.read_node_filtered_by_acls(&node, past, token, own_node).await)
         }
-        CatalogRequestHead::Status { node, is_forwarded } => postcard::to_allocvec(
+        CatalogRequestHead::Status { node, is_forwarded } => postcard::to_vec(
             &Box::pin(node_status::handle_status_request(api, (who, token), (&node, is_forwarded), payload)).await,
         ),
-        CatalogRequestHead::Diagnostics { node, is_forwarded } => postcard::to_allocvec(
+        CatalogRequestHead::Diagnostics { node, is_forwarded } => postcard::to_vec(
             &Box::pin(diagnostics::node::handle_diagnostics_poll(api, (who, token), (&node, is_forwarded), payload))
                 .await,
         ),
@@ -352,9 +354,9 @@ async fn handle_catalog_rpc(
             if !who.is_none_or(|who| is_rpc_authorized(who, RpcOperation::Raft, &api.identity.datacenter)) {
                 return Err("the calling agent's certificate does not permit this request".to_owned());
             }
-            postcard::to_allocvec(&Box::pin(api.notifiers.deliver_for_leader(&notifier, &payload)).await)
+            postcard::to_vec(&Box::pin(api.notifiers.deliver_for_leader(&notifier, &payload)).await)
         }
-        CatalogRequestHead::Values { node, is_forwarded } => postcard::to_allocvec(
+        CatalogRequestHead::Values { node, is_forwarded } => postcard::to_vec(
             &Box::pin(node_values::handle_values_request(api, (who, token), (&node, is_forwarded), payload)).await,
         ),
     };

@@ -17,6 +17,7 @@ use serde::Serialize;
 
 use super::routes::{Route, route};
 use super::{Api, ServerApi};
+use agent_core::encoding::EncodeError;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/operator/keyring" => list),
@@ -158,12 +159,11 @@ pub fn key_transfer(api: &Api) -> KeyTransfer<'_> {
 pub(crate) async fn handle_key_request(
     api: &ServerApi,
     is_from_server: bool,
-    request: &[u8],
-) -> postcard::Result<Vec<u8>> {
-    let request = postcard::from_bytes(request)?;
+    request: KeyRequest,
+) -> Result<Vec<u8>, EncodeError> {
     // Without `verify_incoming`, a revoked node could fetch the key too.
     if !api.agent_tls.settings().verify_incoming {
-        return postcard::to_allocvec(&KeyResponse::Nothing);
+        return postcard::to_vec(&KeyResponse::Nothing);
     }
     let is_keyring_request = is_from_server
         && matches!(request, KeyRequest::Keyring)
@@ -173,7 +173,7 @@ pub(crate) async fn handle_key_request(
         && api.server().barrier().await.is_ok();
     if is_keyring_request && is_current {
         let keys = api.gossip.inspect(|machine| machine.keys().keys().cloned().collect()).await;
-        return postcard::to_allocvec(&keys.map_or(KeyResponse::Unknown, KeyResponse::Keyring));
+        return postcard::to_vec(&keys.map_or(KeyResponse::Unknown, KeyResponse::Keyring));
     }
-    postcard::to_allocvec(&api.store.read(|state| api.offered_keys.respond(state, is_current, request)))
+    postcard::to_vec(&api.store.read(|state| api.offered_keys.respond(state, is_current, request)))
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use agent_cluster::wan::{DialFailureView, LinkView};
 use agent_core::acl::secondary_tokens;
+use agent_core::encoding;
 use agent_core::fleet::{WanPoolExclusionReason, registry};
 use agent_core::state::State;
 use agent_core::wan::records;
@@ -115,7 +116,7 @@ async fn answer_forwarded_dns_query(api: &ServerApi, request: &Request) -> Resul
     if !request.is_remote_origin {
         return Err(permission_denied_error("this route is only for other datacenters"));
     }
-    let query = postcard::from_bytes(&request.body);
+    let query = encoding::from_bytes(&request.body);
     let (head, wan_addresses, packet) =
         query.map_err(|error| ApiError::bad_request(format!("invalid DNS query: {error}")))?;
     let token = request.authorizer.token();
@@ -123,6 +124,6 @@ async fn answer_forwarded_dns_query(api: &ServerApi, request: &Request) -> Resul
     let responder =
         DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), Arc::clone(&api.access));
     let answer = responder.answer(token, &head, packet, wan_addresses).map_err(ApiError::bad_request)?;
-    let body = postcard::to_allocvec(&(answer.head, &answer.packet[..]));
+    let body = postcard::to_vec(&(answer.head, &answer.packet[..]));
     Ok(Response::text(StatusCode::OK, body.map_err(ApiError::internal)?))
 }

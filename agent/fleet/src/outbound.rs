@@ -214,7 +214,7 @@ impl Fleet {
     ) -> Result<Reply, RemoteError> {
         let request = SiteRequest::Call(call.clone());
         // Fail here, because the other end would treat a head larger than `HEAD_BYTES_MAX` as malformed.
-        if postcard::to_allocvec(&request).is_ok_and(|head| head.len() > HEAD_BYTES_MAX) {
+        if postcard::to_vec(&request).is_ok_and(|head| head.len() > HEAD_BYTES_MAX) {
             return Err(unreachable_error(
                 "the request is too large to forward (the URL and the ACL token's rules together exceed 64 \
                  KiB): use a token with fewer rules",

@@ -39,7 +39,7 @@ pub(super) struct TotalWindowGrowth(AtomicU32);
 impl TotalWindowGrowth {
     fn try_add(&self, bytes: u32, total_max: u32) -> bool {
         let add = |total| (total + bytes * WINDOW_GROWTH_HEADROOM_FACTOR <= total_max).then_some(total + bytes);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 
     fn subtract(&self, bytes: u32) {
@@ -69,7 +69,7 @@ impl TunnelQuota {
         server: &Arc<TotalWindowGrowth>,
     ) -> Result<ReceiveWindow, TooManyTunnels> {
         let add = |open| (open < tunnels_max).then_some(open + 1);
-        self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| TooManyTunnels(tunnels_max))?;
+        self.open.try_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| TooManyTunnels(tunnels_max))?;
         Ok(ReceiveWindow {
             quota: Arc::clone(self),
             server: Arc::clone(server),

@@ -223,7 +223,7 @@ fn is_event_within_limit(event: &UserEvent) -> bool {
 }
 
 fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("gossip messages are serializable")
+    postcard::to_vec(value).expect("gossip messages are serializable")
 }
 
 fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

@@ -19,7 +19,7 @@ impl ConcurrencyCounter {
     pub fn try_acquire_slot(self: &Arc<Self>, limit: Option<usize>) -> Option<ConcurrencySlot> {
         let increment = |count: usize| (count < limit.unwrap_or(usize::MAX)).then_some(count + 1);
         self.count
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, increment)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, increment)
             .ok()
             .map(|_| ConcurrencySlot(Arc::clone(self)))
     }

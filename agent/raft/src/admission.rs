@@ -71,7 +71,7 @@ impl WriteAdmission {
     fn reserve(&self, growth: StateGrowth, bytes: u64) -> Option<DiskSpaceReservation<'_>> {
         let usage = self.meter.disk_usage();
         let add = |in_flight: u64| usage.has_space_for(growth, in_flight + bytes).then_some(in_flight + bytes);
-        let added = self.in_flight_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let added = self.in_flight_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         added.ok().map(|_| DiskSpaceReservation(&self.in_flight_bytes, bytes))
     }
 

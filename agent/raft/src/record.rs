@@ -9,6 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use agent_core::encoding;
 use agent_core::state::Proposal;
 use openraft::impls::leader_id_std::LeaderId;
 use serde::de::DeserializeOwned;
@@ -87,13 +88,13 @@ pub(crate) struct SnapshotHead {
 }
 
 fn encode<T: Serialize>(record: &T) -> Vec<u8> {
-    postcard::to_io(record, vec![RECORD_VERSION]).expect("Raft records are serializable")
+    postcard::serialize_with_flavor(record, vec![RECORD_VERSION]).expect("Raft records are serializable")
 }
 
 /// Decodes a record from the start of `bytes`, and returns it with the remaining bytes.
 fn decode<'a, T: DeserializeOwned>(what: &str, bytes: &'a [u8]) -> io::Result<(T, &'a [u8])> {
     match bytes {
-        [RECORD_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(|why| damaged_record_error(what, why)),
+        [RECORD_VERSION, rest @ ..] => encoding::take_from_bytes(rest).map_err(|why| damaged_record_error(what, why)),
         [version, ..] => Err(damaged_record_error(what, format!("format version {version} is not supported"))),
         [] => Err(damaged_record_error(what, "the record is empty")),
     }
@@ -150,14 +151,14 @@ fn decode_membership(MembershipRecord { voters, servers }: MembershipRecord, res
 fn append_cluster_id(cluster: u128, bytes: Vec<u8>) -> Vec<u8> {
     match cluster {
         0 => bytes,
-        cluster => postcard::to_io(&cluster, bytes).expect("an integer is serializable"),
+        cluster => postcard::serialize_with_flavor(&cluster, bytes).expect("an integer is serializable"),
     }
 }
 
 fn decode_cluster_id(rest: &[u8]) -> io::Result<u128> {
     match rest {
         [] => Ok(0),
-        rest => postcard::from_bytes(rest).map_err(|why| damaged_record_error("cluster id", why)),
+        rest => encoding::from_bytes(rest).map_err(|why| damaged_record_error("cluster id", why)),
     }
 }
 

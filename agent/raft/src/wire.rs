@@ -3,6 +3,7 @@
 //! This module defines the envelope, and the message bodies that openraft does not define. A message with a newer
 //! version, another recipient or another cluster is rejected before its body is decoded.
 
+use agent_core::encoding::{self, DecodeError};
 use agent_core::state::{Proposal, Reply};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use serde::de::DeserializeOwned;
@@ -86,14 +87,15 @@ pub(crate) struct Envelope {
 
 /// Encodes a message as `[version][envelope][message]`.
 pub(crate) fn encode_with_envelope<T: Serialize>(envelope: Envelope, message: &T) -> Vec<u8> {
-    let bytes = postcard::to_io(&envelope, vec![WIRE_VERSION]).expect("Raft envelopes are serializable");
-    postcard::to_io(message, bytes).expect("Raft messages are serializable")
+    let bytes =
+        postcard::serialize_with_flavor(&envelope, vec![WIRE_VERSION]).expect("Raft envelopes are serializable");
+    postcard::serialize_with_flavor(message, bytes).expect("Raft messages are serializable")
 }
 
 /// Splits a message into its envelope and the rest.
 pub(crate) fn split_envelope(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejection> {
     match bytes {
-        [WIRE_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(malformed_message_rejection),
+        [WIRE_VERSION, rest @ ..] => encoding::take_from_bytes(rest).map_err(malformed_message_rejection),
         [version, ..] => Err(RpcRejection::Version(*version)),
         [] => Err(RpcRejection::Damaged("the message is empty".to_owned())),
     }
@@ -101,7 +103,7 @@ pub(crate) fn split_envelope(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejec
 
 /// Decodes a message or a response.
 pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection> {
-    match postcard::take_from_bytes(bytes) {
+    match encoding::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(RpcRejection::Damaged(format!("{} unexpected trailing bytes", rest.len()))),
         Err(why) => Err(malformed_message_rejection(why)),
@@ -126,10 +128,10 @@ pub fn check_decodable(rpc: Rpc, message: &[u8]) -> Result<(), RpcRejection> {
 }
 
 pub(crate) fn encode_response<T: Serialize>(answer: &T) -> Vec<u8> {
-    postcard::to_stdvec(answer).expect("Raft responses are serializable")
+    postcard::to_vec(answer).expect("Raft responses are serializable")
 }
 
-fn malformed_message_rejection(why: postcard::Error) -> RpcRejection {
+fn malformed_message_rejection(why: DecodeError) -> RpcRejection {
     RpcRejection::Damaged(why.to_string())
 }
 

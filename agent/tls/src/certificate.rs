@@ -151,7 +151,7 @@ mod tests {
 
     /// Returns midnight UTC of a date in 2000 or later.
     fn midnight_utc(year: i16, month: i8, day: i8) -> UnixTime {
-        let start = DateTime::new(year, month, day, 0, 0, 0, 0).unwrap().to_zoned(TimeZone::UTC).unwrap();
+        let start = DateTime::new(year, month, day, 0, 0, 0, 0).unwrap().to_zoned_datetime(TimeZone::UTC).unwrap();
         UnixTime::since_unix_epoch(Duration::from_secs(start.timestamp().as_second().try_into().unwrap()))
     }
 

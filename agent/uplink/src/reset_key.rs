@@ -24,7 +24,7 @@ pub enum ResetKeyError {
 
 pub(crate) fn generate(env: &Env) -> StatelessResetKey {
     let mut key = StatelessResetKey::default();
-    key.chunks_exact_mut(8).for_each(|part| part.copy_from_slice(&env.random.u64().to_be_bytes()));
+    key.as_chunks_mut().0.fill_with(|| env.random.u64().to_be_bytes());
     key
 }
 

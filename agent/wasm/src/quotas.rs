@@ -87,6 +87,6 @@ fn is_socket(resource: &(dyn Any + Send)) -> bool {
 }
 
 fn try_increment(count: &AtomicU32, max: u32, what: &str, denials: &Denials) -> bool {
-    let result = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| (count < max).then_some(count + 1));
+    let result = count.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| (count < max).then_some(count + 1));
     result.inspect_err(|_| denials.add(|| format!("exceeded its limit of {max} {what}"))).is_ok()
 }

@@ -3,7 +3,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use lictor_plugin::{Context, Result, bail, key_derivation};
 use sha2::{Digest, Sha256};
 

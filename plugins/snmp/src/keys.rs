@@ -1,7 +1,7 @@
 //! The algorithms of SNMPv3: key derivation and HMAC (RFC 3414, RFC 7860), DES (RFC 3414) and AES (RFC 3826).
 
 use aes::cipher::block_padding::{NoPadding, ZeroPadding};
-use aes::cipher::{AsyncStreamCipher, BlockDecryptMut, BlockEncryptMut, KeyIvInit};
+use aes::cipher::{BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
 use hmac::digest::DynDigest;
 use hmac::{Hmac, Mac};
 use lictor_plugin::key_derivation::{Algorithm, hash_repeated};
@@ -98,7 +98,7 @@ impl AuthProtocol {
     /// Computes the message authentication code of `message`.
     pub fn mac(self, key: &[u8], message: &[u8]) -> Vec<u8> {
         fn hmac<M: Mac + hmac::digest::KeyInit>(key: &[u8], message: &[u8]) -> Vec<u8> {
-            let hmac = <M as Mac>::new_from_slice(key).expect("HMAC accepts keys of any length");
+            let hmac = M::new_from_slice(key).expect("HMAC accepts keys of any length");
             hmac.chain_update(message).finalize().into_bytes().to_vec()
         }
         let mut mac = match self {
@@ -142,12 +142,12 @@ impl PrivacyProtocol {
         match key.len() {
             8 => {
                 bytes.resize(length.next_multiple_of(8), 0);
-                let cipher = cbc::Encryptor::<des::Des>::new(key.into(), iv.into());
-                cipher.encrypt_padded_mut::<ZeroPadding>(&mut bytes, length).expect("the buffer includes the padding");
+                let cipher = new_cipher::<cbc::Encryptor<des::Des>>(key, iv);
+                cipher.encrypt_padded::<ZeroPadding>(&mut bytes, length).expect("the buffer includes the padding");
             }
-            16 => cfb_mode::Encryptor::<aes::Aes128>::new(key.into(), iv.into()).encrypt(&mut bytes),
-            24 => cfb_mode::Encryptor::<aes::Aes192>::new(key.into(), iv.into()).encrypt(&mut bytes),
-            _ => cfb_mode::Encryptor::<aes::Aes256>::new(key.into(), iv.into()).encrypt(&mut bytes),
+            16 => new_cipher::<cfb_mode::Encryptor<aes::Aes128>>(key, iv).encrypt(&mut bytes),
+            24 => new_cipher::<cfb_mode::Encryptor<aes::Aes192>>(key, iv).encrypt(&mut bytes),
+            _ => new_cipher::<cfb_mode::Encryptor<aes::Aes256>>(key, iv).encrypt(&mut bytes),
         }
         bytes
     }
@@ -158,12 +158,12 @@ impl PrivacyProtocol {
         let (key, iv) = (&key[..self.cipher_key_length(key)], iv.as_slice());
         match key.len() {
             8 => {
-                let cipher = cbc::Decryptor::<des::Des>::new(key.into(), iv.into());
-                cipher.decrypt_padded_mut::<NoPadding>(&mut bytes).ok().context("incomplete DES block")?;
+                let cipher = new_cipher::<cbc::Decryptor<des::Des>>(key, iv);
+                cipher.decrypt_padded::<NoPadding>(&mut bytes).ok().context("incomplete DES block")?;
             }
-            16 => cfb_mode::Decryptor::<aes::Aes128>::new(key.into(), iv.into()).decrypt(&mut bytes),
-            24 => cfb_mode::Decryptor::<aes::Aes192>::new(key.into(), iv.into()).decrypt(&mut bytes),
-            _ => cfb_mode::Decryptor::<aes::Aes256>::new(key.into(), iv.into()).decrypt(&mut bytes),
+            16 => new_cipher::<cfb_mode::Decryptor<aes::Aes128>>(key, iv).decrypt(&mut bytes),
+            24 => new_cipher::<cfb_mode::Decryptor<aes::Aes192>>(key, iv).decrypt(&mut bytes),
+            _ => new_cipher::<cfb_mode::Decryptor<aes::Aes256>>(key, iv).decrypt(&mut bytes),
         }
         Ok(bytes)
     }
@@ -180,4 +180,8 @@ impl PrivacyProtocol {
             _ => [&nonce.boots.to_be_bytes()[..], &nonce.time.to_be_bytes(), &nonce.salt].concat(),
         }
     }
+}
+
+fn new_cipher<C: KeyIvInit>(key: &[u8], iv: &[u8]) -> C {
+    C::new_from_slices(key, iv).expect("the caller selects the cipher by the length of its key")
 }

@@ -4,8 +4,8 @@
 //! hosts.
 
 use p384::ecdh::EphemeralSecret;
-use p384::{EncodedPoint, PublicKey};
-use rand_core::OsRng;
+use p384::elliptic_curve::Generate;
+use p384::{PublicKey, Sec1Point};
 use rustls::crypto::{ActiveKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup, ring};
 use rustls::{Error, NamedGroup, PeerMisbehaved};
 
@@ -21,7 +21,7 @@ struct P384Group;
 
 impl SupportedKxGroup for P384Group {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
-        let secret = EphemeralSecret::random(&mut OsRng);
+        let secret = EphemeralSecret::try_generate().map_err(|_| Error::FailedToGetRandomBytes)?;
         Ok(Box::new(P384KeyExchange { public_key: secret.public_key().into(), secret }))
     }
 
@@ -32,7 +32,7 @@ impl SupportedKxGroup for P384Group {
 
 struct P384KeyExchange {
     secret: EphemeralSecret,
-    public_key: EncodedPoint,
+    public_key: Sec1Point,
 }
 
 impl ActiveKeyExchange for P384KeyExchange {

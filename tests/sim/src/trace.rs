@@ -53,7 +53,7 @@ impl Trace {
         };
         let line = format!("{us:>12} µs  {what}");
         let mut inner = self.inner();
-        inner.hash_bytes(line.bytes().chain([b'\n']));
+        inner.hash_bytes(line.bytes().chain(*b"\n"));
         inner.lines += 1;
         if inner.tail.len() == TAIL_LINES {
             inner.tail.pop_front();

@@ -140,8 +140,7 @@ impl CachedResponse {
     /// The stored form: the status and the headers in postcard, then the body.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let headers: Vec<_> = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-        let head =
-            postcard::to_allocvec(&(self.status.as_u16(), headers)).expect("strings and bytes can be serialized");
+        let head = postcard::to_vec(&(self.status.as_u16(), headers)).expect("strings and bytes can be serialized");
         [&head[..], &self.body].concat()
     }
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use agent_core::encoding;
 use agent_core::leader::reconcile::GossipPresence;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
@@ -196,10 +197,10 @@ impl KeyTransfer<'_> {
         request: &KeyRequest,
         limit: Duration,
     ) -> Result<KeyResponse, CallError> {
-        let payload = postcard::to_allocvec(request).expect("key requests are serializable");
+        let payload = postcard::to_vec(request).expect("key requests are serializable");
         let call = self.pool.call_unary(server, TrafficLane::Requests, &RequestHead::GossipKey, payload.into());
         let response = timeout(limit, call).await.map_err(|error| CallError::Lost(error.to_string()))??;
-        postcard::from_bytes(&response).map_err(|error| CallError::Lost(error.to_string()))
+        encoding::from_bytes(&response).map_err(|error| CallError::Lost(error.to_string()))
     }
 }
 

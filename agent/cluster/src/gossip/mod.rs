@@ -200,7 +200,7 @@ async fn load_keys(settings: &PoolSettings, files: Option<files::GossipFiles>) -
 /// Creates the state machine's random number generator. All 32 bytes of its seed come from `env`.
 fn seeded_rng(env: &Env) -> StdRng {
     let mut seed = [0; 32];
-    for chunk in seed.chunks_exact_mut(8) {
+    for chunk in seed.as_chunks_mut::<8>().0 {
         chunk.copy_from_slice(&env.random.u64().to_le_bytes());
     }
     StdRng::from_seed(seed)

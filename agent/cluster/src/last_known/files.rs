@@ -8,6 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use agent_core::encoding;
 use agent_core::last_known::SavedResult;
 use agent_runtime::durable_file::{add_file_name_to_error, checksum, read_bounded, remove_durably, replace_secret};
 use agent_runtime::env::BoxFuture;
@@ -73,14 +74,14 @@ impl SavedResultFiles for DataDirFiles {
 }
 
 pub(super) fn encode(record: &SavedResult) -> Vec<u8> {
-    let body = postcard::to_allocvec(record).expect("records can be serialized");
+    let body = postcard::to_vec(record).expect("records can be serialized");
     [&[VERSION][..], &checksum(&body).to_be_bytes(), &body].concat()
 }
 
 pub(super) fn decode(bytes: &[u8]) -> io::Result<SavedResult> {
     match bytes.split_first_chunk::<5>() {
         Some(([VERSION, sum @ ..], body)) if *sum == checksum(body).to_be_bytes() => {
-            postcard::from_bytes(body).map_err(io::Error::other)
+            encoding::from_bytes(body).map_err(io::Error::other)
         }
         _ => Err(io::Error::other("the file is damaged or was written by a newer version")),
     }

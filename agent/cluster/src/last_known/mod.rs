@@ -141,7 +141,7 @@ impl LastKnownResults {
 
 /// Returns a digest that identifies a sequence of strings.
 pub fn digest_of(parts: &[&str]) -> Digest {
-    Digest::of(&postcard::to_allocvec(parts).expect("strings can be serialized"))
+    Digest::of(&postcard::to_vec(parts).expect("strings can be serialized"))
 }
 
 async fn list_files_or_warn(files: &dyn SavedResultFiles) -> Vec<String> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use agent_core::alert::declared_notifiers::servers_declaring_each_notifier;
 use agent_core::alert::repetition::RepeatAlertsResult;
+use agent_core::encoding;
 use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -58,7 +59,7 @@ pub(super) async fn deliver_on_any_server(deps: &Deps, name: &str, delivery: Del
     for server in servers {
         let call = deps.servers.call_unary(server.address, TrafficLane::Requests, &head, payload.clone());
         if let Ok(Ok(response)) = timeout(DELIVERY_TIMEOUT, call).await {
-            let result: RepeatAlertsResult = postcard::from_bytes(&response).map_err(temporary)?;
+            let result: RepeatAlertsResult = encoding::from_bytes(&response).map_err(temporary)?;
             // Another server may have a working route to the receiver.
             deps.notifiers.activity().remote_failures.insert(name.to_owned(), failures + usize::from(result.is_err()));
             return result;

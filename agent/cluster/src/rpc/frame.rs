@@ -13,6 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::wire::PROTOCOL_VERSION;
+use agent_core::encoding;
 
 /// The maximum size of a head, in bytes. A head must have space for a request's HTTP headers, which are limited to 16
 /// KiB.
@@ -255,7 +256,7 @@ pub enum FrameError {
 /// # Errors
 /// The head is malformed or too large.
 pub fn split_head_and_payload<'a, T: Deserialize<'a>>(message: &'a [u8]) -> Result<(T, &'a [u8]), FrameError> {
-    let (head, payload) = postcard::take_from_bytes(message).map_err(|why| FrameError::Damaged(why.to_string()))?;
+    let (head, payload) = encoding::take_from_bytes(message).map_err(|why| FrameError::Damaged(why.to_string()))?;
     if message.len() - payload.len() > HEAD_BYTES_MAX {
         return Err(FrameError::TooLarge(HEAD_BYTES_MAX));
     }
@@ -268,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_message_with_an_oversized_or_damaged_head_is_rejected() {
-        let refused = |size: usize| postcard::to_allocvec(&ReplyHead::Refused("a".repeat(size).into())).unwrap();
+        let refused = |size: usize| postcard::to_vec(&ReplyHead::Refused("a".repeat(size).into())).unwrap();
         let message = [refused(2), b"payload".to_vec()].concat();
         assert_eq!(split_head_and_payload(&message), Ok((ReplyHead::Refused("aa".into()), b"payload".as_slice())));
         assert_eq!(

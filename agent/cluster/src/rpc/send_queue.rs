@@ -99,7 +99,7 @@ impl SendQueue {
     pub fn queue_message<T: Serialize>(&mut self, kind: FrameKind, id: u64, head: &T, payload: Bytes) {
         let begin = self.small.len();
         self.small.extend_from_slice(&[0; HEADER_BYTES]);
-        let encoded = postcard::to_extend(head, std::mem::take(&mut self.small));
+        let encoded = postcard::serialize_with_flavor(head, std::mem::take(&mut self.small));
         self.small = encoded.expect("RPC headers are serializable");
         let size = self.small.len() - begin - HEADER_BYTES;
         if !kind.is_bulk(size + payload.len()) {

@@ -281,7 +281,7 @@ async fn an_invalid_dns_question_is_rejected() {
 }
 
 fn encode(head: &impl serde::Serialize) -> Vec<u8> {
-    postcard::to_allocvec(head).unwrap()
+    postcard::to_vec(head).unwrap()
 }
 
 #[test]

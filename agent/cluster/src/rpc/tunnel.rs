@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::encoding;
 use agent_core::fleet::forward::Target;
 use agent_runtime::accept::ConnectionSlot;
 use agent_runtime::env::Stream;
@@ -25,7 +26,7 @@ use super::wire::PREAMBLE;
 
 /// The preamble of a tunnel, sent instead of the RPC preamble. To an agent without tunnel support, it looks like a
 /// newer protocol version.
-const TUNNEL_PREAMBLE: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', b't'];
+const TUNNEL_PREAMBLE: [u8; 8] = *b"lictor\nt";
 
 /// The maximum size of the tunnel request and response, in bytes.
 const MESSAGE_BYTES_MAX: u32 = 16 << 10;
@@ -75,7 +76,7 @@ struct TunnelRequest<'a> {
 type TunnelResponse = Result<(), String>;
 
 async fn write_message(stream: &mut (dyn Stream + '_), message: &impl Serialize) -> io::Result<()> {
-    let encoded = postcard::to_allocvec(message).map_err(io::Error::other)?;
+    let encoded = postcard::to_vec(message).map_err(io::Error::other)?;
     let length = u32::try_from(encoded.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes()[..], &encoded].concat()).await?;
     stream.flush().await
@@ -111,7 +112,7 @@ impl Pool {
             // Only the server sees the progress on its WAN link, and limits that part itself.
             silence::report(Instant::now() + silence::UNMEASURED_PAUSE);
             let answer = read_message(&mut *stream).await.map_err(lost)?;
-            match postcard::from_bytes::<TunnelResponse>(&answer) {
+            match encoding::from_bytes::<TunnelResponse>(&answer) {
                 Ok(Ok(())) => Ok(stream),
                 Ok(Err(why)) => Err(CallError::Refused(why)),
                 Err(error) => Err(CallError::Lost(error.to_string())),
@@ -167,7 +168,7 @@ async fn serve_tunnel(
     deadline: Instant,
 ) -> io::Result<()> {
     let question = timeout_at(deadline, read_message(&mut *stream)).await??;
-    let TunnelRequest { hello, place, proxy } = postcard::from_bytes(&question).map_err(io::Error::other)?;
+    let TunnelRequest { hello, place, proxy } = encoding::from_bytes(&question).map_err(io::Error::other)?;
     let opened = match handler.check_handshake(&hello, proof) {
         Ok(_) => handler.serve.tunnel(place, proxy).await,
         Err(why) => Err(why),

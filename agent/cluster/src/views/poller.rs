@@ -199,8 +199,8 @@ impl Poller {
         let had_contents = old.is_some();
         loop {
             let cursor = old.as_ref().and_then(|old| Some(old.as_instances_view()?.cursor.clone()));
-            let poll = postcard::to_allocvec(&PollRequest { subject: subject.clone(), cursor })
-                .expect("polls can be serialized");
+            let poll =
+                postcard::to_vec(&PollRequest { subject: subject.clone(), cursor }).expect("polls can be serialized");
             let (status, headers, message, _charge) =
                 self.fetch(wire::VIEW_POLL_PATH, poll.into(), index.take(), had_contents).await?;
             if status == StatusCode::NOT_FOUND {

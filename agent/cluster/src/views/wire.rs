@@ -35,7 +35,7 @@ pub(super) enum DecodeError {
 
 /// Encodes an update for a subscriber in this or another datacenter.
 pub fn encode(update: &Update, is_remote: bool) -> Vec<u8> {
-    let plain = postcard::to_extend(update, vec![UNCOMPRESSED_MARKER]).expect("updates can be serialized");
+    let plain = postcard::serialize_with_flavor(update, vec![UNCOMPRESSED_MARKER]).expect("updates can be serialized");
     let (plain_bytes_max, level) = match is_remote {
         true => (WAN_COMPRESSION_THRESHOLD_BYTES, Compression::default()),
         false => (LAN_COMPRESSION_THRESHOLD_BYTES, Compression::fast()),

@@ -176,7 +176,7 @@ pub async fn write_stream_head<T: Serialize>(
 
 /// Encodes the length prefix and the head of a message. The caller must append a payload of `payload_bytes` bytes.
 pub fn encode_message_head<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result<Vec<u8>> {
-    let mut message = postcard::to_extend(head, vec![0; 4]).map_err(io::Error::other)?;
+    let mut message = postcard::serialize_with_flavor(head, vec![0; 4]).map_err(io::Error::other)?;
     let length = u32::try_from(message.len() - 4 + payload_bytes).map_err(io::Error::other)?;
     message[..4].copy_from_slice(&length.to_be_bytes());
     Ok(message)

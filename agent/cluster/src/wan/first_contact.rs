@@ -9,6 +9,7 @@ use agent_core::acl::secondary_tokens::SecondaryTokens;
 use agent_core::ca::enrollment::AgentCa;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
+use agent_core::encoding;
 use agent_runtime::env::Env;
 use agent_runtime::silence;
 use agent_tls::WanTls;
@@ -148,6 +149,6 @@ async fn enroll(uplink: &Uplink, invitation: &WanInvitation) -> Result<Secondary
     let response = read_message_up_to(&mut stream, RESPONSE_BYTES_MAX).await.map_err(|error| failed(&error))?;
     match split_message::<ReplyHead<'_>>(&response).map_err(|error| failed(&error))? {
         (ReplyHead::Refused(why), _) => Err(why.replace(char::is_control, " ")),
-        (_, tokens) => postcard::from_bytes(&tokens).map_err(|error| failed(&error)),
+        (_, tokens) => encoding::from_bytes(&tokens).map_err(|error| failed(&error)),
     }
 }

@@ -334,7 +334,7 @@ pub(super) async fn send_decision(
 ) -> Result<(), String> {
     let is_admitted = decision.is_ok();
     let (head, payload) = match decision {
-        Ok(value) => (ReplyHead::Done, postcard::to_allocvec(&value).map_err(|error| error.to_string())?),
+        Ok(value) => (ReplyHead::Done, postcard::to_vec(&value).map_err(|error| error.to_string())?),
         Err(error) => (refusal_head(error.to_string()), Vec::new()),
     };
     let sending = async {

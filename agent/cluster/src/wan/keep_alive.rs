@@ -53,7 +53,7 @@ const REPLY_BYTES_MAX: usize = 256;
 pub(super) async fn maintain(links: &Links, uplink: &Uplink, is_dialed: bool, report: impl Fn(bool)) -> Infallible {
     // Only the dialing side sends keepalives, because only that side can be behind NAT.
     if !is_dialed {
-        return uplink.monitor(uplink.effective_keep_alive_interval(*KEEP_ALIVE_RANGE.end()), report).await;
+        uplink.monitor(uplink.effective_keep_alive_interval(*KEEP_ALIVE_RANGE.end()), report).await;
     }
     tokio::select! {
         biased;

@@ -10,6 +10,7 @@ use agent_api::Rejection;
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::acl::record::Record;
 use agent_core::dns::MESSAGE_BYTES_MAX;
+use agent_core::encoding;
 use agent_core::replication::records::is_local_token;
 use agent_core::state::tables::Collection;
 use agent_core::wan::target::RemoteTarget;
@@ -265,7 +266,7 @@ impl Wan {
     fn dns_request(&self, question: &DnsQuestion, token: &str) -> Result<Request, CallError> {
         let query = (&question.head, self.settings.wan_addresses, &question.packet[..]);
         let (uri, body) =
-            (Uri::from_static("/v1/internal/dns"), postcard::to_allocvec(&query).map_err(connection_lost_error)?);
+            (Uri::from_static("/v1/internal/dns"), postcard::to_vec(&query).map_err(connection_lost_error)?);
         let request =
             Request::new(Method::GET, &uri, &HeaderMap::new(), body.into(), None).map_err(connection_lost_error)?;
         Ok(Request { authorizer: Authorizer::new(token.to_owned()), ..request })
@@ -358,7 +359,7 @@ fn decode_dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     if response.body_bytes().len() > 2 * MESSAGE_BYTES_MAX {
         return Err(connection_lost_error("the DNS response is too large"));
     }
-    match postcard::from_bytes::<(_, Vec<u8>)>(response.body_bytes()).map_err(connection_lost_error)? {
+    match encoding::from_bytes::<(_, Vec<u8>)>(response.body_bytes()).map_err(connection_lost_error)? {
         (head, packet) if packet.len() <= MESSAGE_BYTES_MAX => Ok(DnsAnswer { head, packet: packet.into() }),
         _ => Err(connection_lost_error("the DNS response is too large")),
     }

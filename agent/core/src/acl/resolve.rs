@@ -47,7 +47,7 @@ impl ResolvedToken {
     #[must_use]
     pub fn new(rules: Vec<Rule>, default: DefaultPolicy, accessor: &str) -> ResolvedToken {
         let rights = Permissions::new(rules, default);
-        let mark = Digest::of(&postcard::to_allocvec(&rights).unwrap_or_default());
+        let mark = Digest::of(&postcard::to_vec(&rights).unwrap_or_default());
         ResolvedToken { rights, mark, accessor: accessor.to_owned(), expires_ms: 0, modify_index: 0 }
     }
 

@@ -271,7 +271,7 @@ mod tests {
             node "n1" { policy = "write" }
             key_prefix "" { policy = "write" }
             key "a" { policy = "deny" }"#;
-        let sent = postcard::to_allocvec(&parse_permissions(text, DefaultPolicy::Deny)).unwrap();
+        let sent = postcard::to_vec(&parse_permissions(text, DefaultPolicy::Deny)).unwrap();
         let rights: Permissions = postcard::from_bytes(&sent).unwrap();
         for (resource, expected) in [
             (Resource::Service("DB"), [false, false]),

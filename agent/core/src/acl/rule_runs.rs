@@ -105,7 +105,7 @@ mod tests {
         let list = Vec::<Entry>::from_iter(BTreeSet::from_iter(kinds.into_iter().flat_map(of_kind)));
         let runs = RuleRuns::from(list.clone());
         assert!(runs.0.len() > 10);
-        assert_eq!(postcard::to_allocvec(&runs), postcard::to_allocvec(&list));
+        assert_eq!(postcard::to_vec(&runs), postcard::to_vec(&list));
         for (kind, name) in kinds.into_iter().flat_map(|kind| (0..700).map(move |n| (kind, format!("{n:03}")))) {
             let expected = list.iter().rfind(|rule| (rule.0, &*rule.1) <= (kind, &name));
             assert_eq!(runs.last_up_to(kind, name.as_bytes()), expected);

@@ -216,17 +216,19 @@ impl fmt::Display for Invitation {
     /// Encodes the invitation as one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (version, body) = match self.is_site || !self.addresses.is_empty() {
-            true => (2, postcard::to_allocvec(&(self, self.is_site, &self.addresses))),
-            false => (1, postcard::to_allocvec(self)),
+            true => (2, postcard::to_vec(&(self, self.is_site, &self.addresses))),
+            false => (1, postcard::to_vec(self)),
         };
         let body = match &self.membership {
             Some(membership @ InviteeSettings { primary, hub: Some(hub), .. }) => {
-                body.and_then(|body| postcard::to_extend(&(membership, primary, hub), body))
+                body.and_then(|body| postcard::serialize_with_flavor(&(membership, primary, hub), body))
             }
             Some(membership) if membership.primary.is_empty() => {
-                body.and_then(|body| postcard::to_extend(membership, body))
+                body.and_then(|body| postcard::serialize_with_flavor(membership, body))
             }
-            Some(membership) => body.and_then(|body| postcard::to_extend(&(membership, &membership.primary), body)),
+            Some(membership) => {
+                body.and_then(|body| postcard::serialize_with_flavor(&(membership, &membership.primary), body))
+            }
             None => body,
         };
         let body = body.expect("postcard supports every type in an invitation");

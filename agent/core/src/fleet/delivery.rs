@@ -45,7 +45,7 @@ pub struct BundleVersion {
 impl BundleVersion {
     /// Computes the version of a bundle.
     pub fn of(bundle: &Bundle) -> BundleVersion {
-        let encoded = postcard::to_allocvec(&bundle.items).expect("a map of plain values can be serialized");
+        let encoded = postcard::to_vec(&bundle.items).expect("a map of plain values can be serialized");
         BundleVersion { revision: bundle.revision, items: Digest::of(&encoded) }
     }
 }

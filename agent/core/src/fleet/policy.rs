@@ -251,7 +251,7 @@ impl Caller {
     /// Converts the caller to an ACL token that allows only what every rule set in `self.limits` allows. `modify_index`
     /// is the Raft index in this datacenter at which those permissions last changed.
     pub fn into_resolved_token(self, modify_index: Index) -> ResolvedToken {
-        let encoded = postcard::to_allocvec(&self.limits).expect("postcard supports every type in a rule");
+        let encoded = postcard::to_vec(&self.limits).expect("postcard supports every type in a rule");
         let limits = self.limits.into_iter().map(|AclRuleSet { rules, default }| Permissions::new(rules, default));
         ResolvedToken {
             rights: Permissions::intersection(limits.collect()),

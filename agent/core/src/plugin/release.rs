@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::signature::{self, PublicKey, Signature, SignatureError, SigningKey};
 use crate::digest::Digest;
+use crate::encoding::{self, DecodeError, EncodeError};
 use crate::state::plugin::{
     FILE_BYTES_MAX, NAME_BYTES_MAX, RELEASE_FILE_BYTES_MAX, SUMMARY_BYTES_MAX, VERSION_BYTES_MAX,
 };
@@ -188,7 +189,7 @@ pub enum ReleaseError {
     NotARelease,
     /// The manifest cannot be decoded.
     #[error("the release manifest is damaged: {0}")]
-    DamagedManifest(postcard::Error),
+    DamagedManifest(DecodeError),
     /// A variant's code is truncated or does not match its digest.
     #[error("the variant {0} in the release is damaged")]
     DamagedVariant(Box<Variant>),
@@ -209,7 +210,7 @@ pub enum ReleaseError {
     TooLarge { code_bytes: usize },
     /// The manifest cannot be encoded.
     #[error(transparent)]
-    Encoding(postcard::Error),
+    Encoding(EncodeError),
 }
 
 impl Manifest {
@@ -221,7 +222,7 @@ impl Manifest {
     pub fn decode(start: &[u8]) -> Result<(Manifest, Vec<Range<u64>>), ReleaseError> {
         let start = &start[..start.len().min(MANIFEST_BYTES_MAX as usize)];
         let encoded = start.strip_prefix(MAGIC).ok_or(ReleaseError::NotARelease)?;
-        let (manifest, rest) = postcard::take_from_bytes::<Manifest>(encoded).map_err(ReleaseError::DamagedManifest)?;
+        let (manifest, rest) = encoding::take_from_bytes::<Manifest>(encoded).map_err(ReleaseError::DamagedManifest)?;
         manifest.check_limits()?;
         let mut offset = (start.len() - rest.len()) as u64;
         let mut range = |variant: &Variant| {
@@ -362,7 +363,8 @@ impl Release {
             return Err(ReleaseError::TooLarge { code_bytes });
         }
         self.manifest.check_limits()?;
-        let mut file = postcard::to_extend(&self.manifest, MAGIC.to_vec()).map_err(ReleaseError::Encoding)?;
+        let mut file =
+            postcard::serialize_with_flavor(&self.manifest, MAGIC.to_vec()).map_err(ReleaseError::Encoding)?;
         self.code.iter().for_each(|code| file.extend_from_slice(code));
         Ok(file)
     }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 pub use self::summary::{InvalidSummary, ReplicaSummary};
 use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_bootstrapped};
 use crate::acl::record::Record;
+use crate::encoding::{self, DecodeError, EncodeError};
 use crate::mesh::Kind;
 use crate::state::document::{DocumentBody, OPS_MAX};
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
@@ -50,17 +51,17 @@ impl RecordChanges {
     ///
     /// # Errors
     /// Never, because postcard supports all types of the message.
-    pub fn encode(&self) -> postcard::Result<Vec<u8>> {
-        postcard::to_allocvec(&(self, &self.former_primaries))
+    pub fn encode(&self) -> Result<Vec<u8>, EncodeError> {
+        postcard::to_vec(&(self, &self.former_primaries))
     }
 
     /// Decodes the result of [`RecordChanges::encode`].
     ///
     /// # Errors
     /// The message is malformed.
-    pub fn decode(bytes: &[u8]) -> postcard::Result<RecordChanges> {
-        let (changes, rest) = postcard::take_from_bytes(bytes)?;
-        let former_primaries = if rest.is_empty() { BTreeSet::new() } else { postcard::from_bytes(rest)? };
+    pub fn decode(bytes: &[u8]) -> Result<RecordChanges, DecodeError> {
+        let (changes, rest) = encoding::take_from_bytes(bytes)?;
+        let former_primaries = if rest.is_empty() { BTreeSet::new() } else { encoding::from_bytes(rest)? };
         Ok(RecordChanges { former_primaries, ..changes })
     }
 

@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::command::{COMMAND_VERSION, Proposal};
+use crate::encoding;
 
 /// An error decoding stored bytes. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,17 +67,17 @@ pub(super) fn strip_version_byte<'a>(what: &'static str, bytes: &'a [u8], known:
 
 /// Appends the postcard form of `record` to `bytes`. `to_extend` would copy a value byte by byte.
 pub(super) fn to_postcard<T: Serialize>(record: &T, bytes: Vec<u8>) -> Vec<u8> {
-    postcard::to_io(record, bytes).expect("records are serializable, and writing to a Vec cannot fail")
+    postcard::serialize_with_flavor(record, bytes).expect("records are serializable")
 }
 
 /// Returns the number of bytes that [`to_postcard`] appends.
 pub(super) fn size_of_postcard<T: Serialize>(record: &T) -> usize {
-    postcard::experimental::serialized_size(record).expect("records are serializable")
+    postcard::serialized_size(record).expect("records are serializable")
 }
 
 /// Decodes a record that must span all of `bytes`.
 pub(super) fn from_postcard<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
-    match postcard::take_from_bytes(bytes) {
+    match encoding::take_from_bytes(bytes) {
         Ok((record, [])) => Ok(record),
         Ok((_, rest)) => Err(DecodeError::Malformed { what, why: format!("{} unexpected trailing bytes", rest.len()) }),
         Err(error) => Err(DecodeError::Malformed { what, why: error.to_string() }),
@@ -140,7 +141,7 @@ mod tests {
                 "could not read the command: format version 2 is not supported (the newest supported is 1); upgrade lictor",
             ),
             (&longer, "could not read the command: 1 unexpected trailing bytes"),
-            (&good[..good.len() - 1], "could not read the command: Hit the end of buffer, expected more data"),
+            (&good[..good.len() - 1], "could not read the command: the data ends too early"),
         ];
         for (bytes, expected) in cases {
             assert_eq!(Proposal::decode(bytes).map_err(|error| error.to_string()), Err(expected.to_string()));

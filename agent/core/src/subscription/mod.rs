@@ -150,7 +150,7 @@ pub struct Update {
 /// Computes a digest of a set of instances. The order of the instances does not affect the digest.
 fn digest_of_instances<'a>(instances: impl Iterator<Item = &'a HealthInstance>) -> Digest {
     let of_one = |one: &HealthInstance| {
-        Digest::of(&postcard::to_allocvec(&InstanceRecords::from(one)).expect("records can be serialized"))
+        Digest::of(&postcard::to_vec(&InstanceRecords::from(one)).expect("records can be serialized"))
     };
     let mut digests: Vec<Digest> = instances.map(of_one).collect();
     digests.sort_unstable();

@@ -227,6 +227,6 @@ fn estimated_memory_bytes(instance: &InstanceRecords) -> usize {
         + service.tagged_addresses.len()
         + service.meta.len()
         + checks.iter().map(of_check).sum::<usize>();
-    let text = postcard::experimental::serialized_size(instance).expect("records can be serialized");
+    let text = postcard::serialized_size(instance).expect("records can be serialized");
     (2 + checks.len()) * RECORD_OVERHEAD_BYTES_ESTIMATE + entries * MAP_ENTRY_OVERHEAD_BYTES_ESTIMATE + text
 }

@@ -19,6 +19,7 @@ use super::directory::ListChange;
 use super::member::MemberVersion;
 use super::{ConnectionList, Server};
 use crate::digest::Digest;
+use crate::encoding::{self, DecodeError};
 use crate::fnv;
 use crate::split_mix::mix_bits;
 
@@ -96,10 +97,10 @@ impl PoolUpdates {
     ///
     /// # Errors
     /// The message is malformed.
-    pub fn decode(bytes: &[u8]) -> Result<(PoolUpdates, Option<[u8; 32]>), postcard::Error> {
-        let (updates, rest): (PoolUpdates, _) = postcard::take_from_bytes(bytes)?;
+    pub fn decode(bytes: &[u8]) -> Result<(PoolUpdates, Option<[u8; 32]>), DecodeError> {
+        let (updates, rest): (PoolUpdates, _) = encoding::take_from_bytes(bytes)?;
         let (digest, summary) = rest.split_first_chunk().unzip();
-        let summary = summary.and_then(|bytes| postcard::from_bytes(bytes).ok());
+        let summary = summary.and_then(|bytes| encoding::from_bytes(bytes).ok());
         Ok((PoolUpdates { summary, ..updates }, digest.copied()))
     }
 }
@@ -123,12 +124,12 @@ impl Changes {
 
     /// Returns `None` if the message has another format, or is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Changes> {
-        postcard::from_bytes(bytes.strip_prefix(&[0])?).ok()
+        encoding::from_bytes(bytes.strip_prefix(&[0])?).ok()
     }
 }
 
 pub(super) fn to_bytes(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("strings, numbers and collections can be serialized")
+    postcard::to_vec(value).expect("strings, numbers and collections can be serialized")
 }
 
 /// Decodes a gossip message; `None` if it is malformed. Skips connection lists in an unknown format.
@@ -136,18 +137,18 @@ pub(super) fn decode_gossip(bytes: &[u8]) -> Option<(Header<Server>, PoolUpdates
     if bytes.len() > MESSAGE_BYTES_MAX {
         return None;
     }
-    let (header, mut rest) = postcard::take_from_bytes::<Header<Server>>(bytes).ok()?;
+    let (header, mut rest) = encoding::take_from_bytes::<Header<Server>>(bytes).ok()?;
     let mut updates = PoolUpdates::default();
     if !rest.is_empty() && header.message != Message::Broadcast {
         for _ in 0..take_u16(&mut rest)? {
             let member;
-            (member, rest) = postcard::take_from_bytes(rest).ok()?;
+            (member, rest) = encoding::take_from_bytes(rest).ok()?;
             updates.members.push(member);
         }
     }
     while !rest.is_empty() {
         let length = take_u16(&mut rest)?;
-        updates.notices.extend(postcard::from_bytes(rest.split_off(..length)?).ok());
+        updates.notices.extend(encoding::from_bytes(rest.split_off(..length)?).ok());
     }
     Some((header, updates))
 }

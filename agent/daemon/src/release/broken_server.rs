@@ -109,7 +109,7 @@ impl Task<'_> {
                 UpdateAction::Restart => {
                     tracing::info!("release: restarting the agent with a release from the repair connection");
                     installer.restart();
-                    return pending().await;
+                    pending::<!>().await;
                 }
             }
         }

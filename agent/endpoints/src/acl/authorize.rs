@@ -74,7 +74,7 @@ pub(super) async fn show_token_permissions(_: &ServerApi, request: &Request) -> 
         .authorizer
         .resolved_token()
         .map(|known| ResolvedToken { rights: known.rights.for_older_agents(), ..(**known).clone() });
-    let body = postcard::to_allocvec(&resolved);
+    let body = postcard::to_vec(&resolved);
     let mut response = Response::text(StatusCode::OK, body.map_err(ApiError::internal)?);
     response.set_header("content-type", "application/octet-stream");
     Ok(response)

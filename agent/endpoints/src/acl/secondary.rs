@@ -8,6 +8,7 @@ use agent_compat::go::encode_query;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::record::Record;
 use agent_core::acl::resolve::{TokenResolutionContext, resolve};
+use agent_core::encoding;
 use agent_core::replication::records::is_local_token;
 use agent_core::state::Command;
 use agent_core::state::tables::{Collection, Index};
@@ -61,7 +62,7 @@ impl WanPrimaryClient {
                 // If the rules cannot be decoded (they come from a newer version), treat the token as unknown.
                 // Reporting the primary as unreachable would apply the ACL down policy, which could allow the request.
                 Some(
-                    postcard::from_bytes(&body)
+                    encoding::from_bytes(&body)
                         .map_or(TokenLookupOutcome::Unknown, |token| TokenLookupOutcome::Found(Arc::new(token))),
                 )
             }
@@ -90,7 +91,7 @@ pub(super) async fn resolve_token_for_secondary(api: &ServerApi, request: &Reque
     // tokens, so report every token as unknown.
     let is_valid = !is_local && api.access.enforces_acls(&api.store);
     let token = resolve(&state, secret, api.env.clock.wall_ms(), &place).filter(|_| is_valid).ok_or(UnknownToken)?;
-    let body = postcard::to_allocvec(&token).map_err(ApiError::internal)?;
+    let body = postcard::to_vec(&token).map_err(ApiError::internal)?;
     Ok(Response::text(StatusCode::OK, body))
 }
 

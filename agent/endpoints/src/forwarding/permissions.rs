@@ -5,6 +5,7 @@ use std::sync::Arc;
 use agent_cluster::acl::{TokenLookupOutcome, TokenPermissions, UnknownToken, is_delegated_token};
 use agent_cluster::rpc::{HttpHead, RequestHead};
 use agent_core::acl::ResolvedToken;
+use agent_core::encoding;
 use agent_core::forwarding::timeouts::SLOW_SERVER_SILENCE;
 use agent_core::forwarding::{Policy, RouteNeeds};
 use agent_http::message::Response;
@@ -44,7 +45,7 @@ fn decode_permissions(response: &Response) -> Option<Result<TokenPermissions, Un
     if response.status != StatusCode::OK {
         return is_unknown_token(response).then_some(Err(UnknownToken));
     }
-    let token = postcard::from_bytes::<Option<ResolvedToken>>(response.body_bytes()).ok()?;
+    let token = encoding::from_bytes::<Option<ResolvedToken>>(response.body_bytes()).ok()?;
     Some(Ok(token.map(Arc::new)))
 }
 
@@ -69,7 +70,7 @@ impl ClientApi {
             .await;
         let lookup = match answered {
             Ok(response) if response.status == StatusCode::OK => {
-                match postcard::from_bytes::<Option<ResolvedToken>>(response.body_bytes()) {
+                match encoding::from_bytes::<Option<ResolvedToken>>(response.body_bytes()) {
                     Ok(None) => return Ok(None),
                     Ok(Some(token)) if token.is_from_down_policy() => TokenLookupOutcome::Unreachable,
                     Ok(Some(token)) => TokenLookupOutcome::Found(Arc::new(token)),

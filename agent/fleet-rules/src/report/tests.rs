@@ -75,7 +75,7 @@ fn converged_report(applied: u64, failing: &[&str]) -> Report {
 }
 
 fn encoded_size(value: &impl serde::Serialize) -> usize {
-    postcard::to_allocvec(value).unwrap().len()
+    postcard::to_vec(value).unwrap().len()
 }
 
 #[test]
@@ -454,8 +454,8 @@ fn a_report_is_written_to_raft_at_long_intervals_and_only_when_it_has_changed() 
 fn the_postcard_encoding_of_a_report_omits_the_details_field() {
     let old = converged_report(1, &["till"]);
     let new = Report { details: SiteReportDetails { can_revert: true, ..SiteReportDetails::default() }, ..old.clone() };
-    let encoded = postcard::to_allocvec(&(&new, 7_u8)).unwrap();
-    assert_eq!(encoded, postcard::to_allocvec(&(&old, 7_u8)).unwrap());
+    let encoded = postcard::to_vec(&(&new, 7_u8)).unwrap();
+    assert_eq!(encoded, postcard::to_vec(&(&old, 7_u8)).unwrap());
     assert_eq!(postcard::from_bytes::<(Report, u8)>(&encoded).unwrap(), (old, 7));
     assert_eq!(serde_json::from_str::<Report>(&serde_json::to_string(&new).unwrap()).unwrap(), new);
 }
@@ -470,7 +470,7 @@ fn the_details_field_of_a_report_is_sent_only_when_it_changes() {
     for (old, new, has_trailer) in [(&Report::default(), &first, true), (&first, &second, false)] {
         let sent = ReportUpdate { request: 0, delta: ReportDelta::between(old, new) };
         assert_eq!(!sent.json_trailer().is_empty(), has_trailer);
-        let received: ReportUpdate = postcard::from_bytes(&postcard::to_allocvec(&sent).unwrap()).unwrap();
+        let received: ReportUpdate = postcard::from_bytes(&postcard::to_vec(&sent).unwrap()).unwrap();
         assert_eq!(received.with_decoded_details(&sent.json_trailer()).unwrap().delta.apply(old).as_ref(), Ok(new));
     }
 }

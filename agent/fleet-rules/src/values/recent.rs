@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use agent_compat::sort::CompactSort;
+use agent_core::encoding::{self, DecodeError};
 use agent_core::fleet::values::SAMPLING_INTERVAL_RANGE_SECONDS;
 use agent_core::state::tables::UnixMs;
 use serde::{Deserialize, Serialize};
@@ -203,7 +204,7 @@ impl RecentValues {
             (!points.is_empty()).then(|| (series.clone(), SeriesHistory { current_until_ms, points }))
         });
         let update = RecentValues { progress: self.progress, series: series.collect(), ..RecentValues::default() };
-        postcard::to_allocvec(&(update, &self.delivery, &self.delivered_nodes)).expect("plain values can be serialized")
+        postcard::to_vec(&(update, &self.delivery, &self.delivered_nodes)).expect("plain values can be serialized")
     }
 
     /// Merges in the values from another hub server, which may be older or newer than the stored values. The caller
@@ -211,8 +212,8 @@ impl RecentValues {
     ///
     /// # Errors
     /// The message is malformed.
-    pub fn merge(&mut self, message: &[u8], now_ms: UnixMs) -> postcard::Result<()> {
-        let (other, rest): (RecentValues, _) = postcard::take_from_bytes(message)?;
+    pub fn merge(&mut self, message: &[u8], now_ms: UnixMs) -> Result<(), DecodeError> {
+        let (other, rest): (RecentValues, _) = encoding::take_from_bytes(message)?;
         self.clear_if_clock_set_back(now_ms);
         let mut delivery = self.delivery.clone();
         match rest {
@@ -221,8 +222,8 @@ impl RecentValues {
             [] => {}
             _ => {
                 let nodes;
-                (delivery, nodes) = postcard::take_from_bytes(rest)?;
-                self.delivered_nodes.merge(&postcard::from_bytes(nodes).unwrap_or_default());
+                (delivery, nodes) = encoding::take_from_bytes(rest)?;
+                self.delivered_nodes.merge(&encoding::from_bytes(nodes).unwrap_or_default());
             }
         }
         if (delivery.time_ms(), delivery.late) > (self.delivery.time_ms(), self.delivery.late) {

@@ -45,7 +45,7 @@ pub(super) struct SavedTime {
 
 impl SavedBacklog {
     pub fn encode(&self) -> Vec<u8> {
-        let bytes = postcard::to_allocvec(self).expect("plain values can be serialized");
+        let bytes = postcard::to_vec(self).expect("plain values can be serialized");
         serde_json::to_vec(&Stored::V1(Base64(bytes))).expect("a string can be serialized")
     }
 

@@ -95,7 +95,7 @@ fn a_received_series_is_rejected_if_a_label_is_reserved_or_repeated_or_malformed
     let too_long = "a".repeat(513);
     let texts = ["", "a b", "a\0site\0x", "a\0site_ring\0x", "a\0__name__\0up", "a\0b\0x\0b\0y", "a\0b", "a\0b\0x\ny"];
     for text in texts.into_iter().chain([too_long.as_str()]) {
-        let encoded = postcard::to_allocvec(text).unwrap();
+        let encoded = postcard::to_vec(text).unwrap();
         assert!(postcard::from_bytes::<Series>(&encoded).is_err(), "{text:?}");
     }
 }

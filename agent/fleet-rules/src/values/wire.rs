@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_core::encoding::{self, DecodeError};
 use agent_core::state::tables::UnixMs;
 use serde::{Deserialize, Serialize};
 
@@ -180,7 +181,7 @@ impl BatchEncoder {
             });
         }
         let encoded = WireBatch { restarts_numbering, new_series, dropped: batch.dropped, samplings };
-        postcard::to_allocvec(&encoded).expect("plain values can be serialized")
+        postcard::to_vec(&encoded).expect("plain values can be serialized")
     }
 
     fn intern_series(&mut self, series: &Series, new_series: &mut Vec<Series>) -> usize {
@@ -198,7 +199,7 @@ impl BatchEncoder {
 pub enum BatchError {
     /// The batch or one of its series cannot be decoded.
     #[error("the batch of values is malformed: {0}")]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] DecodeError),
     /// A value refers to a series by an unknown number.
     #[error("the batch of values refers to an unknown series")]
     UnknownSeries,
@@ -220,7 +221,7 @@ impl BatchDecoder {
     /// # Errors
     /// [`BatchError`]. The stream cannot be used afterwards.
     pub fn decode(&mut self, bytes: &[u8]) -> Result<Batch, BatchError> {
-        let WireBatch { restarts_numbering, new_series, dropped, samplings } = postcard::from_bytes(bytes)?;
+        let WireBatch { restarts_numbering, new_series, dropped, samplings } = encoding::from_bytes(bytes)?;
         if restarts_numbering {
             *self = BatchDecoder::default();
         }

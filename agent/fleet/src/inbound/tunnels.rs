@@ -56,7 +56,7 @@ impl TunnelLimits {
     /// Tunnels should not count against that limit, but each stream is counted before its type is known. So a stream
     /// that turns out to be a tunnel earns a refund for a later stream.
     pub fn try_take_rate_limit_refund(&self) -> bool {
-        self.refunds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |refunds| refunds.checked_sub(1)).is_ok()
+        self.refunds.try_update(Ordering::Relaxed, Ordering::Relaxed, |refunds| refunds.checked_sub(1)).is_ok()
     }
 }
 

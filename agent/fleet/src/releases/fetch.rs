@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn chunk_replies_are_decoded_to_data_or_a_fetch_error() {
         let decode = |reply: ChunkResponseHeader, data: &[u8]| {
-            decode_chunk(&Bytes::from([&postcard::to_allocvec(&reply).unwrap()[..], data].concat()))
+            decode_chunk(&Bytes::from([&postcard::to_vec(&reply).unwrap()[..], data].concat()))
         };
         assert_eq!(decode_chunk(&Bytes::new()), Err(FetchError::OldHub));
         assert_eq!(decode(Ok(true), b"data"), Ok(Some(b"data".to_vec())));

@@ -171,7 +171,7 @@ impl ValueOutbox {
                 Ok(()) => {}
                 Err(SendError::Unsupported) => {
                     tracing::warn!(hub, "the hub server cannot receive the selected values: upgrade it to lictor 0.8");
-                    return std::future::pending().await;
+                    std::future::pending::<!>().await;
                 }
                 Err(error) => {
                     tracing::debug!(hub, %error, "could not send values to the hub; retrying");

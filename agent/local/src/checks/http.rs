@@ -267,5 +267,5 @@ fn next_redirect_hop<'a>(
     // After a redirect to a different address, forbid the use of an agent's default ACL token. Otherwise the server
     // being checked could redirect the request to an agent's API and use that token.
     let api = if url.host == hop.url.host { hop.api } else { hop.api.max(ApiAccessLevel::OwnToken) };
-    Ok(RedirectHop { method, url, body, referer: Some(referer).filter(|_| !leaves_https), at_home, api })
+    Ok(RedirectHop { method, url, body, referer: (!leaves_https).then_some(referer), at_home, api })
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
+use agent_core::encoding;
 use agent_runtime::durable_file::{checksum, read_bounded, replace_secret};
 use agent_runtime::task::spawn_blocking;
 
@@ -56,13 +57,13 @@ impl Plugins {
 fn read(path: &Path) -> io::Result<Entries> {
     match read_bounded(path)?.split_first_chunk() {
         Some((stored, body)) if u32::from_le_bytes(*stored) == checksum(body) => {
-            postcard::from_bytes(body).map_err(io::Error::other)
+            encoding::from_bytes(body).map_err(io::Error::other)
         }
         _ => Err(io::Error::other("the file is damaged")),
     }
 }
 
 fn write(path: &Path, entries: &Entries) -> io::Result<()> {
-    let body = postcard::to_allocvec(entries).map_err(io::Error::other)?;
+    let body = postcard::to_vec(entries).map_err(io::Error::other)?;
     replace_secret(path, &[&checksum(&body).to_le_bytes()[..], &body].concat())
 }

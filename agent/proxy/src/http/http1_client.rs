@@ -72,6 +72,7 @@ impl Http1Sender {
     }
 
     /// Sends a request. Wait for `ready` first, unless the connection is known to be ready or closed.
+    #[expect(clippy::result_large_err, reason = "hyper returns an unsent request in the error, for a retry")]
     pub fn try_send_request(
         &mut self,
         mut request: Request<Body>,

@@ -193,7 +193,7 @@ impl InboundProxy {
         let supervised = async {
             if admitted.is_none() {
                 let allowed = self.authorizer.wait_for_access_condition(client, |access, revision| {
-                    admitted = Some(revision).filter(|_| !is_denied(access, revision));
+                    admitted = (!is_denied(access, revision)).then_some(revision);
                     admitted.is_some()
                 });
                 let Ok(()) = timeout(HANDSHAKE_TIMEOUT, allowed).await else { return };

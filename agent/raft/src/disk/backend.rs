@@ -14,9 +14,9 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
-use super::directory::{BLOCK_BYTES, File};
+use super::directory::{BLOCK_BYTES, File, RandomAccessFile};
 use super::manifest::Manifest;
 
 /// The size of redb's header, in bytes.
@@ -78,7 +78,7 @@ fn overlap_with_header(offset: u64, length: usize) -> std::ops::Range<usize> {
     start..(start + length).min(HEADER_BYTES)
 }
 
-impl StorageBackend for ExternalHeaderBackend {
+impl RandomAccessFile for ExternalHeaderBackend {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }
@@ -118,13 +118,14 @@ impl StorageBackend for ExternalHeaderBackend {
 }
 
 /// A file whose changes stay in memory. redb writes a few pages even if it is only opened and closed.
-#[derive(Debug)]
+/// The default is an empty file that exists only in memory.
+#[derive(Debug, Default)]
 pub(super) struct InMemoryFileOverlay {
-    file: File,
+    file: Option<File>,
     changes: Mutex<OverlayChanges>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct OverlayChanges {
     len: u64,
     /// The number of bytes at the start of the underlying file that are still visible through the overlay.
@@ -137,7 +138,7 @@ impl InMemoryFileOverlay {
     pub fn new(file: File) -> io::Result<InMemoryFileOverlay> {
         let len = file.len()?;
         Ok(InMemoryFileOverlay {
-            file,
+            file: Some(file),
             changes: Mutex::new(OverlayChanges { len, file_len: len, blocks: BTreeMap::new() }),
         })
     }
@@ -151,14 +152,14 @@ impl InMemoryFileOverlay {
         }
         let mut block = vec![0; BLOCK_BYTES];
         let stored = changes.file_len.saturating_sub(start).min(BLOCK_BYTES as u64) as usize;
-        if stored > 0 {
-            self.file.read(start, &mut block[..stored])?;
+        if let Some(file) = self.file.as_ref().filter(|_| stored > 0) {
+            file.read(start, &mut block[..stored])?;
         }
         Ok((block, skip as usize))
     }
 }
 
-impl StorageBackend for InMemoryFileOverlay {
+impl RandomAccessFile for InMemoryFileOverlay {
     fn len(&self) -> io::Result<u64> {
         Ok(self.changes.lock().len)
     }
@@ -203,28 +204,28 @@ impl StorageBackend for InMemoryFileOverlay {
     }
 }
 
-/// A backend that passes every call to the file unchanged.
+/// Lets redb use a file.
 #[derive(Debug)]
-pub(super) struct PassthroughFile(pub File);
+pub(super) struct RedbFile(pub File);
 
-impl StorageBackend for PassthroughFile {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
+impl StorageBackend for RedbFile {
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.0.len()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.0.read(offset, out)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.set_len(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(offset, data)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.write(offset, data)?)
     }
 }

@@ -5,9 +5,9 @@
 
 use std::io;
 
-use redb::{ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
+use redb::{CompactionMode, ReadableDatabase, ReadableTable, TableDefinition};
 
-use super::backend::ExternalHeaderBackend;
+use super::backend::{ExternalHeaderBackend, RedbFile};
 use super::checksum::{Frame, NO_ENTRY_INDEX};
 use super::directory::{File, damage_error};
 use super::manifest::Manifest;
@@ -41,7 +41,10 @@ impl Database {
         if !is_new && file.len()? == 0 {
             return Err(damage_error("the file is empty"));
         }
-        Ok(Database { redb: open_redb(ExternalHeaderBackend::new(file, manifest.clone()), cache_bytes)?, log_id })
+        Ok(Database {
+            redb: open_redb(Box::new(ExternalHeaderBackend::new(file, manifest.clone())), cache_bytes)?,
+            log_id,
+        })
     }
 
     /// Applies `ops` in one transaction. Appended entries must already be encoded as frames.
@@ -63,9 +66,9 @@ impl Database {
                     Op::Append(entries) => {
                         entries.iter().try_for_each(|(index, frame)| log.insert(index, &**frame).map(drop))?;
                     }
-                    Op::Truncate { from } => log.retain_in::<u64, _>(from.., |_, _| false)?,
+                    Op::Truncate { from } => log.retain_in(from.., |_, _| false)?,
                     Op::Purge { up_to, record } => {
-                        log.retain_in::<u64, _>(..=up_to, |_, _| false)?;
+                        log.retain_in(..=up_to, |_, _| false)?;
                         set(LAST_PURGED_LOG_ID_KEY, record)?;
                     }
                     Op::Committed(record) => committed = Some(record),
@@ -142,12 +145,12 @@ impl Database {
 
     /// Shrinks the database file by releasing its free pages.
     pub fn compact(&mut self) -> io::Result<()> {
-        run_redb_calls(|| Ok(self.redb.compact().map(drop)?))
+        run_redb_calls(|| Ok(self.redb.compact(CompactionMode::Balanced).map(drop)?))
     }
 }
 
-pub(super) fn open_redb(backend: impl StorageBackend, cache_bytes: usize) -> io::Result<redb::Database> {
-    run_redb_calls(|| Ok(redb::Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)?))
+pub(super) fn open_redb(file: File, cache_bytes: usize) -> io::Result<redb::Database> {
+    run_redb_calls(|| Ok(redb::Database::builder().set_cache_size(cache_bytes).create_with_backend(RedbFile(file))?))
 }
 
 pub(super) fn read_meta(redb: &redb::Database, key: &str) -> io::Result<Option<Bytes>> {

@@ -8,7 +8,6 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redb::StorageBackend;
 use rustix::fs::{Advice, OFlags, fadvise, fstatvfs};
 use rustix::io::Errno;
 
@@ -19,7 +18,18 @@ use super::{DiskHealth, legacy};
 pub(super) const BLOCK_BYTES: usize = 4096;
 
 /// An open file. It stays readable after it is removed.
-pub(crate) type File = Box<dyn StorageBackend>;
+pub(crate) type File = Box<dyn RandomAccessFile>;
+
+/// The operations on an open file.
+pub(crate) trait RandomAccessFile: std::fmt::Debug + Send + Sync + 'static {
+    fn len(&self) -> io::Result<u64>;
+    /// Fills all of `out`, or fails.
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
+    fn set_len(&self, len: u64) -> io::Result<()>;
+    /// Makes the earlier writes durable.
+    fn sync_data(&self) -> io::Result<()>;
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
+}
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,7 +207,7 @@ impl Directory for SystemDirectory {
 #[derive(Debug)]
 struct OsFile(fs::File, Arc<DiskHealth>);
 
-impl StorageBackend for OsFile {
+impl RandomAccessFile for OsFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
     }

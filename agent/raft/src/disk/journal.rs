@@ -255,9 +255,8 @@ pub(super) fn decode(mut record: &[u8]) -> Option<Vec<Op>> {
 
 #[cfg(test)]
 mod tests {
-    use redb::backends::InMemoryBackend;
-
     use super::*;
+    use crate::disk::backend::InMemoryFileOverlay;
 
     fn entry(index: u64, size: usize) -> Op {
         Op::Append(vec![(index, vec![index as u8; size].into())])
@@ -265,7 +264,7 @@ mod tests {
 
     /// Returns a journal with three records: in block 0, in block 1, and in blocks 2 to 4.
     fn journal_with_three_records() -> Journal {
-        let mut journal = Journal::new(Box::new(InMemoryBackend::new()), 9, 1);
+        let mut journal = Journal::new(Box::new(InMemoryFileOverlay::default()), 9, 1);
         journal.file.set_len((JOURNAL_BLOCKS * BLOCK_BYTES) as u64).unwrap();
         journal.mark_blocks_unused(&Vec::from_iter(0..JOURNAL_BLOCKS)).unwrap();
         for op in [entry(1, 10), entry(2, 10), entry(3, 10_000)] {

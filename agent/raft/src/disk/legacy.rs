@@ -9,13 +9,11 @@
 use std::io;
 use std::sync::Arc;
 
-use redb::{ReadableDatabase, StorageBackend, TableDefinition};
+use redb::{ReadableDatabase, ReadableTable, TableDefinition};
 
-use super::backend::{
-    HEADER_BYTES, InMemoryFileOverlay, PassthroughFile, force_verification_on_open, is_two_phase_commit,
-};
+use super::backend::{HEADER_BYTES, InMemoryFileOverlay, force_verification_on_open, is_two_phase_commit};
 use super::database::{self, LOG, META, decode_u64, open_redb, read_meta, run_redb_calls};
-use super::directory::{Dir, File, OpenMode, damage_error, none_if_damaged, read_at};
+use super::directory::{Dir, File, OpenMode, RandomAccessFile, damage_error, none_if_damaged, read_at};
 use super::open::{BASE_FORMAT_VERSION, FORMAT_VERSION, OpenError, WithFileContext};
 use super::rebuild::DirectoryRebuild;
 use super::snapshot_data::{self, CHUNK_BYTES, SnapshotData, SnapshotSource};
@@ -116,7 +114,7 @@ impl LegacyDirectory {
 
     /// The entries in the database.
     pub fn entries(&self) -> io::Result<impl Iterator<Item = io::Result<(u64, Bytes)>>> {
-        let entries = run_redb_calls(|| Ok(self.redb.begin_read()?.open_table(LOG)?.range::<u64>(..)?))?;
+        let entries = run_redb_calls(|| Ok(self.redb.begin_read()?.open_table(LOG)?.range_owned(..)?))?;
         Ok(entries
             .map(|entry| run_redb_calls(|| Ok(entry.map(|(index, bytes)| (index.value(), bytes.value().into()))?))))
     }
@@ -151,7 +149,7 @@ fn open_without_modifying(dir: &Dir) -> io::Result<redb::Database> {
         force_verification_on_open(&mut header);
         file.write(0, &header)?;
     }
-    open_redb(file, MAINTENANCE_CACHE_BYTES)
+    open_redb(Box::new(file), MAINTENANCE_CACHE_BYTES)
 }
 
 /// Reads the journal record at the start of `bytes`. Returns `((record's round, record's number), operations, size)`.
@@ -192,8 +190,7 @@ impl SnapshotSource for LegacySnapshotFile {
 /// Writes a `raft.redb` that holds only the format version. Older agents then refuse the directory instead of starting
 /// with an empty log.
 pub(super) fn write_downgrade_guard(dir: &Dir) -> io::Result<()> {
-    let redb =
-        open_redb(PassthroughFile(dir.open(LEGACY_DATABASE_FILE_NAME, OpenMode::Create)?), MAINTENANCE_CACHE_BYTES)?;
+    let redb = open_redb(dir.open(LEGACY_DATABASE_FILE_NAME, OpenMode::Create)?, MAINTENANCE_CACHE_BYTES)?;
     run_redb_calls(|| {
         let transaction = redb.begin_write()?;
         transaction.open_table(META)?.insert(FORMAT_KEY, [BASE_FORMAT_VERSION].as_slice())?;

@@ -7,11 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use redb::StorageBackend;
-use redb::backends::InMemoryBackend;
 
 use super::backend::InMemoryFileOverlay;
-use super::directory::{Dir, Directory, File, OpenMode};
+use super::directory::{Dir, Directory, File, OpenMode, RandomAccessFile};
 
 /// Returns a view of the current files of `dir` that keeps all changes in memory. The real files are not modified.
 pub(super) fn create_overlay_directory(dir: &Dir) -> io::Result<Dir> {
@@ -42,7 +40,7 @@ impl Directory for OverlayDirectory {
     fn open(&self, name: &str, mode: OpenMode) -> io::Result<File> {
         let mut files = self.files();
         if mode == OpenMode::Create {
-            files.insert(name.to_owned(), Arc::new(InMemoryFileOverlay::new(Box::new(InMemoryBackend::new()))?));
+            files.insert(name.to_owned(), Arc::default());
         }
         Ok(Box::new(OverlayFileHandle(Arc::clone(files.get(name).ok_or(io::ErrorKind::NotFound)?))))
     }
@@ -70,7 +68,7 @@ impl Directory for OverlayDirectory {
 #[derive(Debug)]
 struct OverlayFileHandle(Arc<InMemoryFileOverlay>);
 
-impl StorageBackend for OverlayFileHandle {
+impl RandomAccessFile for OverlayFileHandle {
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }

@@ -5,8 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use redb::backends::InMemoryBackend;
-
+use super::backend::InMemoryFileOverlay;
 use super::checksum::{FRAME_HEAD_BYTES, Frame, NO_ENTRY_INDEX};
 use super::directory::{BLOCK_BYTES, Dir, File, OpenMode, none_if_damaged, read_at};
 use super::manifest::LogHistory;
@@ -42,7 +41,7 @@ impl SalvageableLog {
                 .and_then(|file| journal::read_payloads_for_salvage(&file)),
         )?;
         let (log_id, payloads) = journal.unwrap_or_default();
-        let journal: File = Box::new(InMemoryBackend::new());
+        let journal: File = Box::<InMemoryFileOverlay>::default();
         journal.set_len(payloads.len() as u64)?;
         journal.write(0, &payloads)?;
         let files = none_if_damaged(dir.open(database::DATABASE_FILE_NAME, OpenMode::Read))?

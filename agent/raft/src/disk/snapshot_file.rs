@@ -71,7 +71,7 @@ impl SnapshotFile {
     /// Completes a draft and durably renames it to its final name.
     pub fn publish(self, dir: &Dir, id: u64, record: &[u8]) -> io::Result<()> {
         let trailer = Trailer { id, record: record.to_vec(), ..self.trailer };
-        let mut bytes = postcard::to_stdvec(&trailer).map_err(io::Error::other)?;
+        let mut bytes = postcard::to_vec(&trailer).map_err(io::Error::other)?;
         bytes.extend([0; CHECKSUM_BYTES]);
         write_checksum(&mut bytes);
         bytes.extend(u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes());

@@ -117,13 +117,14 @@ fn b64decode(_: &mut State, call: &Arguments) -> Result {
 
 fn hash(call: &Arguments, algorithm: &str) -> Result {
     let text = &*call.text()?;
-    Ok(Value::from(match algorithm {
-        "md5" => format!("{:x}", md5::Md5::digest(text)),
-        "sha1" => format!("{:x}", sha1::Sha1::digest(text)),
-        "sha256" => format!("{:x}", sha2::Sha256::digest(text)),
-        "sha512" => format!("{:x}", sha2::Sha512::digest(text)),
+    let digest = match algorithm {
+        "md5" => md5::Md5::digest(text).to_vec(),
+        "sha1" => sha1::Sha1::digest(text).to_vec(),
+        "sha256" => sha2::Sha256::digest(text).to_vec(),
+        "sha512" => sha2::Sha512::digest(text).to_vec(),
         _ => return Err(call.error("hashtype must be md5, sha1, sha256 or sha512")),
-    }))
+    };
+    Ok(digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>().into())
 }
 
 fn split_path(path: &str) -> (&str, &str) {

@@ -1,8 +1,8 @@
 //! The hash functions behind `crypto.js`.
 
 use hmac::digest::Digest;
-use hmac::digest::core_api::BlockSizeUser;
-use hmac::{Mac, SimpleHmac};
+use hmac::digest::block_api::BlockSizeUser;
+use hmac::{KeyInit, Mac, SimpleHmac};
 use lictor_plugin::Result;
 use rquickjs::{Object, TypedArray};
 

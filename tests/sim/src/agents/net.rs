@@ -248,10 +248,10 @@ impl Net {
         inner.sockets.retain(|address, _| address.ip() != host);
         let mut resets = Vec::new();
         for (number, connection) in &mut inner.connections {
-            for end in 0..2 {
-                if connection.ends[end].host == host && !connection.ends[end].is_gone {
-                    connection.ends[end].is_gone = true;
-                    resets.push(Event::Reset { connection: *number, to: 1 - end });
+            for (side, end) in connection.ends.iter_mut().enumerate() {
+                if end.host == host && !end.is_gone {
+                    end.is_gone = true;
+                    resets.push(Event::Reset { connection: *number, to: 1 - side });
                 }
             }
         }

@@ -64,7 +64,7 @@ impl Wan {
                 self.evict_responses_for_token(&query.datacenter, &query.token)
             }
             Ok(DnsAnswer { head, packet }) => {
-                let bytes = postcard::to_allocvec(&(head, &packet[..])).expect("strings and bytes can be serialized");
+                let bytes = postcard::to_vec(&(head, &packet[..])).expect("strings and bytes can be serialized");
                 let fingerprint = Some(*(query.fingerprint)(packet).as_bytes());
                 self.cache_response(&query.datacenter, &key, CacheValue { bytes, fingerprint });
             }

@@ -7,6 +7,7 @@
 use std::io;
 use std::path::Path;
 
+use agent_core::encoding;
 use agent_core::wan::cache::PersistedRemoteCache;
 use agent_runtime::durable_file::{add_file_name_to_error, checksum, read_bounded, replace_secret};
 use agent_runtime::task::spawn_blocking;
@@ -34,14 +35,14 @@ pub(super) async fn store(data_dir: &Path, image: PersistedRemoteCache) -> io::R
 }
 
 fn encode(image: &PersistedRemoteCache) -> io::Result<Vec<u8>> {
-    let body = postcard::to_allocvec(image).map_err(io::Error::other)?;
+    let body = postcard::to_vec(image).map_err(io::Error::other)?;
     Ok([&[VERSION][..], &checksum(&body).to_be_bytes(), &body].concat())
 }
 
 fn decode(bytes: &[u8]) -> io::Result<PersistedRemoteCache> {
     match bytes.split_first_chunk::<5>() {
         Some(([VERSION, sum @ ..], body)) if *sum == checksum(body).to_be_bytes() => {
-            postcard::from_bytes(body).map_err(io::Error::other)
+            encoding::from_bytes(body).map_err(io::Error::other)
         }
         _ => Err(io::Error::other("the file is damaged or was written by a newer version")),
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
+use agent_core::encoding::DecodeError;
 use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::directory::SERVERS_MAX;
 use agent_core::wan::{Input, Output, PoolUpdates};
@@ -38,7 +39,7 @@ const OLD_SERVER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The error returned when another server's view of the pool cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid WAN pool state: {0}")]
-pub(in crate::wan) struct InvalidPoolState(postcard::Error);
+pub(in crate::wan) struct InvalidPoolState(DecodeError);
 
 /// Why a state sync with a neighbor failed.
 #[derive(Debug, thiserror::Error)]

@@ -101,7 +101,7 @@ impl NodeTokens {
     pub fn for_node(state: &State, node: &str) -> NodeTokens {
         let (mut secrets, mut hashed) = (BTreeMap::new(), Vec::new());
         for (token, marker) in stored_tokens(state, node) {
-            hashed.extend(postcard::to_allocvec(&(&marker.purpose, &token.name, &marker.rules)).unwrap_or_default());
+            hashed.extend(postcard::to_vec(&(&marker.purpose, &token.name, &marker.rules)).unwrap_or_default());
             secrets.insert(marker.purpose, token.name);
         }
         if let Some(shared) = dns::secret_for_node(state, node) {

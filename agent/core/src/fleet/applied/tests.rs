@@ -93,7 +93,7 @@ fn a_bundle_update_contains_only_the_changed_items() {
     contents.pop();
     let new = build_bundle(2, &contents);
     let update = BundleUpdate::between(Some(&old.items), &new, |_| Some(value.to_vec()));
-    assert!(postcard::to_allocvec(&update).unwrap().len() < 1024 + 100);
+    assert!(postcard::to_vec(&update).unwrap().len() < 1024 + 100);
 
     let mut at_site = old.clone();
     assert_eq!(update.clone().apply_to(&mut at_site), Ok([(Digest::of(&value), value.to_vec())].into()));

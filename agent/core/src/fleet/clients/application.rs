@@ -105,7 +105,7 @@ impl JoinApplication {
     pub fn bytes_to_sign(&self) -> Vec<u8> {
         let JoinApplication { hub, site, node, key, server, nonce, invitation: _, signature: _ } = self;
         let fields = ("lictor site client application", hub, site, node, &key.0, &server.0, &nonce.0);
-        postcard::to_allocvec(&fields).expect("strings and bytes can be serialized")
+        postcard::to_vec(&fields).expect("strings and bytes can be serialized")
     }
 
     /// Adds a MAC which proves that the agent holds the invitation with this `id` and `secret`.

@@ -91,7 +91,7 @@ fn malformed_targets_and_time_limits_are_rejected() {
 
 #[test]
 fn a_site_caps_the_requested_time_limit_of_a_forwarded_connection() {
-    let received: ForwardRequest = postcard::from_bytes(&postcard::to_allocvec(&request("id")).unwrap()).unwrap();
+    let received: ForwardRequest = postcard::from_bytes(&postcard::to_vec(&request("id")).unwrap()).unwrap();
     assert_eq!((received.time_limit(), received), (CONNECTION_TIME_LIMIT_MAX, request("id")));
 }
 

@@ -81,7 +81,7 @@ struct ProblemOfAbsentNode {
 }
 
 fn fingerprint(problem: &Problem) -> u32 {
-    let identity = postcard::to_allocvec(&problem.identity()).expect("strings and numbers can be serialized");
+    let identity = postcard::to_vec(&problem.identity()).expect("strings and numbers can be serialized");
     let [a, b, c, d, ..] = *Digest::of(&identity).as_bytes();
     u32::from_be_bytes([a, b, c, d])
 }

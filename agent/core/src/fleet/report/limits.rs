@@ -69,7 +69,7 @@ impl Problem {
 }
 
 fn encoded_size(value: &impl serde::Serialize) -> usize {
-    postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default()).unwrap_or(usize::MAX)
+    postcard::serialized_size(value).unwrap_or(usize::MAX)
 }
 
 /// Keeps the first items that are within `count_max` and `bytes_max`, and returns their total size.

@@ -14,6 +14,7 @@ use super::limits::PROBLEMS_MAX;
 use super::{NodeApplyProgress, Problem, ProblemKind};
 use crate::Instant;
 use crate::doctor::findings::{ReportedFinding, limit_reported_findings};
+use crate::encoding::EncodeError;
 use crate::fleet::desired::RevisionId;
 use crate::state::tables::{Check, Status};
 
@@ -98,9 +99,9 @@ impl NodeStatusMessage {
     ///
     /// # Errors
     /// Postcard cannot encode it.
-    pub fn encode(&self, bytes_max: usize) -> postcard::Result<Vec<u8>> {
-        let whole = postcard::to_allocvec(&(self, &self.service_tags, &self.status.findings))?;
-        if whole.len() <= bytes_max { Ok(whole) } else { postcard::to_allocvec(self) }
+    pub fn encode(&self, bytes_max: usize) -> Result<Vec<u8>, EncodeError> {
+        let whole = postcard::to_vec(&(self, &self.service_tags, &self.status.findings))?;
+        if whole.len() <= bytes_max { Ok(whole) } else { postcard::to_vec(self) }
     }
 
     /// Decodes a message of any version.

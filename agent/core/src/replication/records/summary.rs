@@ -29,7 +29,7 @@ fn bucket_of(document: &Document, buckets: usize) -> usize {
 /// A hash that is equal for a record and its replica.
 fn content_hash(document: &Document) -> u64 {
     let copy = to_replica(document, "");
-    let content = postcard::to_allocvec(&(copy.collection, &copy.id, &copy.text, &copy.names, copy.expires_ms));
+    let content = postcard::to_vec(&(copy.collection, &copy.id, &copy.text, &copy.names, copy.expires_ms));
     let digest = Digest::of(&content.expect("postcard supports these types"));
     u64::from_be_bytes(std::array::from_fn(|place| digest.as_bytes()[place]))
 }

@@ -23,7 +23,7 @@ fn insert(cache: &mut RemoteDatacenterCache, second: u64, query: u64, content: u
 }
 
 fn restart(cache: &mut RemoteDatacenterCache, now: ClockReadings) -> RemoteDatacenterCache {
-    let stored = postcard::to_allocvec(&cache.take_contents_to_save(now).unwrap()).unwrap();
+    let stored = postcard::to_vec(&cache.take_contents_to_save(now).unwrap()).unwrap();
     RemoteDatacenterCache::new(Instant::START, postcard::from_bytes(&stored).unwrap())
 }
 

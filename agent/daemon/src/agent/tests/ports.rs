@@ -97,7 +97,7 @@ async fn the_rpc_port_accepts_only_the_callers_listed_in_ports_txt() {
 async fn the_rpc_port_rejects_requests_until_the_caller_has_identified_itself() {
     let server = SecuredServer::start(built_in_ca_tls(), |_| {}).await;
     for head in port_table_rows("8300").filter_map(|row| sample_rpc_head(row[0])) {
-        let body = postcard::to_allocvec(&head).unwrap();
+        let body = postcard::to_vec(&head).unwrap();
         let mut stream = TcpStream::connect(server.rpc).await.unwrap();
         stream
             .write_all(&[&PREAMBLE[..], &encode_header(FrameKind::Whole, 1, body.len()), &body].concat())
@@ -245,10 +245,8 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
             let node = if name.ends_with("+other") { "other" } else { "caller" };
             let command = Command::Deregister { node: node.into(), service_id: None, check_id: None };
             let payload = match name {
-                "GossipKey" => {
-                    postcard::to_allocvec(&agent_cluster::gossip::key_transfer::KeyRequest::Revocations).unwrap()
-                }
-                _ if name.contains(".Write") => postcard::to_allocvec(&command).unwrap(),
+                "GossipKey" => postcard::to_vec(&agent_cluster::gossip::key_transfer::KeyRequest::Revocations).unwrap(),
+                _ if name.contains(".Write") => postcard::to_vec(&command).unwrap(),
                 _ => Vec::new(),
             };
             let answer = pool

@@ -122,7 +122,7 @@ impl WanCaller {
             write_message(
                 &mut to,
                 &RequestEnvelope { through, asks },
-                &postcard::to_allocvec(&PoolUpdates::default()).unwrap(),
+                &postcard::to_vec(&PoolUpdates::default()).unwrap(),
             )
             .await?;
             read_message(&mut from).await

@@ -301,7 +301,7 @@ async fn response_size_is_limited_in_both_directions_between_hub_and_site() {
 async fn a_site_gets_only_the_content_of_its_own_bundle() {
     let (hub, invitation) = start_hub(false).await;
     let site = CompromisedSite::join(&hub, &invitation, "shop").await;
-    let [own, other] = [b'a', b'b'].map(|byte| vec![byte; 5000]);
+    let [own, other] = (*b"ab").map(|byte| vec![byte; 5000]);
     let block = |name: &str, content: &[u8]| {
         let item = |kind, name: &str, content| Item { kind, name: name.to_owned(), content: BlobRef::of(content) };
         let items = vec![item(ItemKind::Prefix, "a/", &[]), item(ItemKind::Key, "a/b", content)];

@@ -196,7 +196,7 @@ async fn send_values_to_leader(
         return Err(StatusError::NoLeader);
     }
     let (node, token) = (&api.identity.node_name, api.access.token(TokenPurpose::Agent));
-    let payload = Bytes::from(postcard::to_allocvec(values).map_err(|_| StatusError::Malformed)?);
+    let payload = Bytes::from(postcard::to_vec(values).map_err(|_| StatusError::Malformed)?);
     let request = async {
         let servers = match api {
             Api::Server(server) => return queue_values_at_leader(server, node, &token, payload.clone(), false).await,

@@ -9,9 +9,8 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt};
-use redb::StorageBackend;
 
-use crate::disk::directory::{BLOCK_BYTES, Dir, Directory, File, OpenMode};
+use crate::disk::directory::{BLOCK_BYTES, Dir, Directory, File, OpenMode, RandomAccessFile};
 use crate::disk::file::{DiskTuning, FileDisk};
 use crate::disk::open::{OnDamage, OpenError};
 
@@ -285,7 +284,7 @@ struct FileHandle {
     inode: usize,
 }
 
-impl StorageBackend for FileHandle {
+impl RandomAccessFile for FileHandle {
     fn len(&self) -> io::Result<u64> {
         Ok(self.files.volume().inodes[self.inode].bytes.len() as u64)
     }

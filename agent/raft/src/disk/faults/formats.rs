@@ -9,7 +9,6 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::file_system::FileSystem;
-use crate::disk::backend::PassthroughFile;
 use crate::disk::database::{self, META, open_redb, read_meta};
 use crate::disk::directory::OpenMode;
 use crate::disk::open::{self, BASE_FORMAT_VERSION, FORMAT_VERSION, OnDamage, OpenError};
@@ -33,8 +32,7 @@ fn read_stored_contents(files: &FileSystem) -> Result<(DiskState, Vec<Bytes>, Op
 }
 
 fn legacy_database(files: &FileSystem) -> redb::Database {
-    open_redb(PassthroughFile(files.dir().open(legacy::LEGACY_DATABASE_FILE_NAME, OpenMode::Write).unwrap()), 1 << 20)
-        .unwrap()
+    open_redb(files.dir().open(legacy::LEGACY_DATABASE_FILE_NAME, OpenMode::Write).unwrap(), 1 << 20).unwrap()
 }
 
 fn manifest_formats(files: &FileSystem) -> [Option<u8>; 2] {

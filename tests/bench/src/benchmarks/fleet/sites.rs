@@ -219,7 +219,7 @@ impl Site {
         &self,
         uplink: Uplink,
     ) -> Result<(Uplink, HandshakeResponse), Box<dyn Error + Send + Sync>> {
-        let hello = postcard::to_allocvec(&Hello { wall_ms: self.env.clock.wall_ms(), ..self.hello.clone() });
+        let hello = postcard::to_vec(&Hello { wall_ms: self.env.clock.wall_ms(), ..self.hello.clone() });
         let exchange = async {
             let mut stream = uplink.open_stream().await?;
             write_wan_message(&mut stream, hello).await?;

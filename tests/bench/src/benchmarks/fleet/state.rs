@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
+use agent_core::encoding::EncodeError;
 use agent_core::fleet::delivery::{BundleUpdate, BundleVersion};
 use agent_core::fleet::desired::{Bundle, RevisionId};
 use agent_core::fleet::report::{Problem, ProblemKind, Report, ServiceHealth};
@@ -29,7 +30,7 @@ const SIMULATED_CONVERGENCE_DELAY: Duration = Duration::from_millis(500);
 /// Writes a WAN message. The framing is duplicated here so that the benchmark builds without Raft.
 pub(super) async fn write_wan_message(
     stream: &mut (impl AsyncWrite + Unpin),
-    message: postcard::Result<Vec<u8>>,
+    message: Result<Vec<u8>, EncodeError>,
 ) -> io::Result<()> {
     let message = message.map_err(io::Error::other)?;
     stream.write_all(&[&(message.len() as u32).to_be_bytes(), &message[..]].concat()).await
@@ -86,7 +87,7 @@ pub(super) async fn run_simulated_site(
     let (state, mut changes) = watch::channel((bundle.revision, true, 0));
     let values_selected = Notify::new();
     let following = async {
-        write_wan_message(&mut updates, postcard::to_allocvec(&SiteRequest::Follow(BundleVersion::of(bundle)))).await?;
+        write_wan_message(&mut updates, postcard::to_vec(&SiteRequest::Follow(BundleVersion::of(bundle)))).await?;
         loop {
             let update: BundleUpdate =
                 postcard::from_bytes(&read_wan_message(&mut updates).await?).map_err(io::Error::other)?;
@@ -109,7 +110,7 @@ pub(super) async fn run_simulated_site(
         }
     };
     let reporting = async {
-        write_wan_message(&mut reports, postcard::to_allocvec(&SiteRequest::Reports)).await?;
+        write_wan_message(&mut reports, postcard::to_vec(&SiteRequest::Reports)).await?;
         let (mut pacer, mut answered) = (ReportPacer::default(), 0);
         loop {
             let (applied, converged, request) = *changes.borrow_and_update();
@@ -122,7 +123,7 @@ pub(super) async fn run_simulated_site(
             };
             let due = if let PacingDecision::Wait(due) = step { Some(due) } else { None };
             if let PacingDecision::Send(delta) = step {
-                write_wan_message(&mut reports, postcard::to_allocvec(&ReportUpdate { request, delta })).await?;
+                write_wan_message(&mut reports, postcard::to_vec(&ReportUpdate { request, delta })).await?;
             }
             tokio::select! {
                 biased;

@@ -37,14 +37,14 @@ pub(super) async fn send_batches(uplink: &Uplink, instance: u64, delivered: impl
         is_ordered_by_node: true,
         wants_receipts: false,
     });
-    let message = postcard::to_allocvec(&SiteRequest::Ping).map(|head| [head, request].concat());
+    let message = postcard::to_vec(&SiteRequest::Ping).map(|head| [head, request].concat());
     write_wan_message(&mut stream, message).await?;
     read_wan_message(&mut stream).await?;
     let (mut encoder, mut sequence) = (BatchEncoder::default(), 0);
     loop {
         sequence += 1;
         let payload = encoder.encode(&build_batch(sequence)?);
-        let head = postcard::to_allocvec(&BatchHead { is_compressed: false, pause_s: 0 });
+        let head = postcard::to_vec(&BatchHead { is_compressed: false, pause_s: 0 });
         write_wan_message(&mut stream, head.map(|head| [head, payload].concat())).await?;
         read_wan_message(&mut stream).await?;
         delivered();

@@ -166,7 +166,7 @@ fn a_stored_report_survives_encoding_and_decoding_between_hub_servers() {
         None,
         true,
     );
-    let received: StoredReport = postcard::from_bytes(&postcard::to_allocvec(&stored).unwrap()).unwrap();
+    let received: StoredReport = postcard::from_bytes(&postcard::to_vec(&stored).unwrap()).unwrap();
     assert_ne!(received, stored);
     assert_eq!(received.with_decoded_json_fields(&stored.encode_json_fields()).unwrap(), stored);
 }

@@ -39,7 +39,7 @@ async fn a_hub_disconnects_a_site_that_sends_an_oversized_request() {
     let (hub, invitation) = start_hub(false).await;
     let site = CompromisedSite::join(&hub, &invitation, "shop").await;
     let mut largest = start_stalled_request(&site, REQUEST_BYTES_MAX).await;
-    let ping = postcard::to_allocvec(&SiteRequest::Ping).unwrap();
+    let ping = postcard::to_vec(&SiteRequest::Ping).unwrap();
     largest.write_all(&[ping.clone(), vec![0; REQUEST_BYTES_MAX as usize - ping.len()]].concat()).await.unwrap();
     read_message(&mut largest).await.unwrap();
 
