@@ -3,6 +3,7 @@
 import html
 import re
 import subprocess
+import sys
 import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
@@ -44,8 +45,12 @@ def standard_library_notices(purl: str, crates: dict[str, Crate]) -> Iterator[No
         name = re.findall(r" ([\w-]+?)-\d+\.", dependency)[0]
         library = f"lib{name.replace('-', '_')}-*.rlib"
         if any(any((sysroot / "lib/rustlib" / target / "lib").glob(library)) for target in BUILDS):
-            [text] = re.findall(r"<code>LICENSE-MIT</code>.*?<pre>(.*?)</pre>", dependency, re.DOTALL)
-            yield Notice(purl, html.unescape(text), f"({name})")
+            if mit := re.search(r"<code>LICENSE-MIT</code>.*?<pre>(.*?)</pre>", dependency, re.DOTALL):
+                yield Notice(purl, html.unescape(mit[1]), f"({name})")
+            elif " OR Apache-2.0" in dependency:
+                yield Notice(purl, (PROJECT / "LICENSE").read_text(), f"({name})")
+            else:
+                sys.exit(f"the standard library's crate {name} has no license text: add a source for it to {__file__}")
     by_name = {crate.name: crate for crate in crates.values()}
     for name in BACKTRACE_CRATES:
         yield from (Notice(purl, text, f"({name})") for text in by_name[name].license_texts())
