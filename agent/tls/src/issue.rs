@@ -60,13 +60,18 @@ pub struct CertificateNames {
 /// A key pair for which a certificate is requested.
 pub struct CertificateKeyPair(KeyPair);
 
+/// Generates a key on P-256, the only curve that agents accept in a signed request. rcgen's default is P-384.
+fn generate_key() -> Result<KeyPair, IssuanceError> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(IssuanceError::Rcgen)
+}
+
 impl CertificateKeyPair {
     /// Generates a key pair.
     ///
     /// # Errors
     /// The system random number generator failed.
     pub fn generate() -> Result<CertificateKeyPair, IssuanceError> {
-        KeyPair::generate().map(CertificateKeyPair).map_err(IssuanceError::Rcgen)
+        generate_key().map(CertificateKeyPair)
     }
 
     /// Parses a PEM private key.
@@ -124,7 +129,7 @@ pub fn create_ca_with_uri(
         let permitted_subtrees = domains.iter().cloned().map(GeneralSubtree::DnsName).collect();
         wanted.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
     }
-    let key = KeyPair::generate().map_err(IssuanceError::Rcgen)?;
+    let key = generate_key()?;
     let certificate = wanted.self_signed(&Repeatable(&key)).map_err(IssuanceError::Rcgen)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
@@ -158,7 +163,7 @@ impl SigningCa {
     /// # Errors
     /// A name is invalid or not permitted for this CA, or the CA's key does not match its certificate.
     pub fn issue(&self, names: &CertificateNames, validity: Validity) -> Result<CertificateWithKey, IssuanceError> {
-        let key = KeyPair::generate().map_err(IssuanceError::Rcgen)?;
+        let key = generate_key()?;
         Ok(CertificateWithKey {
             certificate: self.sign_leaf_certificate(&key, names, validity)?,
             key: key.serialize_pem(),

@@ -1,5 +1,9 @@
 //! Quotes and unquotes strings like Go's `strconv`.
 
+use std::sync::LazyLock;
+
+use regex_syntax::hir::{Class, ClassUnicode, Hir, HirKind};
+
 /// Puts `text` in double quotes and escapes unprintable characters (`%q`).
 #[must_use]
 pub fn quote(text: &str) -> String {
@@ -25,13 +29,18 @@ pub fn quote(text: &str) -> String {
     out
 }
 
-/// Whether a character is printable. The only printable whitespace is the ASCII space.
-///
-/// Rust's `escape_debug` leaves printable characters unchanged, so this function uses it as the test. However,
-/// `escape_debug` is stricter with the first character of a string, where it also escapes combining marks. The dummy
-/// `a` keeps `c` out of that position.
+/// Whether a character is printable: a letter, mark, number, punctuation or symbol, or the ASCII space.
 fn is_printable(c: char) -> bool {
-    matches!(c, ' '..='~') || ['a', c].iter().collect::<String>().escape_debug().eq(['a', c])
+    static PRINTABLE: LazyLock<ClassUnicode> =
+        LazyLock::new(|| match regex_syntax::parse(r"[\pL\pM\pN\pP\pS]").map(Hir::into_kind) {
+            Ok(HirKind::Class(Class::Unicode(class))) => class,
+            _ => unreachable!("the pattern is a Unicode class"),
+        });
+    if c.is_ascii() {
+        return !c.is_ascii_control();
+    }
+    let ranges = PRINTABLE.ranges();
+    ranges.get(ranges.partition_point(|range| range.end() < c)).is_some_and(|range| range.start() <= c)
 }
 
 /// Decodes a quoted literal like Go's `strconv.Unquote`: double quotes with escapes, or backticks.

@@ -38,7 +38,7 @@ pub fn create_mesh_root(
 ) -> Result<CertificateWithKey, IssuanceError> {
     let key = match key {
         Some(pem) => read_key(pem)?,
-        None => KeyPair::generate().map_err(IssuanceError::Rcgen)?,
+        None => super::generate_key()?,
     };
     let mut wanted = add_mesh_ca_params(base_certificate_params(name, validity)?, trust_domain)?;
     wanted.serial_number = Some(SerialNumber::from(serial));
