@@ -70,9 +70,8 @@ pub fn passed_in_own_process() -> bool {
 pub fn binaries_dir() -> PathBuf {
     let program = env::current_exe().expect("a running program has a path");
     let folder = program.parent().expect("a program lies in a folder");
-    // Test binaries are in the `deps` subdirectory of `<target>/<profile>`.
-    let programs = if folder.ends_with("deps") { folder.parent() } else { Some(folder) };
-    programs.expect("cargo builds into a target folder").to_owned()
+    // Test binaries are further down, at a depth that depends on the version of Cargo.
+    folder.ancestors().find(|folder| folder.join(".cargo-lock").exists()).unwrap_or(folder).to_owned()
 }
 
 /// Returns the target directory of this build.
