@@ -3,8 +3,8 @@
 
 use std::net::Ipv4Addr;
 
-use simple_dns::ResourceRecord;
 use simple_dns::rdata::{PTR, RData, SRV, TXT};
+use simple_dns::{ParsingOptions, ResourceRecord};
 
 use super::*;
 
@@ -47,7 +47,9 @@ fn encode_response(records: &[ResourceRecord<'_>]) -> Vec<u8> {
 
 fn questions_for_missing_records(browser: &Browser) -> Vec<String> {
     let queries = browser.build_query_packets(false).unwrap();
-    let questions = queries.iter().flat_map(|query| Packet::parse(query).unwrap().questions);
+    let questions = queries
+        .iter()
+        .flat_map(|query| Packet::parse_with(query, ParsingOptions::default().mdns(true)).unwrap().questions);
     questions.map(|question| format!("{} {:?}", question.qname, question.qtype)).collect()
 }
 
