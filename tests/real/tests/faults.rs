@@ -339,7 +339,9 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
     // The full server still responds to the probe, so the cause is not mistaken for the network.
     let report = poll_until(WAIT_TIMEOUT, "the leader's verdict", || {
         let report = pool.get_json(other, "/v1/agent/doctor")?.to_string();
-        report.contains("the last response to the leader").then_some(report)
+        // The second verdict is that of a new leader, if the full server was leading.
+        let verdicts = ["the last response to the leader", "has not responded to this leader"];
+        verdicts.iter().any(|verdict| report.contains(verdict)).then_some(report)
     });
     assert!(!report.contains("does not respond to RPC"), "{report}");
     pool.request(full, "PUT", "/v1/agent/service/register", br#"{"Name": "late"}"#).expect("a response");
