@@ -77,10 +77,6 @@ def substitute_texts(crate: Crate, crates: dict[str, Crate]) -> list[str]:
         is_sibling = crate.repository and (other.repository, other.expression) == (crate.repository, crate.expression)
         if is_sibling and (texts := other.license_texts()):
             return texts
-    # These bindings are part of the C library's repository.
-    if crate.name in ("mimalloc", "libmimalloc-sys"):
-        library = next(other for other in crates.values() if other.name == "libmimalloc-sys")
-        return [(library.directory / "mimalloc/LICENSE").read_text()]
     # These two texts name no copyright holder.
     if "Apache-2.0" in re.split(" OR |/", crate.expression) and " AND " not in crate.expression:
         return [(PROJECT / "LICENSE").read_text()]
