@@ -45,9 +45,45 @@ impl<'a> UrlParts<'a> {
     }
 }
 
+/// Decodes the `%25` that precedes the zone of an IPv6 address in a URL (RFC 6874), for dialing `HOST[:PORT]`. A bare
+/// `%` is accepted too.
+pub fn with_decoded_zone(host: &str) -> String {
+    match split_zone(host) {
+        Some((address, zone, rest)) => {
+            format!("{address}%{}{rest}", zone.strip_prefix("25").filter(|name| !name.is_empty()).unwrap_or(zone))
+        }
+        None => host.to_owned(),
+    }
+}
+
+/// Removes the zone of an IPv6 address from `HOST[:PORT]`, for the `Host` header. A zone has no meaning on another host.
+pub fn without_zone(host: &str) -> String {
+    split_zone(host).map_or_else(|| host.to_owned(), |(address, _, rest)| format!("{address}{rest}"))
+}
+
+/// Splits `[ADDRESS%ZONE]:PORT` into `[ADDRESS`, `ZONE` and `]:PORT`.
+fn split_zone(host: &str) -> Option<(&str, &str, &str)> {
+    let (bracketed, rest) = host.split_at(host.rfind(']')?);
+    bracketed.split_once('%').map(|(address, zone)| (address, zone, rest))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_zone_is_dialed_but_not_sent() {
+        for (host, dialed, sent) in [
+            ("[fe80::1%25eth0]:80", "[fe80::1%eth0]:80", "[fe80::1]:80"),
+            ("[fe80::1%eth0]", "[fe80::1%eth0]", "[fe80::1]"),
+            ("[fe80::1%25]:80", "[fe80::1%25]:80", "[fe80::1]:80"),
+            ("[fe80::1%2525]:80", "[fe80::1%25]:80", "[fe80::1]:80"),
+            ("[::1]:80", "[::1]:80", "[::1]:80"),
+            ("a%25b:80", "a%25b:80", "a%25b:80"),
+        ] {
+            assert_eq!((with_decoded_zone(host).as_str(), without_zone(host).as_str()), (dialed, sent));
+        }
+    }
 
     #[test]
     fn the_parts_stay_as_they_were_written() {

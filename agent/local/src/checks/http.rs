@@ -11,6 +11,7 @@ mod url;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent_compat::url::{with_decoded_zone, without_zone};
 use agent_core::health::spec::{CheckOutcome, TlsOptions};
 use agent_core::origin::{self, ApiAccessLevel, CheckRunPermissions};
 use agent_core::secret::{Redactor, is_credential_name, url_without_credentials};
@@ -143,7 +144,7 @@ async fn send_request(
         return Err("http: no Host in request URL".to_owned());
     }
     let message = serialize_request(request, hop)?;
-    let address = format!("{host}:{}", hop.url.port().unwrap_or(default_port));
+    let address = format!("{}:{}", with_decoded_zone(host), hop.url.port().unwrap_or(default_port));
     let stream = dial_unless_port_forbidden(&address, &request.permit.closed_ports, deadline).await?;
     let stream: Box<dyn Stream> = match hop.url.scheme.as_str() {
         "https" => {
@@ -186,7 +187,7 @@ fn serialize_request(request: &Request<'_>, hop: &RedirectHop<'_>) -> Result<Vec
     let own = |wanted: &str| request.header.iter().filter(is_sent).find(|(name, _)| name.eq_ignore_ascii_case(wanted));
     let mut lines = vec![format!("{} {} HTTP/1.1", hop.method, hop.url.target)];
     let host = own("host").and_then(|(_, values)| values.first()).filter(|_| hop.at_home);
-    lines.push(format!("Host: {}", host.map_or(hop.url.host.trim_end_matches(':'), String::as_str)));
+    lines.push(format!("Host: {}", host.cloned().unwrap_or_else(|| without_zone(hop.url.host.trim_end_matches(':')))));
     let credentials =
         hop.url.user.as_deref().map(|user| format!("Basic {}", STANDARD.encode(percent_decode_credentials(user))));
     for (name, value) in [

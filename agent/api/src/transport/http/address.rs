@@ -1,7 +1,7 @@
 //! The address of an agent, in the notations of `-http-addr`.
 
 use agent_compat::go::unescape_path;
-use agent_compat::url::UrlParts;
+use agent_compat::url::{UrlParts, with_decoded_zone, without_zone};
 
 use crate::Error;
 
@@ -72,7 +72,7 @@ impl Address {
     /// a port without a host is on this machine, as in Go.
     pub(super) fn dial_target(&self) -> String {
         let port = if self.https { 443 } else { 80 };
-        let host = self.host_header();
+        let host = &*with_decoded_zone(self.host());
         let name_and_port = host.rsplit_once(':').filter(|(name, _)| !name.contains(':') || name.ends_with(']'));
         match (&self.target, name_and_port.unwrap_or((host, ""))) {
             (Target::Unix(path), _) => path.clone(),
@@ -83,7 +83,11 @@ impl Address {
     }
 
     /// The `Host` header.
-    pub(super) fn host_header(&self) -> &str {
+    pub(super) fn host_header(&self) -> String {
+        without_zone(self.host())
+    }
+
+    fn host(&self) -> &str {
         match &self.target {
             Target::Tcp(target) => UrlParts::after_scheme(target).authority,
             Target::Unix(_) => "localhost",
@@ -126,6 +130,7 @@ mod tests {
             ("https://[::1]", "[::1]:443"),
             ("[::1]:8500", "[::1]:8500"),
             ("::1", "::1:80"),
+            ("http://[fe80::1%25eth0]", "[fe80::1%eth0]:80"),
         ] {
             assert_eq!(Address::parse(text, false).unwrap().dial_target(), dialed);
         }

@@ -137,6 +137,14 @@ async fn a_redirect_is_followed_even_if_its_url_is_unescaped_or_relative() {
 }
 
 #[tokio::test]
+async fn the_zone_of_a_link_local_address_selects_the_interface() {
+    for zone in ["%25lo", "%lo"] {
+        let output = run_http_check(&format!("http://[fe80::1{zone}]:1/"), &[]).await.output;
+        assert!(output.contains("dial tcp [fe80::1%1]:1: connect: "), "{output}");
+    }
+}
+
+#[tokio::test]
 async fn header_names_keep_their_configured_case() {
     let device = start_mock_device(|_| b"HTTP/1.1 200 OK\r\n\r\n".to_vec()).await;
     let header = [("SOAPAction", "\"urn:state\""), ("x-key", "k"), ("user-agent", "me")];
