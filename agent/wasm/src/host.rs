@@ -31,9 +31,6 @@ use tokio::time::Instant;
 use wasmtime::Engine;
 use wasmtime::component::Linker;
 
-const PREVIOUS_ENGINE_WARNING: &str = "the plugin was precompiled by lictor 0.10 or earlier, whose compiler has faults that \
-    weaken the sandbox: precompile it again with this version";
-
 /// The configuration of the plugin host.
 #[derive(Clone)]
 pub struct HostSettings {
@@ -216,13 +213,10 @@ impl Host {
                 loaded => {
                     let (digest, (engine, code)) = loaded?;
                     let description = load::fetch_description(&self.shared, digest, &engine, &code).await?;
-                    if let Encoding::Precompiled { is_deflated } = encoding
-                        && (PrecompiledFile { bytes: file, is_deflated }).is_from_previous_engine()
-                    {
-                        let (plugin, message) = (&description.0.name, PREVIOUS_ENGINE_WARNING);
-                        self.shared.settings.log.line(&LogLine { plugin, subject: "", level: LogLevel::Warn, message });
-                    }
-                    return Ok(Plugin::new(self.shared.clone(), digest, engine, code, description, begun.elapsed()));
+                    let is_outdated = matches!(encoding, Encoding::Precompiled { is_deflated }
+                        if PrecompiledFile { bytes: file, is_deflated }.is_from_previous_engine());
+                    let shared = self.shared.clone();
+                    return Ok(Plugin::new(shared, digest, engine, code, description, begun.elapsed(), is_outdated));
                 }
             }
         }
@@ -245,6 +239,11 @@ impl Host {
     /// Whether a file is precompiled (`.cwasm`), based on its first bytes.
     pub fn is_compiled(file: &[u8]) -> bool {
         FileKind::of(file) == FileKind::Precompiled
+    }
+
+    /// Whether a file was precompiled by the previous engine, based on its first bytes.
+    pub fn is_outdated(mut file: &[u8]) -> bool {
+        Host::is_compiled(file) && crate::previous_engine::has_compiled(&mut file)
     }
 
     /// Precompiles a component for a target. This takes seconds for large components, so call it on a blocking thread.

@@ -68,6 +68,7 @@ struct Inner {
     description: PluginDescription,
     initial_bytes: u64,
     loaded_in: Duration,
+    is_outdated: bool,
     states: SavedStates,
 }
 
@@ -85,6 +86,7 @@ impl Plugin {
         template: LinkedCode,
         (description, initial_bytes): (PluginDescription, u64),
         loaded_in: Duration,
+        is_outdated: bool,
     ) -> Plugin {
         shared.set_cache_entry_in_use(digest, true);
         let name = description.name.as_str().into();
@@ -99,6 +101,7 @@ impl Plugin {
                 description,
                 initial_bytes,
                 loaded_in,
+                is_outdated,
                 states,
             }),
         }
@@ -113,6 +116,11 @@ impl Plugin {
     /// Excludes waiting for other plugins to load.
     pub fn load_duration(&self) -> Duration {
         self.inner.loaded_in
+    }
+
+    /// Whether the code was precompiled by the previous engine. The caller should warn about such code.
+    pub fn is_outdated(&self) -> bool {
+        self.inner.is_outdated
     }
 
     /// The kind of plugin, as a WIT world. If the plugin supports several worlds, returns the first in

@@ -391,6 +391,8 @@ pub struct PluginFacts {
     pub name: String,
     /// Whether any version is loaded.
     pub is_running: bool,
+    /// Whether the loaded version was precompiled by the previous engine.
+    pub is_outdated: bool,
     /// Why the newest version could not be fetched or was rejected.
     pub error: Option<String>,
 }

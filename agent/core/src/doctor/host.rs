@@ -7,6 +7,7 @@ use super::{
     BackupFacts, ComponentFailure, ConfiguredPath, DiscovererFacts, Disk, Facts, Findings, PluginFacts,
     TemplateReadFailure, UnrenderedTemplate, format_rounded_duration, format_truncated_list,
 };
+use crate::plugin::release::OUTDATED_CODE;
 use crate::shortage::{Resource, ResourceShortage};
 
 /// The extra time allowed for a backup to complete, so that a short backup interval causes no false alarm.
@@ -164,7 +165,15 @@ pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn check_plugins(facts: &Facts, findings: &mut Findings<'_>) {
-    for PluginFacts { name, is_running, error } in &facts.plugins {
+    for PluginFacts { name, is_running, is_outdated, error } in &facts.plugins {
+        if *is_outdated {
+            findings.about(&format!("code of {name}")).add(
+                Warning,
+                format!("Plugin {name} is running, but {OUTDATED_CODE}."),
+                "Precompile it again with this version: `lictor plugin compile` for a file, or `lictor plugin push \
+                 -variants-only` for a published plugin. For a bundled plugin, install the plugins of this version.",
+            );
+        }
         let remedy = &format!(
             "Fix the cause, or install or publish a working version. `lictor plugin retry {name}` tests a rejected version \
              again."

@@ -210,7 +210,7 @@ fn the_remedy_mentions_the_vault_token_if_a_template_is_waiting_for_vault() {
 #[test]
 fn a_stopped_plugin_is_a_warning_and_a_failed_plugin_is_critical() {
     for (error, severity) in [(None, Warning), (Some("no such file".to_owned()), Critical)] {
-        let plugin = PluginFacts { name: "redis".to_owned(), is_running: false, error };
+        let plugin = PluginFacts { name: "redis".to_owned(), is_running: false, is_outdated: false, error };
         expect_problems(&[("plugins", severity)], |facts| facts.plugins.push(plugin));
     }
 }

@@ -67,6 +67,10 @@ pub(crate) fn plugin_name_with_suffix(plugin: &str, suffix: &str) -> String {
     format!("{prefix}-{hash}{suffix}")
 }
 
+/// What is wrong with code that an engine runs only after converting it.
+pub const OUTDATED_CODE: &str =
+    "the code was precompiled by lictor 0.10 or earlier, whose compiler has faults that weaken the sandbox";
+
 /// Identifies the format of precompiled code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EngineVersion {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use agent_core::digest::Digest;
 use agent_core::local;
+use agent_core::plugin::release::OUTDATED_CODE;
 use agent_core::plugin::rollout::{Rollout, RolloutAction, RolloutEvent};
 use agent_core::plugin::saved_state::{FileProvenance, SavedPluginState, VersionRejection};
 use agent_local::plugin::{LoadFailure, PluginSlot};
@@ -229,6 +230,9 @@ impl UpdateLoop {
         self.slot.activate_version(Arc::clone(&version));
         self.publish_schemas().await;
         let (plugin, digest) = (&self.slot.name, version.digest());
+        if version.plugin.is_outdated() {
+            tracing::warn!(%plugin, "{OUTDATED_CODE}: precompile it again with this version");
+        }
         let version = &version.plugin.description().version;
         tracing::info!(%plugin, %digest, %version, source, "activated a plugin version");
     }

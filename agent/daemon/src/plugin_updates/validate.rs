@@ -10,7 +10,7 @@ use std::path::Path;
 
 use agent_core::digest::Digest;
 use agent_core::local::Definitions;
-use agent_core::plugin::release::Platform;
+use agent_core::plugin::release::{OUTDATED_CODE, Platform};
 use agent_core::plugin::saved_state::{FileProvenance, SavedVersion, TrustSettings};
 use agent_endpoints::plugin::fetch::PublishedPlugin;
 use agent_endpoints::plugin::files::PluginDiskCache;
@@ -24,11 +24,16 @@ use super::plugin_store_source::missing_variant_message;
 use super::store::{Directory, origin_text};
 use crate::config::Config;
 
-/// One warning for each plugin that this binary could not start from local files.
-pub fn unloadable_plugin_warnings(config: &Config) -> Vec<String> {
+/// One warning for each plugin that this binary could not start from local files, or would start with outdated code.
+pub fn plugin_code_warnings(config: &Config) -> Vec<String> {
     let host = PluginValidator::new(config);
-    let warning =
-        |name: &str, origin| host.check_loadable(name, origin).err().map(|error| format!("plugin {name:?}: {error}"));
+    let warning = |name: &str, origin| match host.check_loadable(name, origin) {
+        Ok(Code::Current) => None,
+        Ok(Code::Outdated) => {
+            Some(format!("plugin {name:?}: {OUTDATED_CODE}: precompile it again once the agent runs this version"))
+        }
+        Err(error) => Some(format!("plugin {name:?}: {error}")),
+    };
     config.plugins.declared.iter().filter_map(|(name, settings)| warning(name, &settings.origin)).collect()
 }
 
@@ -48,6 +53,19 @@ pub fn undeclared_plugin_warnings(config: &Config, definitions: &Definitions) ->
         format!("check {check:?} uses the plugin {plugin:?}, which has no plugin block: the agent will not start without one")
     })
     .collect()
+}
+
+/// The code with which a plugin would start.
+enum Code {
+    Current,
+    /// Precompiled by the previous engine.
+    Outdated,
+}
+
+impl Code {
+    fn of(file: &[u8]) -> Code {
+        if agent_wasm::Host::is_outdated(file) { Code::Outdated } else { Code::Current }
+    }
 }
 
 struct PluginValidator<'a> {
@@ -85,42 +103,43 @@ impl PluginValidator<'_> {
         !has_usable_copy && (!has_local_source || self.check_loadable(name, origin).is_err())
     }
 
-    fn check_loadable(&self, name: &str, origin: &PluginOrigin) -> io::Result<()> {
-        let find_bundled = || bundled::find(self.bundled, name, &self.platform);
+    fn check_loadable(&self, name: &str, origin: &PluginOrigin) -> io::Result<Code> {
+        let find_bundled =
+            || bundled::find(self.bundled, name, &self.platform).map(|found| found.map(|it| Code::of(&it.files[0])));
         match origin {
             PluginOrigin::File(path) => OfferedVersion::read(path, FileProvenance::Path)
                 .and_then(|offer| self.check_file(offer.version.artifacts[0].is_precompiled, &offer.files[0]))
                 .map_err(|error| io::Error::other(format!("could not load {}: {error}", path.display()))),
-            PluginOrigin::Bundled => find_bundled()?
-                .map(drop)
-                .ok_or_else(|| io::Error::other(bundled::not_found_message(self.bundled, name))),
+            PluginOrigin::Bundled => {
+                find_bundled()?.ok_or_else(|| io::Error::other(bundled::not_found_message(self.bundled, name)))
+            }
             PluginOrigin::Published | PluginOrigin::Digest(_) | PluginOrigin::Hub { .. } => {
                 match self.check_published_version(name, origin)? {
-                    false if *origin == PluginOrigin::Published => find_bundled().map(drop),
-                    _ => Ok(()),
+                    None if *origin == PluginOrigin::Published => Ok(find_bundled()?.unwrap_or(Code::Current)),
+                    code => Ok(code.unwrap_or(Code::Current)),
                 }
             }
         }
     }
 
-    fn check_file(&self, is_precompiled: bool, file: &[u8]) -> io::Result<()> {
+    fn check_file(&self, is_precompiled: bool, file: &[u8]) -> io::Result<Code> {
         match is_precompiled {
-            true => agent_wasm::check_precompiled(file).map_err(io::Error::other),
-            false if self.platform.compiles => Ok(()),
+            true => agent_wasm::check_precompiled(file).map(|()| Code::of(file)).map_err(io::Error::other),
+            false if self.platform.compiles => Ok(Code::Current),
             false => Err(io::Error::other(format!("{NO_COMPILER_MESSAGE}: use a file from `lictor plugin compile`"))),
         }
     }
 
-    /// Checks that this binary can load the plugin's published version from the data directory. Returns `Ok(false)` if
+    /// Checks that this binary can load the plugin's published version from the data directory. Returns `Ok(None)` if
     /// the data directory has no published version.
-    fn check_published_version(&self, name: &str, origin: &PluginOrigin) -> io::Result<bool> {
-        let Some(data_dir) = self.data_dir else { return Ok(false) };
+    fn check_published_version(&self, name: &str, origin: &PluginOrigin) -> io::Result<Option<Code>> {
+        let Some(data_dir) = self.data_dir else { return Ok(None) };
         let directory = Directory::new(data_dir);
         let state = directory
             .read_state_without_repair(name)?
             .filter(|state| state.origin == origin_text(origin) && !state.is_removed);
         if let Some(version) = state.and_then(|state| state.active).filter(SavedVersion::is_from_servers) {
-            return self.check_version(&version, |digest| directory.read_verified_file(name, digest)).map(|()| true);
+            return self.check_version(&version, |digest| directory.read_verified_file(name, digest)).map(Some);
         }
         // Fall back to the download cache, because no published version is saved. This happens if the agent ran lictor
         // 0.6, or if it could not load any version of the plugin.
@@ -130,24 +149,24 @@ impl PluginValidator<'_> {
             PluginOrigin::Digest(digest) => record.version_by_digest(digest),
             _ => record.wanted.as_ref(),
         });
-        let Some(selected) = selected else { return Ok(false) };
+        let Some(selected) = selected else { return Ok(None) };
         let Some(file) = cache.peek_cached_file(&selected.digest) else {
             return if self.platform.compiles {
-                Ok(true)
+                Ok(Some(Code::Current))
             } else {
                 Err(self.no_precompiled_build_error(&selected.digest))
             };
         };
         let offer =
             OfferedVersion::from_file(selected.digest, file.clone(), FileProvenance::Published(selected.signature));
-        self.check_version(&offer.version, |_| Ok(file)).map(|()| true)
+        self.check_version(&offer.version, |_| Ok(file)).map(Some)
     }
 
     fn check_version(
         &self,
         version: &SavedVersion,
         read: impl FnOnce(&Digest) -> io::Result<bytes::Bytes>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Code> {
         let artifact = version.artifact_for(&self.platform);
         let artifact = artifact.ok_or_else(|| self.no_precompiled_build_error(&version.digest))?;
         let may_be_native = artifact.check_trust(&version.digest, self.trust).map_err(|error| {
@@ -158,8 +177,9 @@ impl PluginValidator<'_> {
             ))
         })?;
         let file = read(&artifact.digest)?;
-        match artifact.provenance {
-            FileProvenance::Variant(_) => Ok(()),
+        match &artifact.provenance {
+            FileProvenance::Variant(variant) if variant.engine == self.platform.engine => Ok(Code::Current),
+            FileProvenance::Variant(_) => Ok(Code::Outdated),
             _ if artifact.is_precompiled && !may_be_native => Err(io::Error::other(agent_wasm::LoadError::Precompiled)),
             _ => self.check_file(artifact.is_precompiled, &file),
         }

@@ -78,7 +78,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     warnings.extend(missing_certificate_warnings(&config));
     warnings.extend(paths.iter().filter_map(|path| Some(require_readable_config(path).err()?.to_string())));
     warnings.extend(templates.iter().flat_map(agent_template::validate::collect_template_warnings));
-    warnings.extend(agent_daemon::plugin_updates::validate::unloadable_plugin_warnings(&config));
+    warnings.extend(agent_daemon::plugin_updates::validate::plugin_code_warnings(&config));
     warnings.extend(agent_daemon::plugin_updates::validate::undeclared_plugin_warnings(&config, &definitions));
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls))

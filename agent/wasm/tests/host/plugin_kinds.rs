@@ -62,17 +62,16 @@ async fn a_plugin_precompiled_by_version_0_9_runs_unchanged() {
 }
 
 #[tokio::test]
-async fn only_code_of_the_previous_engine_loads_with_a_warning() {
-    let (fixture, warning) = (Fixture::new(), "precompile it again");
-    let warnings = || fixture.log.messages().iter().filter(|message| message.contains(warning)).count();
+async fn only_code_of_the_previous_engine_is_outdated() {
+    let fixture = Fixture::new();
     let component = include_bytes!("../../../../tests/cases/data/devices-0.7.wasm");
     let current = Host::compile(component, CompileTarget::Portable).unwrap();
-    fixture.host.load_trusted_file(current).await.unwrap();
-    assert_eq!(warnings(), 0);
+    assert!(!Host::is_outdated(component) && !Host::is_outdated(&current));
+    assert!(!fixture.host.load_trusted_file(current).await.unwrap().is_outdated());
     let previous = include_bytes!("../../../../tests/cases/data/devices-0.9.cwasm");
     assert_eq!(agent_wasm::check_precompiled(previous), Ok(()));
-    fixture.host.load_trusted_file(previous.to_vec()).await.unwrap();
-    assert_eq!(warnings(), 1);
+    assert!(Host::is_outdated(previous));
+    assert!(fixture.host.load_trusted_file(previous.to_vec()).await.unwrap().is_outdated());
 }
 
 async fn run_devices_plugin(file: &[u8]) {

@@ -193,15 +193,38 @@ fn a_variant_for_this_engine_replaces_converted_code_at_once_which_stays_saved_f
     site.run(&["plugin", "sign", &format!("{file}.release"), "-key", &site.key]);
     site.run(&["plugin", "push", &file, "-name=trivial"]);
     wait_for_plugin_status(&edge, "/Serving/Code", "portable/48.1");
+    let reports = || {
+        let (validate, doctor) = (["validate", &site.write_config("edge", &config)], ["doctor"]);
+        [edge.run_cli(&validate).1, edge.run_cli(&doctor).1].map(|output| output.contains("precompiled by"))
+    };
+    assert_eq!(reports(), [true; 2]);
 
     site.run(&["plugin", "push", &file, "-name=trivial", "-variants-only", "-target=portable", "-key", &site.key]);
 
     assert_eq!(wait_for_plugin_status(&edge, "/Serving/Code", "portable/48.2")["Swapped"], 0);
+    assert_eq!(reports(), [false; 2]);
     edge.kill();
     server.kill();
     wait_for_plugin_status(&site.start_edge_client(&config), "/Serving/Code", "portable/48.2");
     let saved = files_in(&site.path("edge/plugins/active/trivial"));
     assert!(saved.iter().any(|path| std::fs::read(path).unwrap() == code), "{saved:?}");
+}
+
+#[test]
+fn a_file_with_outdated_code_is_reported_by_the_name_of_its_block() {
+    let site = Site::new();
+    let file = write_file(site.directory.path(), "old.cwasm", include_bytes!("../../../cases/data/devices-0.9.cwasm"));
+    let block = format!("plugin \"trivial\" {{ path = {file:?} }}");
+    let (_server, mut edge) = (site.start_server(&[]), site.start_edge_client(&[&block]));
+    wait_for_plugin_status(&edge, "/Serving/Code", "precompiled");
+
+    let is_warning = |line: &String| line.contains("precompiled by lictor 0.10") && line.contains("trivial");
+    poll_until(WAIT_TIMEOUT, "warning in the log", || edge.output_lines().iter().any(is_warning).then_some(()));
+    let validate = edge.run_cli(&["validate", &site.write_config("edge", &[&block])]).1;
+    assert!(validate.contains("plugin \"trivial\": the code was precompiled by"), "{validate}");
+    assert!(validate.contains("Configuration is valid!"), "{validate}");
+    let doctor = edge.run_cli(&["doctor"]).1;
+    assert!(doctor.contains("Plugin trivial is running, but the code was"), "{doctor}");
 }
 
 #[test]

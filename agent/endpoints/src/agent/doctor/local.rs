@@ -161,7 +161,9 @@ fn acl_state(api: &Api) -> AclState {
 fn plugin_facts(slot: &PluginSlot) -> PluginFacts {
     let state = slot.rollout_state();
     let error = state.source_error.or(state.refused.map(|(_, reason)| reason));
-    PluginFacts { name: slot.name.clone(), is_running: slot.active_version().is_some(), error }
+    let active = slot.active_version();
+    let is_outdated = active.as_ref().is_some_and(|active| active.plugin.is_outdated());
+    PluginFacts { name: slot.name.clone(), is_running: active.is_some(), is_outdated, error }
 }
 
 /// Returns the paths that the service's sandbox keeps the agent from using, each with the cause. Returns none if a file

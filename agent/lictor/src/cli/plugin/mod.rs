@@ -31,6 +31,7 @@ use std::sync::Arc;
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
+use agent_core::plugin::release::OUTDATED_CODE;
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{FILE_BYTES_MAX, RELEASE_FILE_BYTES_MAX, check_name};
 use agent_local::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
@@ -140,8 +141,15 @@ async fn load_trusted_plugin(component: Vec<u8>) -> Result<Plugin, String> {
 
 /// Like [`load_trusted_plugin`], but keeps the compiled code in the directory `cache`.
 async fn load_trusted_plugin_with_cache(component: Vec<u8>, cache: Option<PathBuf>) -> Result<Plugin, String> {
-    let host = start_host(Arc::new(SystemResolver), cache).await?;
-    host.load_trusted_file(component).await.map_err(|error| error.to_string())
+    load_trusted_plugin_into(&start_host(Arc::new(SystemResolver), cache).await?, component).await
+}
+
+async fn load_trusted_plugin_into(host: &Host, component: Vec<u8>) -> Result<Plugin, String> {
+    let plugin = host.load_trusted_file(component).await.map_err(|error| error.to_string())?;
+    if plugin.is_outdated() {
+        eprintln!("Warning: {OUTDATED_CODE}: precompile it again with this version");
+    }
+    Ok(plugin)
 }
 
 async fn start_host(lookup: Arc<dyn NameResolver>, cache: Option<PathBuf>) -> Result<Host, String> {

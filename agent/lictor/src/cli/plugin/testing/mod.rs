@@ -106,7 +106,7 @@ impl Runner {
         super::block_on(async {
             let host = super::start_host(Arc::new(EmptyResolver), None).await?;
             host.set_http_responder(self.http.clone());
-            host.load_trusted_file(component).await.map_err(|error| error.to_string())
+            super::load_trusted_plugin_into(&host, component).await
         })
     }
 
