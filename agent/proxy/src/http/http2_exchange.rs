@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::slice;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use h2::{Reason, RecvStream, SendStream};
 use hyper::body::{Body as _, Frame};
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -30,9 +32,12 @@ const BROKEN_REJECTION_TEXT: &[u8] = b"the service closed the connection before 
 type Piece = Result<(Frame<Bytes>, bool), BoxError>;
 
 /// Passes a request to `handle`, and sends the response. Ends early if the client resets the stream.
+///
+/// The connection's task must hold `polling` whenever it polls the connection.
 pub(super) async fn exchange<F: Future<Output = Response<Body>>>(
     request: Request<RecvStream>,
     mut responder: SendResponse<Bytes>,
+    polling: &Mutex<()>,
     handle: impl FnOnce(Request<Body>) -> F,
 ) -> Result<(), h2::Error> {
     let (head, stream) = request.into_parts();
@@ -77,7 +82,18 @@ pub(super) async fn exchange<F: Future<Output = Response<Body>>>(
     if matches!(first.last(), Some(Ok((_, true)))) {
         head.headers.insert(CONTENT_LENGTH, data_length(&first).into());
     }
-    send_body(responder.send_response(Response::from_parts(head, ()), false)?, first, body).await
+    let stream = {
+        // Another thread could otherwise send the head alone, and the client's reaction would discard the body.
+        let _paused = (!first.is_empty()).then(|| polling.lock());
+        let mut stream = responder.send_response(Response::from_parts(head, ()), false)?;
+        for piece in first {
+            if queue_piece(&mut stream, piece)? {
+                return Ok(());
+            }
+        }
+        stream
+    };
+    send_body(stream, body).await
 }
 
 async fn next_piece(body: &mut Body) -> Piece {
@@ -103,33 +119,34 @@ async fn read_ahead(body: &mut Body) -> Vec<Piece> {
     pieces
 }
 
-async fn send_body(mut stream: SendStream<Bytes>, first: Vec<Piece>, mut body: Body) -> Result<(), h2::Error> {
-    let mut first = first.into_iter();
+async fn send_body(mut stream: SendStream<Bytes>, mut body: Body) -> Result<(), h2::Error> {
     loop {
-        let piece = match first.next() {
-            Some(piece) => piece,
-            None => tokio::select! {
-                biased;
-                piece = next_piece(&mut body) => piece,
-                reset = poll_fn(|cx| stream.poll_reset(cx)) => return reset.map(drop),
-            },
-        };
-        let (frame, is_last) =
-            piece.map_err(|error| reset_reason(&*error)).inspect_err(|reason| stream.send_reset(*reason))?;
-        let data = match frame.into_data() {
-            Ok(data) => data,
-            Err(frame) => return stream.send_trailers(frame.into_trailers().unwrap_or_default()),
+        let piece = tokio::select! {
+            biased;
+            piece = next_piece(&mut body) => piece,
+            reset = poll_fn(|cx| stream.poll_reset(cx)) => return reset.map(drop),
         };
         // Waiting for one byte of the window limits the buffer to one more frame, and takes nothing from other streams.
-        stream.reserve_capacity(data.len().min(1));
-        while !data.is_empty() && stream.capacity() == 0 {
+        let needed = data_length(slice::from_ref(&piece)).min(1);
+        stream.reserve_capacity(needed);
+        while stream.capacity() < needed {
             poll_fn(|cx| stream.poll_capacity(cx)).await.ok_or(Reason::CANCEL)??;
         }
-        stream.send_data(data, is_last)?;
-        if is_last {
+        if queue_piece(&mut stream, piece)? {
             return Ok(());
         }
     }
+}
+
+/// Hands a piece to the connection without waiting for the window. Returns whether it ends the body.
+fn queue_piece(stream: &mut SendStream<Bytes>, piece: Piece) -> Result<bool, h2::Error> {
+    let (frame, is_last) =
+        piece.map_err(|error| reset_reason(&*error)).inspect_err(|reason| stream.send_reset(*reason))?;
+    match frame.into_data() {
+        Ok(data) => stream.send_data(data, is_last)?,
+        Err(frame) => stream.send_trailers(frame.into_trailers().unwrap_or_default())?,
+    }
+    Ok(is_last)
 }
 
 /// Passes on the reason with which the service has reset its stream.

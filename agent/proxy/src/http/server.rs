@@ -1,6 +1,7 @@
 //! Serves one connection as HTTP/1.1 or HTTP/2, depending on its first bytes.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -77,6 +78,8 @@ struct Connection {
     close: Notify,
     /// The client's stream, if the client speaks HTTP/1.
     http1: OnceLock<ClientStream>,
+    /// Held while an HTTP/2 connection is polled. A stream takes it to queue frames that must leave together.
+    polling: Mutex<()>,
     requests: AtomicU64,
     /// The upstream connection pools that only this client uses. They are set once the client starts to authenticate
     /// with NTLM or Negotiate.
@@ -96,6 +99,7 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
         shutdown,
         close: Notify::new(),
         http1: OnceLock::new(),
+        polling: Mutex::default(),
         requests: AtomicU64::new(0),
         private: OnceLock::new(),
         tunnel: Mutex::default(),
@@ -175,16 +179,19 @@ impl Connection {
         connection: &mut h2::server::Connection<TurnStream, Bytes>,
         in_flight: &Arc<ConcurrencyCounter>,
     ) -> Result<(), h2::Error> {
-        while let Some((request, mut responder)) = connection.accept().await.transpose()? {
+        let mut poll_accept = |cx: &mut Context<'_>| {
+            let _polling = self.polling.lock();
+            connection.poll_accept(cx)
+        };
+        while let Some((request, mut responder)) = poll_fn(&mut poll_accept).await.transpose()? {
             // A burst of canceled requests must not reach the service, which may close its connection too.
             if responder.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
                 continue;
             }
             let (shared, slot) = (Arc::clone(self), in_flight.try_acquire_slot(None));
             tokio::spawn(async move {
-                if let Err(error) =
-                    http2_exchange::exchange(request, responder, |request| shared.respond(request)).await
-                {
+                let respond = |request| Arc::clone(&shared).respond(request);
+                if let Err(error) = http2_exchange::exchange(request, responder, &shared.polling, respond).await {
                     tracing::debug!(%error, "HTTP/2 stream of the proxy failed");
                 }
                 drop(slot);

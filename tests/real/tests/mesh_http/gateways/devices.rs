@@ -36,7 +36,7 @@ fn serve_one_device_request(mut stream: TcpStream) -> io::Result<()> {
         }
         "/reject-unsized" => return stream.write_all(b"HTTP/1.0 413 Too Large\r\n\r\nno"),
         "/reject-in-chunks" => {
-            let chunks = "1\r\nx\r\n".repeat(20);
+            let chunks = "1\r\nx\r\n".repeat(500);
             write!(
                 stream,
                 "HTTP/1.1 413 Too Large\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}0\r\n\r\n"
@@ -309,7 +309,11 @@ fn an_http2_client_gets_one_content_length() {
 
 #[test]
 fn a_rejection_of_many_chunks_is_complete_before_an_http2_client_sees_it() {
-    let printed =
-        curl_over_http2(&start_mesh_with_device(), "/reject-in-chunks", &["-HExpect: 100-continue", "-ddata"]);
-    assert!(printed.starts_with("HTTP/2 413") && printed.contains("content-length: 20\r\n"), "{printed}");
+    let mesh = start_mesh_with_device();
+    // The response and the connection run on different threads, and only some interleavings could split the response.
+    for _ in 0..100 {
+        let printed = curl_over_http2(&mesh, "/reject-in-chunks", &["-HExpect: 100-continue", "-ddata"]);
+        assert!(printed.starts_with("HTTP/2 413") && printed.contains("content-length: 500\r\n"), "{printed}");
+        assert!(printed.ends_with(&"x".repeat(500)), "{printed}");
+    }
 }
