@@ -46,6 +46,7 @@ fn a_release_includes_plugins_and_deltas() {
     ] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
+    assert!(!printed.contains("adds no delta"), "{printed}");
 
     let manifest = read_release(&shell.path("out/r3")).manifest;
     assert_eq!((manifest.name.as_str(), manifest.version.as_str()), ("r3", "0.8.2-rc.1"));
@@ -69,6 +70,15 @@ fn a_release_includes_plugins_and_deltas() {
     let has_small_delta = |file: &ReleaseFile| file.smallest_package(|_| true).unwrap().blob.size < 1000;
     assert!(manifest.files().all(has_small_delta), "{manifest:?}");
     assert!(shell.run_ok("lictor release show out/r3").contains("All files are intact."));
+}
+
+#[test]
+fn release_create_warns_if_a_base_is_too_different_for_a_delta() {
+    let shell = TempDirShell::with_release_key();
+    shell.run_ok("echo unrelated >noise; dist a 0.8.0; seq 20000 >noise; dist b 0.8.1");
+    let printed = shell.run_ok("lictor release create -key=release.key -binaries=b -base=a out");
+    assert!(printed.contains("-base a adds no delta for the aarch64-edge binary"), "{printed}");
+    assert_eq!(read_release(&shell.path("out")).manifest.builds["aarch64-edge"].binary.packages.len(), 1);
 }
 
 #[test]

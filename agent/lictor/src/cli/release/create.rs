@@ -42,8 +42,8 @@ pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
         );
     }
     let (base_paths, mut bases) = (run.flags.all("base").to_vec(), Vec::new());
-    for path in base_paths {
-        let base = read_base_builds(&path, &manifest, &mut contents)?;
+    for path in &base_paths {
+        let base = read_base_builds(path, &manifest, &mut contents)?;
         if base.is_empty() && !manifest.builds.is_empty() {
             warn(run, &format!("-base {path} adds no delta, because it has no binary for this release's platforms"));
         }
@@ -53,6 +53,9 @@ pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
         ReleasePacker { contents: &contents, packages: BTreeMap::new(), downloads: ContentStore::default() };
     let packed = packer.pack_release(run, &mut manifest, &bases);
     packed.map_err(|error| Failure::new(format!("could not pack the release: {error}")))?;
+    for (path, base) in base_paths.iter().zip(&bases) {
+        warn_of_omitted_deltas(run, path, base, &manifest);
+    }
     directory::write_release(&out, &SignedRelease::sign(&manifest, &keys).map_err(Failure::new)?, &packer.downloads)?;
     let signers: Vec<String> = signers.iter().map(ToString::to_string).collect();
     run.print_line(&show::summary(&manifest, &signers));
@@ -149,6 +152,16 @@ fn read_base_builds(path: &str, manifest: &Manifest, contents: &mut ContentStore
         contents.insert(directory::read_content(path, file)?);
     }
     Ok(builds)
+}
+
+fn warn_of_omitted_deltas(run: &mut Invocation, path: &str, base: &BaseBuilds, manifest: &Manifest) {
+    for (platform, earlier) in base {
+        let (binary, earlier) = (&manifest.builds[platform].binary, earlier.binary.content);
+        if binary.content != earlier && binary.packages.iter().all(|package| package.base != Some(earlier)) {
+            let reason = "it would be no smaller than the whole binary, which these nodes will download";
+            warn(run, &format!("-base {path} adds no delta for the {platform} binary, because {reason}"));
+        }
+    }
 }
 
 /// Packs a release's files into downloadable packages. A file that several builds share is packed only once.
