@@ -98,8 +98,9 @@ class Device:
         for path in ("catalog/nodes", "catalog/services", "health/state/any", "agent/members", "agent/checks"):
             response = self.shell(f"busybox wget -qO- http://127.0.0.1:8500/v1/{path}")
             assert not json.loads(response), f"an anonymous caller reads {path}: {response}"
+        # Root's commands would use the token files.
         for command in ("kv put price 1", "info", "acl bootstrap"):
-            response = self.shell(f"! lictor {command}")
+            response = self.shell(f"! chroot --userspec=65534:65534 / lictor {command}")
             assert "403" in response, f"lictor {command}: {response}"
         assert self.unit("lictor", "NRestarts") == "0", "systemd has restarted the agent"
 
