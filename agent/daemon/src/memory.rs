@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::pressure::{CommitBudget, Level, MemoryPressure, ResidentMemory};
@@ -17,61 +18,83 @@ use tokio::time::{MissedTickBehavior, interval};
 /// How often memory is measured.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the agent's memory usage below `limit_bytes`. Runs until the future is dropped.
-pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
-    let status = match File::open("/proc/self/status") {
-        Ok(status) => status,
-        Err(error) => {
-            tracing::error!(%error, "limits.memory has no effect: could not read /proc/self/status");
-            return;
+/// Keeps the agent's memory usage below its limit.
+pub struct MemoryMonitor {
+    limit_bytes: u64,
+    status: File,
+    /// Open only if the kernel limits committed memory.
+    meminfo: Option<File>,
+    pressure: MemoryPressure,
+    budget: CommitBudget,
+}
+
+impl MemoryMonitor {
+    /// Takes the first measurement, so that the limit applies as soon as this returns. Returns `None`, and logs an
+    /// error, if memory cannot be measured.
+    pub fn start(limit_bytes: u64, api: &Api) -> Option<MemoryMonitor> {
+        let status = File::open("/proc/self/status")
+            .inspect_err(
+                |error| tracing::error!(%error, "limits.memory has no effect: could not read /proc/self/status"),
+            )
+            .ok()?;
+        let meminfo = host_memory::read().commit_limit.and_then(|_| File::open("/proc/meminfo").ok());
+        let (pressure, budget) = (MemoryPressure::new(limit_bytes), CommitBudget::default());
+        let mut monitor = MemoryMonitor { limit_bytes, status, meminfo, pressure, budget };
+        monitor.measure(api);
+        Some(monitor)
+    }
+
+    /// Repeats the measurement, and evicts caches while memory is short. Runs until the future is dropped.
+    pub async fn run(mut self, api: Arc<Api>, forget_dns: impl Fn()) {
+        let mut ticks = interval(MEASUREMENT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = api.shedding.wait_for_input_burst() => {}
+            }
+            self.measure(&api);
+            if self.pressure.level() >= Level::Caches {
+                api.evict_caches();
+                forget_dns();
+            }
         }
-    };
-    let meminfo = host_memory::read().commit_limit.and_then(|_| File::open("/proc/meminfo").ok());
-    let (mut pressure, mut budget) = (MemoryPressure::new(limit_bytes), CommitBudget::default());
-    let mut ticks = interval(MEASUREMENT_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            _ = ticks.tick() => {}
-            () = api.shedding.wait_for_input_burst() => {}
-        }
-        let (used_bytes, heap_bytes) = match read_text(&status).and_then(|text| parse_memory_use(&text)) {
+    }
+
+    /// Measures memory and sets the load shedding level.
+    fn measure(&mut self, api: &Api) {
+        let (used_bytes, heap_bytes) = match read_text(&self.status).and_then(|text| parse_memory_use(&text)) {
             Ok(resident) => (
-                resident.bytes_counted_toward_limit(limit_bytes),
+                resident.bytes_counted_toward_limit(self.limit_bytes),
                 resident.total_bytes.saturating_sub(resident.file_bytes),
             ),
             Err(error) => {
                 tracing::error!(%error, "could not measure the agent's memory usage for limits.memory");
-                continue;
+                return;
             }
         };
-        let charge = meminfo.as_ref().and_then(|meminfo| read_commit_charge(&status, meminfo));
-        let heap_limit = charge.map(|(mapped, left)| budget.heap_limit(heap_bytes, mapped, left));
+        let charge = self.meminfo.as_ref().and_then(|meminfo| read_commit_charge(&self.status, meminfo));
+        let heap_limit = charge.map(|(mapped, left)| self.budget.heap_limit(heap_bytes, mapped, left));
         // Mapped files are not charged, so the limit is as far away as that of the heap, in percent.
         let scaled = heap_limit.and_then(|limit| limit.saturating_mul(used_bytes).checked_div(heap_bytes));
-        let limit_bytes = scaled.map_or(limit_bytes, |scaled| scaled.min(limit_bytes));
-        pressure.set_limit(limit_bytes);
+        let limit_bytes = scaled.map_or(self.limit_bytes, |scaled| scaled.min(self.limit_bytes));
+        self.pressure.set_limit(limit_bytes);
         // Responses have their own budget. Readers that stay within it must not make the agent reject writes.
         let responses = api.shedding.responses.used_bytes() as u64;
         let used_bytes = used_bytes.saturating_sub(responses.min(limit_bytes / 4));
         api.shedding.data.record_memory_use(used_bytes, limit_bytes);
-        if let Some(level) = pressure.record_memory_use(used_bytes) {
-            api.shedding.set_shedding_level(level);
-            report_memory_shortage(api, level, limit_bytes);
-            match level {
-                Level::None => tracing::info!(
-                    used_bytes,
-                    limit_bytes,
-                    "memory usage has dropped well below limits.memory; no longer shedding load"
-                ),
-                Level::Caches | Level::BlockingQueries | Level::Requests => {
-                    tracing::warn!(used_bytes, limit_bytes, given_up = ?level, "memory usage is near limits.memory; shedding load");
-                }
+        let Some(level) = self.pressure.record_memory_use(used_bytes) else { return };
+        api.shedding.set_shedding_level(level);
+        report_memory_shortage(api, level, limit_bytes);
+        match level {
+            Level::None => tracing::info!(
+                used_bytes,
+                limit_bytes,
+                "memory usage has dropped well below limits.memory; no longer shedding load"
+            ),
+            Level::Caches | Level::BlockingQueries | Level::Requests => {
+                tracing::warn!(used_bytes, limit_bytes, given_up = ?level, "memory usage is near limits.memory; shedding load");
             }
-        }
-        if pressure.level() >= Level::Caches {
-            api.evict_caches();
-            forget_dns();
         }
     }
 }

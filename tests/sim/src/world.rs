@@ -169,6 +169,7 @@ impl World {
             notification_sender: None,
             log: None,
             updates: None,
+            measures_memory: false,
         };
         let agent = start_agent(settings, env, parts).await;
         self.scene.oracle.checkers().booted = Instant::now();

@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::{Settings, admin_promotion, announce, gateways, gossip_keys, shortages, sidecars};
 use crate::config::validated_config::ContainersConfig;
-use crate::memory;
+use crate::memory::MemoryMonitor;
 
 /// An agent's background tasks and their stop signal.
 pub(super) struct BackgroundTasks {
@@ -84,13 +84,8 @@ impl BackgroundTasks {
 
     /// Starts the task that keeps the memory use of the whole process below `limit_bytes`, if a limit is set.
     pub fn enforce_memory_limit(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
-        if let Some(limit_bytes) = limit_bytes {
-            self.tasks.spawn_boxed(enforce_memory_limit(
-                limit_bytes,
-                Arc::clone(api),
-                dns.cache_evictor(),
-                self.until_stopped(),
-            ));
+        if let Some(monitor) = limit_bytes.and_then(|limit_bytes| MemoryMonitor::start(limit_bytes, api)) {
+            self.spawn_until_stopped(monitor.run(Arc::clone(api), dns.cache_evictor()));
         }
     }
 
@@ -159,19 +154,6 @@ impl BackgroundTasks {
                 () = work => {}
             }
         });
-    }
-}
-
-async fn enforce_memory_limit(
-    limit_bytes: u64,
-    api: Arc<Api>,
-    forget_dns: impl Fn(),
-    stopped: impl Future<Output = ()>,
-) {
-    tokio::select! {
-        biased;
-        () = stopped => {}
-        () = memory::enforce_memory_limit(limit_bytes, &api, forget_dns) => {}
     }
 }
 

@@ -304,7 +304,6 @@ async fn start_agent(
     settings.template_destinations = super::templates::template_destination_paths(templates.as_ref());
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
     let mut agent = Agent::start(settings, env.clone(), system_dependencies(config, disks, log, updates)).await?;
-    agent.running.enforce_memory_limit(prepared.memory_limit, &agent.api, &agent.dns);
     match announce_start(&mut agent, &start_join, config, log).await {
         Ok(pid_file) => {
             repair.into_iter().for_each(|repair| {
@@ -355,6 +354,7 @@ fn system_dependencies(
         notification_sender,
         log: Some(log.clone()),
         updates: Some(updates),
+        measures_memory: true,
     }
 }
 

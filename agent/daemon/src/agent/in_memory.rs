@@ -48,6 +48,7 @@ pub async fn start(model: Option<&Config>) -> Result<(Agent, agent_api::Client),
         notification_sender: None,
         log: None,
         updates: None,
+        measures_memory: false,
     };
     let agent = Box::pin(Agent::start(Settings { wan: WanSettings::default(), ..settings }, env, parts)).await?;
     let client = InProcessApi::new(Arc::clone(&agent.api)).with_token(&token).client();

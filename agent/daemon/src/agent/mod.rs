@@ -91,6 +91,8 @@ pub struct AgentDependencies {
     pub log: Option<LogStream>,
     /// Installs the releases from a hub; `None` if the agent ignores them.
     pub updates: Option<UpdaterDependencies>,
+    /// Whether the process's memory counts toward `limits.memory`; false in the simulator, whose agents share one.
+    pub measures_memory: bool,
 }
 
 /// A running agent. Dropping it aborts every task immediately, as a crash would.

@@ -19,7 +19,12 @@ mod sites;
 const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
 
 async fn start_agent() -> Agent {
-    let settings = Settings::single_server("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
+    start_agent_with(|_| {}).await
+}
+
+async fn start_agent_with(adjust: impl FnOnce(&mut Settings)) -> Agent {
+    let mut settings = Settings::single_server("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
+    adjust(&mut settings);
     let parts = AgentDependencies {
         disks: Arc::new(SystemDisks::default()),
         prober: Arc::new(SystemProber::default()),
@@ -27,6 +32,7 @@ async fn start_agent() -> Agent {
         notification_sender: None,
         log: None,
         updates: None,
+        measures_memory: true,
     };
     Agent::start(settings, Env::real(), parts).await.expect("an agent in memory starts")
 }
@@ -47,6 +53,18 @@ async fn a_new_server_becomes_leader_and_registers_itself() {
     let body = http_body_util::BodyExt::collect(response.into_body()).await.expect("a body").to_bytes();
     let found: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
     assert_eq!(found[0]["Node"]["Node"], "one");
+    agent.shutdown().await;
+}
+
+#[tokio::test]
+async fn the_memory_limit_applies_before_the_first_request() {
+    let limit_bytes = 1 << 40;
+    // This runtime has one thread, so no task can run between the start and the check.
+    let agent = start_agent_with(|settings| settings.config.limits.memory_bytes_max = Some(limit_bytes)).await;
+    let store = &agent.server().expect("it is one").store;
+
+    assert!(agent.api.shedding.data.check(store, limit_bytes).await.is_err());
+    assert_eq!(agent.api.shedding.data.check(store, 1 << 20).await, Ok(()));
     agent.shutdown().await;
 }
 
@@ -82,6 +100,7 @@ async fn the_agent_starts_even_if_its_optional_loopback_listener_cannot_be_bound
             notification_sender: None,
             log: None,
             updates: None,
+            measures_memory: false,
         };
         let agent = Agent::start(settings, Env::real(), parts).await.expect("it does without");
         assert_eq!((agent.http_addresses().len(), agent.dns().addresses().len()), (listeners, listeners - 1));
@@ -101,6 +120,7 @@ async fn the_startup_error_includes_the_address_if_a_port_is_in_use() {
         notification_sender: None,
         log: None,
         updates: None,
+        measures_memory: false,
     };
     let error = Agent::start(settings, Env::real(), parts).await.map(|_| ()).expect_err("the port is in use");
     assert!(

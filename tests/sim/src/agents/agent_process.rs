@@ -95,6 +95,7 @@ impl AgentProcess {
                 notification_sender,
                 log: None,
                 updates,
+                measures_memory: false,
             };
             let put = |started| *taken.lock().unwrap_or_else(PoisonError::into_inner) = started;
             if let Err(error) = settings.load_or_obtain_certificate(&env, &*parts.disks).await {

@@ -42,6 +42,7 @@ impl SecuredServer {
             notification_sender: None,
             log: None,
             updates: None,
+            measures_memory: false,
         };
         let secured = SecuredServer { agent: Agent::start(settings, Env::real(), parts).await.unwrap(), rpc, wan };
         secured.api().wan.watch_listening_port().wait_for(Option::is_some).await.unwrap();
