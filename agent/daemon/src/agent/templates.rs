@@ -29,6 +29,7 @@ pub(super) struct Templates {
     settings: Arc<Settings>,
     /// The digests of the template source files.
     sources: Vec<Option<Digest>>,
+    states: Arc<TemplateStates>,
     controls: mpsc::Sender<RunnerControl>,
     task: JoinHandle<()>,
 }
@@ -51,13 +52,28 @@ impl Templates {
         let sources = template_source_digests(&settings).await;
         let settings = Arc::new(settings);
         let (controls, ordered) = mpsc::channel(1);
-        let task = spawn(render_until_stopped(Arc::clone(&settings), api, states, fence, ordered));
-        Templates { settings, sources, controls, task }
+        let task = spawn(render_until_stopped(Arc::clone(&settings), api, Arc::clone(&states), fence, ordered));
+        Templates { settings, sources, states, controls, task }
     }
 
-    /// Whether the templates are running with these settings and their source files are unchanged.
+    /// Whether the templates are running with these settings, their source files are unchanged, and their destinations
+    /// still exist.
     pub(super) async fn is_up_to_date(&self, settings: &Settings) -> bool {
-        *self.settings == *settings && self.sources == template_source_digests(settings).await
+        *self.settings == *settings
+            && self.sources == template_source_digests(settings).await
+            && !self.has_missing_destination().await
+    }
+
+    /// Whether the destination of a rendered template does not exist. With `for_each`, a destination is not a path.
+    async fn has_missing_destination(&self) -> bool {
+        let destinations: Vec<PathBuf> = std::iter::zip(&self.settings.templates, self.states.all().iter())
+            .filter(|(template, state)| {
+                !state.rendered.is_empty() && !template.destination.is_empty() && template.for_each.is_empty()
+            })
+            .map(|(template, _)| PathBuf::from(&template.destination))
+            .collect();
+        let is_missing = |path: &PathBuf| path.try_exists().is_ok_and(|exists| !exists);
+        spawn_blocking(move || destinations.iter().any(is_missing)).await.unwrap_or_default()
     }
 
     /// Stops the templates and their `exec` command, if any.

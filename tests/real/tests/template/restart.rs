@@ -37,6 +37,23 @@ fn a_template_keeps_listing_a_healthy_service_across_an_agent_restart() {
 }
 
 #[test]
+fn a_reload_writes_a_deleted_destination_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let (folder, shown) = (directory.path(), directory.path().display());
+    let config = format!(r#"template {{ contents = "x" destination = "{shown}/out" command = "echo >>{shown}/log" }}"#);
+    let config = format!("-config-file={}", write_config_file(folder, "agent.hcl", &config));
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
+    agent.wait_for_leadership();
+    wait_for_file_content(&folder.join("log"), "\n");
+    fs::remove_file(folder.join("out")).unwrap();
+
+    put(agent.address, "/v1/agent/reload", "");
+
+    wait_for_file_content(&folder.join("out"), "x");
+    wait_for_file_content(&folder.join("log"), "\n\n");
+}
+
+#[test]
 fn a_metric_reports_a_failed_template_command_until_a_retry_succeeds() {
     let directory = tempfile::tempdir().unwrap();
     let shown = directory.path().display();
