@@ -47,7 +47,6 @@ impl BackgroundTasks {
         let (data_dir, stopped) = (settings.config.data_dir.clone(), self.until_stopped());
         self.tasks.spawn_boxed(agent_endpoints::monitor_findings(Arc::clone(api), data_dir, stopped));
         self.spawn_until_stopped(admin_promotion::restore_administrator_origins(Arc::clone(api)));
-        self.spawn_metrics_sender(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::acl::node_tokens::run(Arc::clone(api)));
         self.spawn_until_stopped(gossip_keys::keep_current(settings, Arc::clone(api)));
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
@@ -90,7 +89,7 @@ impl BackgroundTasks {
     }
 
     /// Pushes metrics to the configured collectors.
-    fn spawn_metrics_sender(&mut self, collectors: Vec<Collector>, api: &Arc<Api>) {
+    pub fn spawn_metrics_sender(&mut self, collectors: Vec<Collector>, api: &Arc<Api>) {
         if !collectors.is_empty() {
             let (metrics, api) = (Arc::clone(&api.metrics), Arc::clone(api));
             let look = move || -> BoxFuture<'static, _> {

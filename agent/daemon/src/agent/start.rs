@@ -85,10 +85,11 @@ impl Agent {
         let agent = subsystems.into_api(&settings, env, &parts);
         let api = Arc::new(role.start(agent, &settings, who, parts.notification_sender, &mut running));
         let (http, https) = (listener_addresses(&plain), listener_addresses(&secure));
+        // The memory limit must apply to the first request, and collectors must get its metrics.
         if parts.measures_memory {
-            // The limit must apply to the first request.
             running.enforce_memory_limit(settings.config.limits.memory_bytes_max, &api, &dns);
         }
+        running.spawn_metrics_sender(settings.collectors.clone(), &api);
         running.serve(plain.into_iter().chain(secure), &api);
         running.spawn_configured_tasks(&settings, &api);
         if let Some(fallback) = dns_fallback {

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::exposition::{Gauge, Labels};
-use super::metrics::{COLLECTOR_QUEUE_MAX, Metrics};
+use super::metrics::{COLLECTOR_QUEUE_MAX, Metrics, SeriesValue};
 use super::names::NamingConfig;
 use crate::env::BoxFuture;
 
@@ -66,14 +67,22 @@ pub(super) struct StatsdMeasurement {
 /// Sends metrics to `collectors`.
 ///
 /// Each counter or timer value is sent shortly after it is recorded in `metrics`. Gauges are sent periodically: the
-/// callback `look` returns their current values.
-pub async fn send(
+/// callback `look` returns their current values. Values are queued from this call on, also before the future is polled.
+pub fn send(
+    metrics: Arc<Metrics>,
+    collectors: Vec<Collector>,
+    look: impl Fn() -> BoxFuture<'static, Vec<Gauge>>,
+) -> impl Future<Output = ()> {
+    send_received(metrics.subscribe_to_values(), metrics, collectors, look)
+}
+
+async fn send_received(
+    mut received: mpsc::Receiver<SeriesValue>,
     metrics: Arc<Metrics>,
     collectors: Vec<Collector>,
     look: impl Fn() -> BoxFuture<'static, Vec<Gauge>>,
 ) {
     let mut links: Vec<CollectorConnection> = collectors.into_iter().map(CollectorConnection::new).collect();
-    let mut received = metrics.subscribe_to_values();
     let mut gauges_due = interval(GAUGE_SEND_INTERVAL);
     gauges_due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -241,6 +250,22 @@ mod tests {
             link.send(&measures, &NamingConfig::default()).await;
             assert!(link.failed_at.is_some());
         }
+    }
+
+    #[tokio::test]
+    async fn a_value_that_is_recorded_before_the_task_first_runs_is_sent() {
+        let metrics = Arc::new(Metrics::new(Env::real().clock, NamingConfig::default(), &["unknown"]));
+        let statsd = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let address = statsd.local_addr().expect("it is bound").to_string();
+        let collectors = vec![Collector { kind: CollectorKind::Statsd, address }];
+        let sending = send(Arc::clone(&metrics), collectors, || Box::pin(async { Vec::new() }));
+
+        metrics.increment(Counter::RaftApply);
+        tokio::spawn(sending);
+
+        let mut datagram = [0; 100];
+        let received = timeout(Duration::from_secs(30), statsd.recv(&mut datagram)).await.expect("the value is sent");
+        assert_eq!(&datagram[..received.expect("a datagram")], b"consul.raft.apply:1.000000|c\n");
     }
 
     #[tokio::test]

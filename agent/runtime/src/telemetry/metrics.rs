@@ -28,7 +28,7 @@ const METHODS: [&str; 8] = ["GET", "PUT", "POST", "DELETE", "HEAD", "OPTIONS", "
 pub(super) const COLLECTOR_QUEUE_MAX: usize = 1 << 14;
 
 /// A series index and a value.
-type SeriesValue = (usize, f64);
+pub(super) type SeriesValue = (usize, f64);
 
 /// The metrics of one agent. Shared by reference.
 pub struct Metrics {
