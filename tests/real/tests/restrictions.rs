@@ -1,6 +1,8 @@
 //! Tests restrictions on the HTTP API. Covers the mesh's defaults and permissions, rate limits, and web UI sessions.
 //! Also tests that secrets stay out of the log.
 
+use std::io::ErrorKind;
+
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, Response, get};
@@ -175,6 +177,50 @@ fn a_web_ui_session_cookie_cannot_be_used_to_read_secrets() {
 }
 
 #[test]
+fn the_end_of_a_web_ui_session_ends_its_open_requests() {
+    let server = start_secured_server("");
+    let (client, _data) = start_client(&server, r#"acl { enabled = true default_policy = "deny" }"#);
+    let root = token_header(ROOT_TOKEN);
+    let credential = json!({"Token": ROOT_TOKEN});
+    for (agent, method) in [(&server, "DELETE"), (&server, "POST"), (&client, "DELETE")] {
+        let [session, other] = [(); 2].map(|()| sign_in(agent, ""));
+        let key = format!("/v1/kv/{method}-{}/key", agent.address);
+        let mut upload = begin(agent, &format!("{session}Content-Length: 1\r\n"), "PUT", &key);
+        let mut query = begin(agent, &session, "GET", &format!("{key}?index=999999"));
+        let streams = ["/v1/kv/other?stream", "/v1/agent/monitor"].map(|path| begin_stream(agent, &session, path));
+        let mut other_stream = begin_stream(agent, &other, &format!("/v1/kv/{method}?stream"));
+        poll_until(AGENT_TIMEOUT, "the blocking query", || {
+            let top = send(agent, &root, "GET", "/v1/agent/top", NO_BODY).text();
+            top.contains(&format!("{method}-{}", agent.address)).then_some(())
+        });
+
+        expect_json_body(&send(agent, &session, method, "/v1/internal/ui/login", &credential));
+
+        assert_eq!(query.read_response().expect("the query ends").status, 403, "{method}");
+        for mut stream in streams {
+            let end = std::iter::repeat_with(|| stream.read_chunk()).find_map(Result::err).expect("an error");
+            assert_eq!(end.kind(), ErrorKind::UnexpectedEof, "{method}");
+        }
+        assert_eq!(upload.send(b"x").and_then(|()| upload.read_response()).expect("a response").status, 403);
+        assert_eq!(send(agent, &session, "GET", &key, NO_BODY).status, 403, "{method}");
+        expect_json_body(&send(agent, &other, "PUT", &format!("/v1/kv/{method}"), &json!(key)));
+        let is_changed = |chunk: Vec<u8>| String::from_utf8_lossy(&chunk).contains("ModifyIndex");
+        while !is_changed(other_stream.read_chunk().expect("the other session continues")) {}
+    }
+}
+
+#[test]
+fn only_a_successful_sign_in_ends_the_session_that_it_replaces() {
+    let agent = start_secured_server("");
+    let first = sign_in(&agent, "");
+    let status = || send(&agent, &first, "GET", "/v1/agent/self", NO_BODY).status;
+    assert_eq!(send(&agent, &first, "POST", "/v1/internal/ui/login", &json!({"Token": "wrong"})).status, 403);
+    assert_eq!(status(), 200);
+    sign_in(&agent, first.split_inclusive('\n').next().expect("the cookie"));
+    assert_eq!(status(), 403);
+}
+
+#[test]
 fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
     let mut agent = start_secured_server("");
     for (method, path) in [("GET", "acl/info/"), ("PUT", "acl/clone/"), ("PUT", "acl/destroy/"), ("PUT", "acl/token/")]
@@ -246,6 +292,27 @@ fn header_with_new_token(agent: &Agent, name: &str, rules: &str) -> String {
         &json!({"Policies": [{"Name": name}]}),
     ));
     token_header(created["SecretID"].as_str().expect("a secret"))
+}
+
+/// Signs in to the web UI, and returns the header lines of the new session.
+fn sign_in(agent: &Agent, headers: &str) -> String {
+    let login = send(agent, headers, "POST", "/v1/internal/ui/login", &json!({"Token": ROOT_TOKEN}));
+    let cookie = login.header("set-cookie").and_then(|cookie| cookie.split(';').next()).expect("a cookie");
+    format!("Cookie: {cookie}\r\nX-Lictor-UI: signed-in\r\n")
+}
+
+/// Sends the head of a request.
+fn begin(agent: &Agent, headers: &str, method: &str, path: &str) -> Connection {
+    let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
+    let head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
+    connection.send(head.as_bytes()).expect("the agent reads");
+    connection
+}
+
+fn begin_stream(agent: &Agent, headers: &str, path: &str) -> Connection {
+    let mut connection = begin(agent, headers, "GET", path);
+    assert_eq!(connection.read_response_head().expect("the agent responds").status, 200, "{path}");
+    connection
 }
 
 fn send(agent: &Agent, headers: &str, method: &str, path: &str, body: &Value) -> Response {

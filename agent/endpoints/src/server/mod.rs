@@ -41,6 +41,7 @@ use super::response_memory::{ResponseAdmission, buffer_query_result};
 use super::routes::failures::record_oversized_request;
 use super::routes::{BodyLimit, DEFAULT_BODY_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
 use super::snapshot::BUFFERED_ARCHIVE_BYTES_MAX;
+use super::ui::open_requests::OpenRequest;
 use super::ui::scope::restrict_ui_session_invitations;
 use super::{Api, respond, stream};
 
@@ -169,10 +170,10 @@ async fn answer_request(
                 .await
                 .and_then(|room| restrict_ui_session_invitations(&request).map(|()| room))
             {
-                Ok(_room) => match request.follows.take() {
-                    Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), &request, &last)).await,
-                    None => respond_with_load_shedding(api, &mut request, &mut charge).await,
-                },
+                Ok(_room) if request.session.is_some() => {
+                    Box::pin(respond_within_session(api, &mut request, &mut charge)).await
+                }
+                Ok(_room) => respond_or_stream(api, &mut request, &mut charge).await,
                 Err(error) => {
                     record_oversized_request(api, &request, &error);
                     error.response_with_connection_close()
@@ -197,6 +198,22 @@ async fn answer_request(
     *message.status_mut() = status;
     *message.headers_mut() = headers;
     message
+}
+
+async fn respond_or_stream(api: &Arc<Api>, request: &mut Request, charge: &mut Charge) -> Response {
+    match request.follows.take() {
+        Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), request, &last)).await,
+        None => respond_with_load_shedding(api, request, charge).await,
+    }
+}
+
+/// Serves a request of a web UI session for as long as the session lasts.
+async fn respond_within_session(api: &Arc<Api>, request: &mut Request, charge: &mut Charge) -> Response {
+    match OpenRequest::of(&api.sessions, request) {
+        Ok(Some(open)) => open.run(Box::pin(respond_or_stream(api, request, charge))).await,
+        Ok(None) => respond_or_stream(api, request, charge).await,
+        Err(error) => error.response(),
+    }
 }
 
 /// Serves a request, and sets `charge` to the memory of its response. A blocking query is shed if memory runs low.

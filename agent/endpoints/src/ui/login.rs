@@ -10,6 +10,7 @@ use hyper::header::HeaderMap;
 use hyper::{Method, StatusCode, Uri};
 use serde_json::json;
 
+use super::LOGIN_PATH;
 use super::sessions::ENDED_SESSION_TOKEN;
 use crate::{Api, respond};
 
@@ -22,7 +23,7 @@ pub(super) async fn sign_in_status(api: &Api, request: &Request) -> Result<Respo
     let authorizer = &request.authorizer;
     if authorizer.token() == ENDED_SESSION_TOKEN {
         // The session has ended: clear the cookie, and respond as if the request had no token.
-        let mut response = get_with_token(api, request, "/v1/internal/ui/login", "").await?;
+        let mut response = get_with_token(api, request, LOGIN_PATH, "").await?;
         response.set_header("set-cookie", &api.sessions.end_session(""));
         return Ok(response);
     }
@@ -46,7 +47,7 @@ async fn get_with_token(api: &Api, request: &Request, path: &'static str, token:
     Ok(Box::pin(respond(api, &mut asked)).await)
 }
 
-/// Stores the token in a new session, and sets the session cookie.
+/// Stores the token in a new session, and sets the session cookie. Ends the session that the cookie replaces.
 pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let body = parse_json_body(&request.body)?;
     let token = string_field_or_empty(&body, "Token").trim();
@@ -61,6 +62,9 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
         if !answer.status.is_success() {
             return Ok(answer);
         }
+    }
+    if let Some(replaced) = &request.session {
+        api.sessions.end_session(replaced);
     }
     let is_encrypted = field_of(&body, "Encrypted").is_some_and(|value| *value == true);
     let page_key = api.env.uuid();

@@ -3,6 +3,7 @@
 mod files;
 mod links;
 mod login;
+pub(super) mod open_requests;
 pub(super) mod scope;
 pub mod sessions;
 
@@ -35,6 +36,9 @@ pub struct Ui {
     /// The directory of a custom UI (`ui_config.dir`); `None` for the built-in UI.
     pub folder: Option<PathBuf>,
 }
+
+/// The path at which a page signs in and out.
+const LOGIN_PATH: &str = "/v1/internal/ui/login";
 
 /// The number of instances and checks above which summaries are computed on a blocking thread.
 const INLINE_SUMMARY_RECORDS_MAX: usize = 500;

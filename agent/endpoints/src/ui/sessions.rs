@@ -12,11 +12,13 @@ use std::time::Duration;
 use agent_cluster::acl::Secret;
 use agent_http::message::{ApiError, Request};
 use agent_runtime::env::Env;
+use hyper::Method;
 use hyper::header::{COOKIE, HeaderMap, HeaderName};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
-use super::scope;
+use super::{LOGIN_PATH, scope};
 
 /// The lifetime of a session.
 const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
@@ -52,6 +54,8 @@ struct Session {
     token: Secret,
     page_key: Secret,
     until: Instant,
+    /// Sends nothing. The session's open requests notice when it is dropped.
+    presence: watch::Sender<()>,
 }
 
 impl Sessions {
@@ -79,6 +83,7 @@ impl Sessions {
             token: Secret(token.to_owned()),
             page_key: Secret(page_key.to_owned()),
             until,
+            presence: watch::Sender::new(()),
         });
         self.cookie(&name, SESSION_LIFETIME, is_encrypted)
     }
@@ -89,10 +94,26 @@ impl Sessions {
         self.cookie("", Duration::ZERO, false)
     }
 
+    /// Returns a future that resolves when the session ends, expires or is evicted. Returns `None` if it already has.
+    pub(super) fn wait_for_end(&self, name: &str) -> Option<impl Future<Output = ()> + Send + Sync + use<>> {
+        let open = self.lock_and_remove_expired();
+        let session = open.iter().find(|session| session.name == name)?;
+        let until = session.until;
+        let mut presence = session.presence.subscribe();
+        // Both results mean that the session is over.
+        Some(async move { _ = timeout_at(until, presence.changed()).await })
+    }
+
     fn cookie(&self, name: &str, lifetime: Duration, is_encrypted: bool) -> String {
         let secure = if is_encrypted { "; Secure" } else { "" };
         let seconds = lifetime.as_secs();
         format!("{}={name}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}", self.cookie)
+    }
+
+    fn name_in_cookie<'a>(&self, headers: &'a HeaderMap) -> Option<&'a str> {
+        let sent = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
+        let mut pairs = sent.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
+        pairs.find(|(cookie, _)| *cookie == self.cookie).map(|(_, name)| name)
     }
 
     /// Attaches the session's token to a request that has no token and comes from a UI page.
@@ -101,13 +122,14 @@ impl Sessions {
     /// Returns 403 if sessions are not allowed to make this request. The token is still attached in that case, because
     /// the audit log needs it.
     pub(crate) fn attach_session_token(&self, request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
-        if !request.authorizer.token().is_empty() {
+        let Some(page) = headers.get(&UI_REQUEST_HEADER).filter(|_| request.authorizer.token().is_empty()) else {
+            // Every sign-in replaces the cookie, so it must end the cookie's session. It gets no token from it.
+            if request.method == Method::POST && request.path == LOGIN_PATH {
+                request.session = self.name_in_cookie(headers).map(|name| Box::new(name.to_owned()));
+            }
             return Ok(());
-        }
-        let Some(page) = headers.get(&UI_REQUEST_HEADER) else { return Ok(()) };
-        let sent = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
-        let mut pairs = sent.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
-        let name = pairs.find(|(cookie, _)| *cookie == self.cookie).map(|(_, name)| name);
+        };
+        let name = self.name_in_cookie(headers);
         if name.is_none() && page != SIGNED_IN_HEADER_VALUE {
             return Ok(());
         }
@@ -127,7 +149,7 @@ impl Sessions {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use hyper::Method;
+    use futures_util::FutureExt;
 
     use super::*;
 
@@ -159,6 +181,21 @@ mod tests {
 
         tokio::time::advance(SESSION_LIFETIME).await;
         assert_eq!(token_for_headers(&sessions, &[("cookie", &sent), own]), ENDED_SESSION_TOKEN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn open_requests_learn_of_expiry_and_eviction() {
+        let sessions = Sessions::new(Env::real(), "n1");
+        let start_and_watch = || {
+            let cookie = sessions.start_session("token", "key", false);
+            Box::pin(sessions.wait_for_end(cookie.split(['=', ';']).nth(1).unwrap()).unwrap())
+        };
+        let started = Instant::now();
+        let mut ends = Vec::from_iter((0..=SESSIONS_MAX).map(|_| start_and_watch()));
+        assert_eq!([0, 1].map(|place| (&mut ends[place]).now_or_never()), [Some(()), None]);
+
+        ends.remove(1).await;
+        assert_eq!(started.elapsed().as_secs(), SESSION_LIFETIME.as_secs());
     }
 
     #[test]
