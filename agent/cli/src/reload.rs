@@ -8,8 +8,9 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "reload",
     synopsis: "Reload an agent's configuration",
     arguments: "",
-    about: "Reloads the agent's configuration files. Settings that require a restart keep their values\n\
-        and are listed in the agent's log.",
+    about: "Reloads the agent's configuration files. Settings that require a restart keep their values.\n\
+        If one of them controls access, such as acl.enabled, the command applies the other changes, names\n\
+        the setting, and exits with 1. The rest are listed in the agent's log.",
     run: Some(reload),
     ..COMMAND_DEFAULTS
 }];

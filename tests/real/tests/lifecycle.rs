@@ -129,6 +129,55 @@ fn sighup_loads_new_definitions_and_a_failed_reload_keeps_the_old_ones() {
 }
 
 #[test]
+fn a_reload_fails_for_a_restriction_that_needs_a_restart_and_applies_the_rest() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let configure = |text: &str| write_config_file(folder.path(), "agent.hcl", text);
+    let mut agent = start_persistent_server(&folder.path().join("data"), &["-config-file", &configure("")]);
+    let key = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
+    for (place, (text, names)) in [
+        (r#"acl { enabled = true default_policy = "deny" }"#, "acl.enabled, acl.default_policy"),
+        (&format!("plugin_trust = [{key:?}] log_json = true"), "plugin_trust"),
+        (&format!("encrypt = {key:?}"), "encrypt"),
+        (r#"http_config { block_endpoints = ["/v1/kv"] }"#, "http_config.block_endpoints"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        configure(&format!("{text}\nservice {{ name = \"web{place}\" }}"));
+        // The restriction stays unapplied, so a second reload fails too.
+        for _ in 0..2 {
+            let (is_success, output) = agent.run_cli(&["reload"]);
+            assert!(!is_success && output.contains(&format!("changes to {names} are not in effect")), "{output}");
+        }
+        assert!(get(&agent, "/v1/agent/services").contains(&format!("web{place}")));
+    }
+    let report = agent.run_cli(&["doctor"]).1;
+    assert!(report.contains("http_config.block_endpoints require a restart") && !report.contains("may not start"));
+
+    configure("limits { rpc_rate = 1 }");
+    agent.signal(Signal::HUP);
+    assert!(agent.wait_for_line("limits.rpc_rate are not in effect").contains("Reload failed"));
+
+    configure("acl { enabled = false } retry_max = 3");
+    agent.run_cli_ok(&["reload"]);
+    agent.wait_for_line("changes to retry_max take effect only after a restart");
+}
+
+#[test]
+fn a_reload_accepts_a_new_gossip_key_only_once_the_keyring_has_it() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let configure = |key: &str| write_config_file(folder.path(), "agent.hcl", &format!("encrypt = {key:?}"));
+    let [old, new] = ["A", "B"].map(|letter| letter.repeat(42) + "A=");
+    let agent = start_persistent_server(&folder.path().join("data"), &["-config-file", &configure(&old)]);
+    configure(&new);
+    let (is_success, output) = agent.run_cli(&["reload"]);
+    assert!(!is_success && output.contains("lictor keyring") && !output.contains(&new), "{output}");
+
+    agent.run_cli_ok(&["keyring", "-install", &new]);
+    agent.run_cli_ok(&["reload"]);
+}
+
+#[test]
 fn a_reload_changes_the_metadata_of_the_node() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let config = write_config_file(folder.path(), "meta.hcl", "node_meta { rack = \"one\" }");

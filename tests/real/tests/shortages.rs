@@ -548,6 +548,7 @@ fn the_openrc_script_fails_if_the_agent_configuration_is_invalid() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let script = include_str!("../../../cross/services/lictor.openrc")
         .replace("/usr/bin/lictor", &Binary::Lictor.path().display().to_string())
+        .replace("/run/lictor-unit", &directory.path().display().to_string())
         .replace("/etc/lictor.d", &directory.path().display().to_string());
     let succeeds = |function: &str| {
         let script = format!("{script}\ncheckpath() {{ :; }}; ebegin() {{ :; }}; eend() {{ return $1; }}; {function}");
@@ -559,4 +560,29 @@ fn the_openrc_script_fails_if_the_agent_configuration_is_invalid() {
     assert_eq!(["start_pre", "reload"].map(succeeds), [true, true]);
     write_config_file(directory.path(), "typo.hcl", "servr = true");
     assert_eq!(["start_pre", "reload"].map(succeeds), [false, false]);
+}
+
+#[test]
+fn the_openrc_and_procd_scripts_report_the_result_of_a_reload() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let socket = directory.path().join("socket").display().to_string();
+    let config = write_config_file(directory.path(), "agent.hcl", "");
+    let variables = [("LICTOR_UNIT_SOCKET", socket.clone())];
+    let mut agent = Agent::start_with_env(Binary::Lictor, &variables, &["-dev", "-config-file", &config]);
+    agent.wait_for_line("agent running!");
+    let succeeds = |(script, function): (&str, &str)| {
+        let script = script
+            .replace("/usr/bin/lictor", &Binary::Lictor.path().display().to_string())
+            .replace("/run/lictor-unit/socket", &socket)
+            .replace("/var/run/lictor.sock", &socket);
+        let script = format!("{script}\nebegin() {{ :; }}; eend() {{ return $1; }}; {function}");
+        Command::new("bash").args(["-c", &script]).status().expect("bash").success()
+    };
+    let reloads = [
+        (include_str!("../../../cross/services/lictor.openrc"), "reload"),
+        (include_str!("../../../cross/services/lictor.procd"), "reload_service"),
+    ];
+    assert_eq!(reloads.map(succeeds), [true, true]);
+    write_config_file(directory.path(), "agent.hcl", "acl { enabled = true }");
+    assert_eq!(reloads.map(succeeds), [false, false]);
 }

@@ -23,6 +23,7 @@ use agent_runtime::{crash_guard, crash_log, exhaustion, host_memory, open_files,
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
+use super::config_source::ConfigSource;
 use super::data_directory::{self, StoredIdentity};
 use super::main_loop::{ExitReason, MainLoop};
 use super::reenrollment::find_servers_on_lan;
@@ -234,15 +235,19 @@ async fn run_agent(
         };
     };
     let StartupConfig {
-        loaded: LoadedConfig { config, watches, templates, definitions, .. }, manager, restart, ..
+        loaded: LoadedConfig { config, watches, templates, definitions, startup, .. },
+        manager,
+        restart,
+        ..
     } = prepared;
     drop(definitions);
     agent.replace_watches(watches);
     agent.replace_templates(templates).await;
-    agent.running.spawn_until_stopped(unit_control::listen(Arc::clone(&agent.api)).await);
+    let source = ConfigSource::new(given, startup, &config);
+    agent.running.spawn_until_stopped(unit_control::listen(Arc::clone(&agent.api), Arc::clone(&source)).await);
     log.print(&format!("==> {name} agent running!\n"));
     manager.notify_state(ServiceState::Ready);
-    let mut main_loop = MainLoop::new(given, config, manager, signals, repair.cloned());
+    let mut main_loop = MainLoop::new(source, config, manager, signals, repair.cloned());
     let end = main_loop.run(agent, retry_join, reenrollment, &restart).await;
     tracing::info!("shutdown complete");
     drop(pid_file);

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use agent_cluster::ca::reenrollment::Reenrollment;
 use agent_cluster::gossip::{GossipHandle, RetryJoin, retry_join};
-use agent_compat::goflag::ParsedFlags;
 use agent_endpoints::{ReloadableSettings, collect_current_gauges};
 use agent_runtime::control::ControlRequest;
 use agent_runtime::crash_log;
@@ -18,6 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::Interval;
 
 use super::changed_files::ConfigFileWatcher;
+use super::config_source::{ConfigSource, CurrentConfig};
 use super::signals::{Signals, watchdog_tick};
 use super::{Agent, address};
 use crate::config::{self, Config, LoadedConfig, ReloadableConfig, last_valid};
@@ -26,6 +26,17 @@ use crate::repair::Repair;
 
 /// How long a leaving server waits to be removed from the Raft configuration, with fast links and disks.
 const RAFT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+const IGNORED_GOSSIP_KEY: &str = "the change to encrypt is not in effect, because the stored keyring takes precedence: \
+    change the gossip key with `lictor keyring`";
+
+/// Why a reload has failed.
+enum ReloadFailure {
+    /// The agent cannot use the configuration. The message can quote its values.
+    Rejected(String),
+    /// The reloadable settings are in effect, but a restriction waits for a restart.
+    NeedsRestart(String),
+}
 
 /// An event in the agent's main loop.
 enum Event {
@@ -94,7 +105,7 @@ impl ExitReason {
 
 /// The state of the main loop.
 pub(super) struct MainLoop {
-    given: ParsedFlags,
+    source: Arc<ConfigSource>,
     config: Config,
     files: ConfigFileWatcher,
     manager: ServiceManager,
@@ -106,14 +117,15 @@ pub(super) struct MainLoop {
 
 impl MainLoop {
     pub fn new(
-        given: ParsedFlags,
+        source: Arc<ConfigSource>,
         config: Config,
         manager: ServiceManager,
         signals: Signals,
         repair: Option<Arc<Repair>>,
     ) -> MainLoop {
-        let (beats, files) = (manager.watchdog_interval(), ConfigFileWatcher::start(&given, &config));
-        MainLoop { given, config, files, manager, beats, signals, repair, has_failed_reload: false }
+        let beats = manager.watchdog_interval();
+        let files = ConfigFileWatcher::start(&source.given, &config);
+        MainLoop { source, config, files, manager, beats, signals, repair, has_failed_reload: false }
     }
 
     /// Handles events until the agent must exit or restart, and then shuts it down. The self-updater notifies `restart`
@@ -125,7 +137,7 @@ impl MainLoop {
         reenrollment: Option<Reenrollment>,
         restart: &Notify,
     ) -> ExitReason {
-        let (arguments, network) = (self.given.clone(), self.config.network.clone());
+        let (arguments, network) = (self.source.given.clone(), self.config.network.clone());
         let mut joining =
             std::pin::pin!(retry_join_until_exhausted(agent.gossip().clone(), retry_join, network.is_fallback));
         let mut other_address = std::pin::pin!(address::wait_for_new_address(
@@ -226,52 +238,70 @@ impl MainLoop {
         let result = self.load_and_apply_config(agent).await;
         self.manager.notify_state(ServiceState::Ready);
         self.publish_reload_result(agent, result.as_ref().err()).await;
-        result
+        result.map_err(|(ReloadFailure::Rejected(error) | ReloadFailure::NeedsRestart(error))| error)
     }
 
     /// Shows a failure in the log, in `systemctl status` and in `doctor`, until a reload succeeds.
-    async fn publish_reload_result(&mut self, agent: &Agent, error: Option<&String>) {
-        let Some(error) = error.cloned() else {
-            if std::mem::take(&mut self.has_failed_reload) {
-                self.manager.notify_status("");
+    async fn publish_reload_result(&mut self, agent: &Agent, failure: Option<&ReloadFailure>) {
+        let cause = match failure {
+            None => {
+                tracing::info!("Configuration reload complete");
+                if std::mem::take(&mut self.has_failed_reload) {
+                    self.manager.notify_status("");
+                }
+                return;
             }
-            return;
+            // The summary of the reload has given `doctor` the settings.
+            Some(ReloadFailure::NeedsRestart(error)) => {
+                tracing::error!(error = %error, "Reload failed; only the reloadable settings were applied");
+                error.clone()
+            }
+            Some(ReloadFailure::Rejected(error)) => {
+                tracing::error!(error = %error, "Reload failed; fix the error and reload again");
+                let source = Arc::clone(&self.source);
+                let error = error.clone();
+                let cause = spawn_blocking(move || last_valid::redact(&source.given, &error)).await.unwrap_or_default();
+                let mut settings = ReloadableSettings::clone(&agent.api.adjustable.load());
+                settings.summary.reload_error = Some(cause.clone());
+                agent.api.adjustable.store(Arc::new(settings));
+                cause
+            }
         };
-        tracing::error!(error = %error, "Reload failed; fix the error and reload again");
-        let given = self.given.clone();
-        let cause = spawn_blocking(move || last_valid::redact(&given, &error)).await.unwrap_or_default();
         self.manager.notify_status(&format!("The last reload failed: {cause}"));
         self.has_failed_reload = true;
-        let mut settings = ReloadableSettings::clone(&agent.api.adjustable.load());
-        settings.summary.reload_error = Some(cause);
-        agent.api.adjustable.store(Arc::new(settings));
     }
 
-    async fn load_and_apply_config(&mut self, agent: &mut Agent) -> Result<(), String> {
-        let given = self.given.clone();
-        let loaded = spawn_blocking(move || config::load(&given)).await;
-        let loaded = loaded
-            .map_err(|error| format!("could not read the configuration: {error}"))?
-            .map_err(|error| error.message_with_hints())?;
+    async fn load_and_apply_config(&mut self, agent: &mut Agent) -> Result<(), ReloadFailure> {
+        let current = self.source.read(agent.gossip()).await.map_err(ReloadFailure::Rejected)?;
+        let CurrentConfig { loaded, pending, is_gossip_key_ignored } = current;
+        let applied = self.apply_config(agent, loaded, &[&*pending.restrictions, &*pending.others].concat()).await;
+        pending.warnings().for_each(|warning| tracing::warn!("{warning}"));
+        let rejection = applied.err().or_else(|| is_gossip_key_ignored.then(|| IGNORED_GOSSIP_KEY.to_owned()));
+        match (rejection, pending.error()) {
+            (None, None) => Ok(()),
+            (None, Some(restart)) => Err(ReloadFailure::NeedsRestart(restart)),
+            (Some(error), None) => Err(ReloadFailure::Rejected(error)),
+            // The pending setting can be the cause, as for a new script check.
+            (Some(error), Some(restart)) => Err(ReloadFailure::Rejected(format!("{error}; {restart}"))),
+        }
+    }
+
+    async fn apply_config(&mut self, agent: &mut Agent, loaded: LoadedConfig, pending: &[&str]) -> Result<(), String> {
         let needs = loaded.needs();
         let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars, .. } = loaded;
         super::sidecars::check_registered_sidecars_stay_valid(&agent.local().view(), &invalid_sidecars)?;
         let (old, new) = (ReloadableConfig::of(&self.config), ReloadableConfig::of(&config));
-        let diff = config::diff_for_reload(&self.config, &config);
-        let summary = diff.config.summary(&ignored, &diff.ignored, &needs);
+        let config = config::config_after_reload(&self.config, &config);
+        let summary = config.summary(&ignored, pending, &needs);
         agent.reload(&old, new, definitions, summary).await.map_err(|error| error.to_string())?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        for key in &diff.ignored {
-            tracing::warn!("changes to {key} take effect only after a restart");
-        }
         agent.replace_watches(watches);
         agent.replace_templates(templates).await;
-        self.config = diff.config;
+        self.config = config;
         self.repair.iter().for_each(|repair| repair.set_config(&self.config));
-        self.files = ConfigFileWatcher::start(&self.given, &self.config);
-        tracing::info!("Configuration reload complete");
+        self.files = ConfigFileWatcher::start(&self.source.given, &self.config);
         Ok(())
     }
 

@@ -13,6 +13,7 @@ mod certificates;
 mod changed_files;
 mod client;
 pub mod command;
+mod config_source;
 mod data_directory;
 pub mod disks;
 mod error;

@@ -80,12 +80,6 @@ impl Agent {
         self.hub.configure(change).await;
         self.local().send(Input::Reload(definitions)).await?;
         self.load_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
-        if https_tls.protocols != old.https_tls.protocols && !self.dns.encrypted_dns_addresses().is_empty() {
-            tracing::warn!(
-                "the reload did not apply tls_min_version and tls_cipher_suites to encrypted DNS: restart the agent \
-             to apply them"
-            );
-        }
         let adjustable = settings::reloadable_settings(&node_meta, http_conns_per_client_max);
         self.local().send(Input::Adjust { node_meta: adjustable.meta.clone(), discard_check_output }).await?;
         let metric_prefixes = [metrics_allow.clone(), metrics_block.clone()];

@@ -1,5 +1,5 @@
-//! What the packaged systemd units need beyond `sd_notify`: the result of a reload, the moment from which DNS has answers,
-//! and an exit code for a configuration that no restart can repair.
+//! What the packaged services need beyond `sd_notify`: the result of a reload, whether a reload is enough, the moment
+//! from which DNS has answers, and an exit code for a configuration that no restart can repair.
 //!
 //! All of it is off unless the unit sets [`SOCKET_VARIABLE`]. A request on that socket is one line. The response is
 //! [`SUCCESS`] or an error, and ends with the connection. Only root and the agent's user can connect.
@@ -22,6 +22,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::config_source::ConfigSource;
 use super::validate::{ValidationError, validate_startup};
 use crate::config::last_valid;
 use crate::release::handover::Handover;
@@ -31,6 +32,12 @@ pub const SOCKET_VARIABLE: &str = "LICTOR_UNIT_SOCKET";
 
 /// The request that reloads the configuration.
 pub const RELOAD: &str = "reload";
+
+/// The request that changes nothing, and fails with [`RESTART_REQUIRED`] if a reload would leave a restriction unapplied.
+pub const CHECK_RELOAD: &str = "check-reload";
+
+/// The start of a response to [`CHECK_RELOAD`]. The names of the settings follow.
+pub const RESTART_REQUIRED: &str = "restart required: ";
 
 /// The request that waits until DNS has current answers, for at most [`DNS_WAIT_MAX`].
 pub const WAIT_FOR_DNS: &str = "wait-for-dns";
@@ -69,7 +76,7 @@ pub(super) fn report_failed_start(given: &ParsedFlags, error: &str) -> u8 {
 }
 
 /// Opens the socket, if the unit asks for one. The returned future serves it until it is dropped.
-pub(super) async fn listen(api: Arc<Api>) -> impl Future<Output = ()> + Send + 'static {
+pub(super) async fn listen(api: Arc<Api>, source: Arc<ConfigSource>) -> impl Future<Output = ()> + Send + 'static {
     let listener = match socket_path() {
         Some(path) => {
             bind(&path).await.inspect_err(|error| tracing::warn!(%error, "could not open {SOCKET_VARIABLE}")).ok()
@@ -83,7 +90,7 @@ pub(super) async fn listen(api: Arc<Api>) -> impl Future<Output = ()> + Send + '
             while connections.try_join_next().is_some() {}
             match listener.accept().await {
                 Ok((stream, _)) if connections.len() < CONNECTIONS_MAX => {
-                    connections.spawn_boxed(respond(Arc::clone(&api), stream));
+                    connections.spawn_boxed(respond(Arc::clone(&api), Arc::clone(&source), stream));
                 }
                 Ok(_) => {}
                 Err(_) => sleep(RETRY_INTERVAL).await,
@@ -100,15 +107,21 @@ async fn bind(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn respond(api: Arc<Api>, mut stream: UnixStream) -> io::Result<()> {
+async fn respond(api: Arc<Api>, source: Arc<ConfigSource>, mut stream: UnixStream) -> io::Result<()> {
     let mut request = String::new();
     timeout(REQUEST_TIMEOUT, BufReader::new((&mut stream).take(REQUEST_BYTES_MAX)).read_line(&mut request)).await??;
     let result = match request.trim_end() {
         RELOAD => api.control.reload().await.map_err(|error| error.to_string()),
+        CHECK_RELOAD => check_reload(&api, &source).await,
         WAIT_FOR_DNS => timeout(DNS_WAIT_MAX, wait_for_dns(api)).await.map_err(|_| "no leader is known".to_owned()),
         _ => Err("the request is unknown".to_owned()),
     };
     stream.write_all(result.as_ref().map_or_else(String::as_str, |()| SUCCESS).as_bytes()).await
+}
+
+async fn check_reload(api: &Api, source: &Arc<ConfigSource>) -> Result<(), String> {
+    let restrictions = source.read(&api.gossip).await?.pending.restrictions;
+    if restrictions.is_empty() { Ok(()) } else { Err(format!("{RESTART_REQUIRED}{}", restrictions.join(", "))) }
 }
 
 /// Waits until the catalog has this node's first check results, and lists the node as alive.

@@ -165,7 +165,7 @@ fn a_reload_applies_exactly_the_reloadable_settings() {
     for (name, kind, _, reloadable) in settings() {
         let mut changed =
             sample_values(kind).into_iter().filter_map(|value| load_config_with_setting(Some((name, &value))));
-        let needs_restart = changed.any(|(new, ..)| !diff_for_reload(&old, &new).ignored.is_empty());
+        let needs_restart = changed.any(|(new, ..)| config_after_reload(&old, &new) != new);
         assert_eq!(reloadable, if needs_restart { "no" } else { "yes" }, "{name}");
     }
 }

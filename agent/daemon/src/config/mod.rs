@@ -30,6 +30,7 @@ mod raw;
 mod reload;
 mod remote_write;
 mod resources;
+pub(crate) mod restart;
 pub mod schema;
 mod secret_references;
 mod shared;
@@ -61,8 +62,9 @@ pub use fleet::FleetLimits;
 pub use fragment::check_config_fragment;
 pub use last_valid::ConnectionSettings;
 pub use mesh::GatewaySettings;
-pub use reload::{ReloadDiff, ReloadableConfig, diff_for_reload};
+pub use reload::{ReloadableConfig, config_after_reload};
 pub use resources::ResourceLimits;
+pub use restart::StartupSettings;
 pub use shared::SharedResources;
 pub use unsupported::REJECTED_SETTINGS;
 pub use validated_config::{Config, UnixSockets};
@@ -136,6 +138,8 @@ pub struct LoadedConfig {
     pub connection: ConnectionSettings,
     /// The files of the secrets that are read while the configuration is loaded.
     pub vital_secrets: Vec<PathBuf>,
+    /// The settings that a reload cannot change.
+    pub startup: StartupSettings,
 }
 
 /// The format of a configuration file. `-config-format` can select it regardless of the file's extension.
@@ -418,6 +422,7 @@ fn decode_merged_document(
     let (definitions, invalid_sidecars) = (Definitions { services, checks }, definition::invalid_sidecars(&written.0));
     let connection = ConnectionSettings::of(document);
     Ok(LoadedConfig {
+        startup: StartupSettings::of(document, &config),
         config,
         connection,
         warnings,

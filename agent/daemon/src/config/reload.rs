@@ -1,7 +1,7 @@
 //! Separates the changes that a reload applies from the changes that require a restart.
 //!
 //! [`ReloadableConfig`] lists the reloadable values. Service and check definitions are always reloadable and are not
-//! part of [`Config`].
+//! part of [`Config`]. [`super::restart`] names the other changes.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use agent_local::plugin::PluginDeclarations;
 use agent_runtime::telemetry::Level;
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
-use super::validated_config::{Config, HttpSettings};
+use super::validated_config::Config;
 use super::{FleetLimits, SharedResources};
 
 /// The settings that a reload applies; all other settings require a restart. Destructure this struct without `..` when
@@ -111,117 +111,16 @@ impl ReloadableConfig {
     }
 }
 
-/// The outcome of comparing two configurations.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ReloadDiff {
-    /// The old configuration, with all reloadable settings taken from the new configuration.
-    pub config: Config,
-    /// The changed settings that require a restart. Each gets a warning.
-    pub ignored: Vec<&'static str>,
-}
-
-/// Compares the running configuration with a newly loaded one.
+/// Returns the running configuration `old`, with all reloadable settings taken from `new`.
 #[must_use]
-pub fn diff_for_reload(old: &Config, new: &Config) -> ReloadDiff {
+pub fn config_after_reload(old: &Config, new: &Config) -> Config {
     let mut config = old.clone();
     ReloadableConfig::of(new).apply_to_config(&mut config);
     // Keep the old values of these two TLS settings, because the HTTPS listener and the enrollment task are created
     // only at startup. The other TLS settings are reloadable.
     config.https_tls.handshake_timeout = old.https_tls.handshake_timeout;
     config.agent_tls.asks_for_certificate = old.agent_tls.asks_for_certificate;
-    let ignored = changed_setting_groups(&config, new);
-    ReloadDiff { config, ignored }
-}
-
-/// Returns the names of the setting groups in which two configurations differ. `Config` is destructured, so that a new
-/// group cannot be forgotten.
-fn changed_setting_groups(config: &Config, new: &Config) -> Vec<&'static str> {
-    let Config {
-        identity,
-        network,
-        server,
-        autopilot,
-        dev: _,
-        auto_reload,
-        data_dir,
-        pid_file,
-        dns,
-        limits,
-        rates,
-        access,
-        https_tls,
-        agent_tls,
-        certificate_lifetime,
-        http: HttpSettings { response_headers, block_endpoints, allow_write_http_from, translate_wan_addrs },
-        web_ui,
-        checks,
-        plugins,
-        containers,
-        discover: _,
-        backup,
-        audit,
-        notifiers: _,
-        fleet: _,
-        release_keys,
-        shared: _,
-        runs_sidecars,
-        gateways,
-        mesh_authority,
-        mesh_entries,
-        mesh_switches,
-        resources,
-        log,
-        leave,
-        gossip,
-        wan,
-        telemetry,
-        unix_sockets,
-    } = config;
-    let groups = [
-        ("the node's name, ID, datacenter or addresses", *identity != new.identity),
-        ("addresses and ports", *network != new.network),
-        ("server", *server != new.server),
-        ("autopilot (use `lictor operator autopilot set-config` on a running cluster)", *autopilot != new.autopilot),
-        ("auto_reload_config", *auto_reload != new.auto_reload),
-        ("data_dir", *data_dir != new.data_dir),
-        ("pid_file", *pid_file != new.pid_file),
-        ("DNS settings", *dns != new.dns),
-        ("limits and blocking query timeouts", *limits != new.limits),
-        ("http_config.response_headers", *response_headers != new.http.response_headers),
-        ("http_config.block_endpoints", *block_endpoints != new.http.block_endpoints),
-        ("http_config.allow_write_http_from", *allow_write_http_from != new.http.allow_write_http_from),
-        ("translate_wan_addrs", *translate_wan_addrs != new.http.translate_wan_addrs),
-        ("ui_config", *web_ui != new.web_ui),
-        (
-            "auto_encrypt.tls and limits.https_handshake_timeout",
-            *https_tls != new.https_tls || *agent_tls != new.agent_tls,
-        ),
-        ("certificate_lifetime", *certificate_lifetime != new.certificate_lifetime),
-        ("check settings", *checks != new.checks),
-        ("plugin_trust, plugin_memory_max, plugin_dir and plugin_compile", *plugins != new.plugins),
-        ("fleet.release_keys", *release_keys != new.release_keys),
-        ("containers", *containers != new.containers),
-        ("backup", *backup != new.backup),
-        ("audit", *audit != new.audit),
-        ("connect.sidecars", *runs_sidecars != new.runs_sidecars),
-        ("connect.gateways and connect.gateway_key_dir", *gateways != new.gateways),
-        (
-            "connect.ca_config (use `lictor connect ca set-config` on a running cluster)",
-            *mesh_authority != new.mesh_authority,
-        ),
-        ("config_entries (use `lictor config write` on a running cluster)", *mesh_entries != new.mesh_entries),
-        ("limits.request_limits, limits.rpc_rate and limits.rpc_max_burst", *rates != new.rates),
-        ("default_intention_policy, peering.enabled and connect.enabled", *mesh_switches != new.mesh_switches),
-        ("profile", *resources != new.resources),
-        ("log settings", *log != new.log),
-        ("leave settings", *leave != new.leave),
-        ("gossip and join settings", *gossip != new.gossip),
-        ("WAN federation settings", *wan != new.wan),
-        ("telemetry", *telemetry != new.telemetry),
-        ("acl settings other than tokens", *access != new.access),
-        ("unix_sockets", *unix_sockets != new.unix_sockets),
-    ];
-    groups.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect()
+    config
 }
 
 #[cfg(test)]
@@ -237,19 +136,9 @@ mod tests {
         new.limits.http_conns_per_client_max = 3;
         new.telemetry.block = vec!["consul.runtime".to_owned()];
 
-        let ReloadDiff { config, ignored } = diff_for_reload(&old, &new);
+        let config = config_after_reload(&old, &new);
 
-        assert_eq!(ignored, ["the node's name, ID, datacenter or addresses"]);
-        assert_eq!(
-            (ReloadableConfig::of(&config), config.identity.node_name.as_str()),
-            (ReloadableConfig::of(&new), "a")
-        );
-    }
-
-    #[test]
-    fn an_unchanged_config_has_an_empty_diff() {
-        let config = Config::dev_for_tests("a");
-        let same = ReloadDiff { config: config.clone(), ignored: Vec::new() };
-        assert_eq!(diff_for_reload(&config, &config), same);
+        new.identity.node_name = "a".to_owned();
+        assert_eq!(config, new);
     }
 }
