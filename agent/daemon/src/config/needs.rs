@@ -25,9 +25,11 @@ const DOCKER_SOCKET: &str = "/run/docker.sock";
 const RELOAD_VERBS: [&str; 6] =
     ["reload", "restart", "try-restart", "reload-or-restart", "try-reload-or-restart", "force-reload"];
 
-/// The options of `systemctl` that change neither the unit nor the verb.
-const HARMLESS_OPTIONS: [&str; 7] =
-    ["-q", "--quiet", "--no-block", "--no-ask-password", "--system", "--job-mode=ignore-dependencies", "--"];
+/// The options of `systemctl` that change nothing about a reload or restart.
+const HARMLESS_OPTIONS: [&str; 5] = ["-q", "--quiet", "--no-ask-password", "--system", "--"];
+
+/// The options of `systemctl` that change what a reload or restart waits for. The grant of a call includes them.
+pub const JOB_OPTIONS: [&str; 2] = ["--no-block", "--job-mode=ignore-dependencies"];
 
 /// Something that the agent needs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,9 +82,9 @@ pub struct UnitAction {
 }
 
 impl UnitAction {
-    /// Parses the arguments of `systemctl`. Returns `None` for any other use of that command.
+    /// Parses the arguments of `systemctl`, except its options. Returns `None` for any other use of that command.
     pub fn parse(arguments: &[&str]) -> Option<UnitAction> {
-        let mut words = arguments.iter().filter(|word| !HARMLESS_OPTIONS.contains(word));
+        let mut words = arguments.iter().filter(|word| !HARMLESS_OPTIONS.contains(word) && !JOB_OPTIONS.contains(word));
         let verb = words.next().and_then(|word| RELOAD_VERBS.into_iter().find(|verb| verb == word))?;
         let units: Vec<String> = words.map(|name| full_unit_name(name)).collect::<Option<_>>()?;
         (!units.is_empty()).then_some(UnitAction { verb, units })

@@ -2,16 +2,23 @@
 //! [`agent_daemon::agent::unit_control`].
 
 use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
 use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use agent_cli::options::RequestScope;
-use agent_daemon::agent::unit_control::{DNS_WAIT_MAX, RELOAD, SOCKET_VARIABLE, SUCCESS, WAIT_FOR_DNS};
+use agent_daemon::agent::unit_control::{
+    CHECK_RELOAD, DNS_WAIT_MAX, RELOAD, RESTART_REQUIRED, SOCKET_VARIABLE, SUCCESS, WAIT_FOR_DNS,
+};
+use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::init::service::poll_until;
+
+/// The value of [`SOCKET_VARIABLE`] in the packaged unit.
+const UNIT_SOCKET: &str = "/run/lictor-unit/socket";
 
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
@@ -30,8 +37,9 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Run a step of the packaged systemd units",
     arguments: "reload|wait-for-dns|systemctl",
     about: "The packaged units run this command. reload makes `systemctl reload lictor` fail if the agent\n\
-        rejects its files. wait-for-dns holds back nss-lookup.target until the agent's DNS has answers,\n\
-        for at most 30 seconds. systemctl has root run a reload that `lictor grant` has permitted.",
+        rejects its files, or needs a restart to apply a restriction. wait-for-dns holds back\n\
+        nss-lookup.target until the agent's DNS has answers, for at most 30 seconds. systemctl has root run\n\
+        a reload that `lictor grant` has permitted.",
     http: RequestScope::NoRequests,
     run: Some(run),
     ..COMMAND_DEFAULTS
@@ -73,9 +81,23 @@ fn reload(socket: &str, main_process: Option<String>) -> io::Result<()> {
     }
 }
 
+/// Names the changed restrictions that the service's agent cannot apply by a reload. Returns `None` after any other
+/// failure too, which the reload then reports.
+pub(super) fn restrictions_that_need_restart() -> Option<String> {
+    let response = send(UNIT_SOCKET, CHECK_RELOAD, RELOAD_TIMEOUT).err()?.to_string();
+    response.strip_prefix(RESTART_REQUIRED).map(str::to_owned)
+}
+
+/// The caller may be root, so this follows no link that the service has put in place of its socket.
+fn connect(socket: &str) -> io::Result<UnixStream> {
+    let file = rustix::fs::open(socket, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+    UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd()))
+}
+
 /// Sends a request to the agent, and waits for its result.
 fn send(socket: &str, request: &str, timeout: Duration) -> io::Result<()> {
-    let (mut stream, mut response) = (UnixStream::connect(socket)?, String::new());
+    let mut stream = connect(socket)?;
+    let mut response = String::new();
     stream.set_read_timeout(Some(timeout))?;
     stream.write_all(format!("{request}\n").as_bytes())?;
     stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut response)?;

@@ -137,6 +137,87 @@ fn the_configuration_decides_what_the_unit_permits() {
     host.run_failing("ls -d /etc/systemd/system/lictor*");
 }
 
+#[test]
+fn grant_restarts_the_agent_for_a_restriction_that_a_reload_cannot_apply() {
+    let (host, _network) = installed_host(&[]);
+    host.run_ok("sudo lictor init -start");
+    host.write("/etc/lictor.d/strict.hcl", r#"http_config { block_endpoints = ["/v1/kv"] }"#);
+    host.run_failing("sudo systemctl reload lictor");
+    let status = host.run_ok("systemctl show --value -p StatusText lictor");
+    assert_contains_all(&status, &["http_config.block_endpoints are not in effect: restart the agent"]);
+
+    assert_contains_all(
+        &host.run_ok("sudo lictor grant"),
+        &["Restarted the agent to apply http_config.block_endpoints."],
+    );
+    assert_contains_all(&host.run_ok("curl -s localhost:8500/v1/kv/key"), &["Endpoint is blocked"]);
+    assert_contains_all(&host.run_ok("sudo lictor grant"), &["Reloaded the agent."]);
+}
+
+#[test]
+fn grant_leaves_the_directories_of_other_programs_alone() {
+    let (host, _network) = installed_host(&[]);
+    host.write("/etc/ssh/sshd_config.d/sftp.conf", "ChrootDirectory /srv/sftp/%u");
+    host.write("/etc/systemd/system/app.service", "[Service]\nExecStart=sleep infinity\nRuntimeDirectory=app");
+    host.write("/etc/tmpfiles.d/late.conf", "d /run/late 0750 www-data");
+    host.run_ok(
+        "sudo lictor init -start; chmod 755 ~; mkdir -m 755 out; mkdir -m 700 private
+         sudo mkdir -p /srv/git/home /srv/sftp /var/log/own; sudo useradd --shell /bin/sh --home /srv/git/home git",
+    );
+    for (directory, cause) in [
+        ("/home/op", "a home directory"),
+        ("/home/op/.ssh/keys", "the files of the system or of other programs"),
+        ("/home/op/private", "the private directory of another user"),
+        ("/srv/git", "a home directory"),
+        ("/srv/sftp", "the configuration of sshd"),
+        ("/run/app", "/etc/systemd/system/app.service"),
+        ("/run/app/below", "/etc/systemd/system/app.service"),
+        ("/run/late", "/etc/tmpfiles.d/late.conf"),
+    ] {
+        let state = format!("sudo ls -ld {directory} || true");
+        let before = host.run_ok(&state);
+        render_into(&host, directory);
+        assert_contains_all(&host.run_failing("sudo lictor grant"), &[&format!("not write in {directory},"), cause]);
+        assert_eq!(host.run_ok(&state), before);
+    }
+    for directory in ["/run/own", "/var/log/own", "/home/op/out"] {
+        render_into(&host, directory);
+        host.run_ok("sudo lictor grant");
+        host.wait_for_output(&format!("sudo cat {directory}/file"), "rendered");
+        assert_contains_all(&host.run_ok("sudo lictor grant"), &["up to date"]);
+    }
+
+    // An earlier grant is taken back once the directory counts as a home.
+    host.run_ok("sudo useradd --shell /bin/sh --home /home/op/out guest");
+    assert_contains_all(&host.run_failing("sudo lictor grant"), &["- write in /home/op/out", "a home directory"]);
+    assert_eq!(host.run_ok("ls -ld out | cut -c 1-11"), "drwxr-xr-x");
+}
+
+#[test]
+fn a_command_keeps_no_block_and_a_file_in_shared_memory_outlasts_the_service() {
+    let (host, _network) = installed_host(&[]);
+    host.write("/etc/systemd/system/slow.service", "[Service]\nType=oneshot\nExecStart=sleep infinity");
+    host.write(
+        "/etc/lictor.d/slow.hcl",
+        r#"template {
+             contents    = "rendered"
+             destination = "/dev/shm/file"
+             command     = "systemctl --no-block restart slow && echo returned >/dev/shm/result"
+           }"#,
+    );
+    host.run_ok("sudo lictor init -start");
+    host.wait_for_output("sudo cat /dev/shm/file", "rendered");
+    host.wait_for_output("systemctl is-active slow", "activating");
+    host.wait_for_output("sudo cat /dev/shm/result", "returned");
+
+    assert_eq!(host.run_ok("sudo systemctl stop lictor; sudo cat /dev/shm/file"), "rendered");
+}
+
+fn render_into(host: &SystemdHost, directory: &str) {
+    let template = format!(r#"template {{ contents = "rendered" destination = "{directory}/file" perms = "0644" }}"#);
+    host.write("/etc/lictor.d/file.hcl", &template);
+}
+
 /// Version 0.10 exits with 127 for a command that it lacks.
 fn assert_rollback_keeps_systemctl(host: &SystemdHost) {
     host.write("/usr/local/bin/lictor", "#!/bin/sh\necho Usage >&2; exit 127");

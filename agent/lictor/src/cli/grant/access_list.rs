@@ -55,6 +55,17 @@ impl AccessList {
         self.0.contains_key(&(USER, user))
     }
 
+    /// The list as it is without an entry for `user`.
+    pub fn without_user(mut self, user: u32) -> AccessList {
+        self.set_user(user, false);
+        self
+    }
+
+    /// Whether only the owner has any permissions.
+    pub fn is_private(&self) -> bool {
+        self.0.iter().all(|((tag, _), bits)| *tag == OWNER || *bits == 0)
+    }
+
     /// Gives `user` all permissions on a directory, or with `is_permitted` false removes that entry.
     pub fn change(directory: &File, user: u32, is_permitted: bool) -> io::Result<()> {
         let mut buffer = vec![0; ATTRIBUTE_BYTES_MAX];

@@ -41,6 +41,11 @@ impl Record {
             .unwrap_or_default()
     }
 
+    /// Whether the service's entry in the access control list of `directory` comes from an earlier run.
+    pub fn has_changed_access_list(&self, directory: &Path) -> bool {
+        self.access_lists.contains(directory)
+    }
+
     /// Describes the grants of `plan` that are not in place, each with the settings that need it.
     pub fn missing_from(&self, plan: &Plan) -> Vec<String> {
         let missing = plan.grants.iter().filter(|(grant, _)| !self.grants.contains(&grant.to_string()));

@@ -3,13 +3,14 @@
 //! 1. [`agent_daemon::config::needs`] lists the needs of the files in `/etc/lictor.d`.
 //! 2. `plan` compares them with the host, and decides on the grants. It changes nothing.
 //! 3. `installed` changes the permissions of directories, and writes the files that `units` renders.
-//! 4. The agent is restarted if its sandbox has changed, and otherwise reloaded.
+//! 4. The agent is restarted if its sandbox or a restriction that needs a restart has changed, and otherwise reloaded.
 //!
 //! The command runs as root, in directories to which the service can write. `paths` therefore follows no link that the
 //! service could have placed.
 
 mod access_list;
 mod installed;
+mod other_programs;
 mod paths;
 mod plan;
 pub(super) mod systemctl;
@@ -40,7 +41,8 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Reads /etc/lictor.d, and permits the service what those files need: directories to write, the\n\
         host's /home and /tmp, groups, ping, serial ports, and the units that commands reload. Takes back\n\
         what is no longer needed. Prints each change, and then restarts a running agent if its sandbox\n\
-        has changed, or else reloads it. Requires root. `lictor init -start` grants the same.\n\n\
+        has changed, or if a changed restriction needs a restart. Otherwise reloads the agent. Requires\n\
+        root. `lictor init -start` grants the same.\n\n\
         Nothing that comes from the API or from a hub is granted. Exits with 1 if a need cannot be granted.",
     examples: &["grant -dry-run", "grant"],
     http: RequestScope::NoRequests,
@@ -104,7 +106,7 @@ fn grant_and_restart(invocation: &mut Invocation) -> Result<(), GrantError> {
     }
     if !is_dry && is_systemd_running() {
         let message = systemctl::put_into_effect(&plan, !invocation.flags.bool("revoke"))?;
-        message.into_iter().for_each(|message| invocation.print_line(message));
+        message.into_iter().for_each(|message| invocation.print_line(&message));
     }
     if plan.refusals.is_empty() { Ok(()) } else { Err(GrantError::Refused(plan.refusals.len())) }
 }

@@ -90,7 +90,7 @@ pub(super) fn is_protected(directory: &Path) -> bool {
     let is_above = |name: &str| Path::new(name).starts_with(directory) || real(name).starts_with(directory);
     SYSTEM_DIRECTORIES.split(' ').any(|name| is_above(name) || directory.starts_with(real(name)))
         || SHARED_DIRECTORIES.split(' ').any(is_above)
-        || directory.ends_with(".ssh")
+        || directory.iter().any(|name| name == ".ssh" || name == ".gnupg")
 }
 
 /// Opens a resolved directory, and fails if it has come to contain a symbolic link. Creates missing directories if
@@ -148,6 +148,7 @@ mod tests {
         for path in ["/etc/profile.d", "/etc/cron.d", "/etc/sudoers.d", "/etc/default", "/opt", "/home/op/.ssh"] {
             assert!(is_protected(Path::new(path)), "{path}");
         }
+        assert!(is_protected(Path::new("/home/op/.ssh/config.d")));
         for path in ["/etc/nginx", "/etc/lictor", "/etc/systemd/network", "/var/log/lictor", "/srv", "/home/op/out"] {
             assert!(!is_protected(Path::new(path)), "{path}");
         }

@@ -10,6 +10,9 @@ use agent_daemon::config::needs::{Need, Needs, UnitAction};
 use agent_runtime::accounts::{look_up_group_id, look_up_group_name, look_up_user_id};
 use agent_runtime::unit_sandbox::{HOME_DIRECTORIES, TEMPORARY_DIRECTORIES};
 
+use super::access_list::AccessList;
+use super::installed::Record;
+use super::other_programs::{self, Creator};
 use super::paths::{self, Account, READ, SEARCH, UntrustedLink, WRITE};
 use super::systemctl;
 
@@ -208,44 +211,74 @@ impl Planner<'_> {
 
     /// Returns false if the service will not be able to write in `directory`, which is resolved.
     fn write_in(&mut self, directory: PathBuf, grant: fn(PathBuf) -> Grant) -> bool {
-        let (shown, found) = (directory.display().to_string(), fs::symlink_metadata(&directory).ok());
         let is_below = |tops: &[&str]| tops.iter().any(|top| directory.starts_with(top));
-        let is_writable = found.as_ref().is_some_and(|found| self.account.has(WRITE, &directory, found));
-        let is_own = found.as_ref().is_none_or(|found| found.uid() == self.account.user);
-        let is_volatile = directory.starts_with("/run");
-        let obstacle = match () {
-            () if is_below(&WRITABLE_DIRECTORIES) => return true,
-            () if paths::is_protected(&directory) => "it holds the files of the system or of other programs",
-            () if is_volatile && !is_own && !is_writable => "another program creates it anew at each boot",
-            // An access control list looks like the group's permission to write, which makes logrotate skip the directory.
-            () if directory.starts_with("/var/log") && !is_writable && has_entries(&directory) => {
-                "it holds the logs of another program"
-            }
-            () if directory
-                .to_str()
-                .is_none_or(|it| it.contains(|c: char| c.is_control() || "\"'\\$:".contains(c))) =>
-            {
-                "a unit file cannot name it"
-            }
-            () => "",
-        };
-        if !obstacle.is_empty() {
-            // The operator's own drop-in can permit more.
-            if systemctl::unit_can_write_in(&directory) {
-                return true;
-            }
-            self.refuse(format!(
-                "the service must not write in {shown}, because {obstacle}. Use a directory of its own, and if \
-                 necessary link to the file there"
-            ));
-            return false;
+        if is_below(&WRITABLE_DIRECTORIES) {
+            return true;
         }
+        let grant = match self.grant_to_write_in(grant(directory.clone()), &directory) {
+            Ok(grant) => grant,
+            // The operator's own drop-in can permit more.
+            Err(_) if systemctl::unit_can_write_in(&directory) => return true,
+            Err(obstacle) => {
+                self.refuse(format!(
+                    "the service must not write in {}, because {obstacle}. Use a directory of its own, and if \
+                     necessary link to the file there",
+                    directory.display()
+                ));
+                return false;
+            }
+        };
         self.see(&directory);
         if is_below(&TEMPORARY_DIRECTORIES) {
             self.grant(Grant::WriteTemporary);
         }
-        self.grant(if is_volatile && is_own { Grant::RuntimeDirectory } else { grant }(directory.clone()));
+        self.grant(grant);
         directory.parent().is_none_or(|parent| self.reach(parent, SEARCH))
+    }
+
+    /// Returns `wanted` or the grant that replaces it, or else why the service must not write in `directory`.
+    fn grant_to_write_in(&self, wanted: Grant, directory: &Path) -> Result<Grant, String> {
+        if paths::is_protected(directory) {
+            return Err("it holds the files of the system or of other programs".to_owned());
+        }
+        if directory.to_str().is_none_or(|it| it.contains(|c: char| c.is_control() || "\"'\\$:".contains(c))) {
+            return Err("a unit file cannot name it".to_owned());
+        }
+        let found = fs::symlink_metadata(directory).ok();
+        if directory.starts_with("/run") {
+            return self.grant_below_run(wanted, directory, found.as_ref());
+        }
+        let Some(found) = found else { return Ok(wanted) };
+        let mut list = AccessList::of_path(directory, found.mode());
+        if Record::read().has_changed_access_list(directory) {
+            list = list.without_user(self.account.user);
+        }
+        if list.permissions_of((self.account.user, self.account.group), (found.uid(), found.gid())) & WRITE != 0 {
+            return Ok(wanted);
+        }
+        // PostgreSQL, Tor and others refuse to start if such a directory has permissions for a group.
+        if list.is_private() && found.uid() != 0 && !matches!(wanted, Grant::DataDirectory(_)) {
+            return Err("it is the private directory of another user".to_owned());
+        }
+        let objection = other_programs::objection_to_access_list(directory, &found, self.account);
+        objection.map_or(Ok(wanted), |cause| Err(cause.to_owned()))
+    }
+
+    /// `/run` is empty after a boot, so the directory may be missing only because its program is stopped.
+    fn grant_below_run(&self, wanted: Grant, directory: &Path, found: Option<&Metadata>) -> Result<Grant, String> {
+        let is_own = found.is_some_and(|found| found.uid() == self.account.user);
+        let is_writable = found.is_some_and(|found| self.account.has(WRITE, directory, found));
+        let is_of_other_user =
+            |path: &Path| fs::symlink_metadata(path).is_ok_and(|found| ![0, self.account.user].contains(&found.uid()));
+        match other_programs::creator_of(directory) {
+            _ if is_writable && !is_own => Ok(wanted),
+            Some(Creator::Other(file)) => Err(format!("it belongs to another program, as {} declares", file.display())),
+            Some(Creator::TmpfilesForService) => Ok(wanted),
+            None if found.is_some() && !is_own || directory.ancestors().any(is_of_other_user) => {
+                Err("another program creates it anew at each boot".to_owned())
+            }
+            None => Ok(Grant::RuntimeDirectory(directory.to_owned())),
+        }
     }
 
     /// Gives the service these permission bits on `path` and the way to it, by joining groups of the system. Returns
@@ -312,10 +345,6 @@ impl Planner<'_> {
             Ok(None) | Err(_) => self.refuse(format!("there is no group {name:?}: create it")),
         }
     }
-}
-
-fn has_entries(directory: &Path) -> bool {
-    fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// Whether the group can send pings without a capability.

@@ -12,10 +12,11 @@ use rustix::fs::{StatVfsMountFlags, statvfs};
 use super::GrantError;
 use super::plan::{Grant, Plan};
 use super::units::{
-    ARGUMENTS_VARIABLE, COMMAND_DIRECTORY, MARK_VARIABLE, NOT_GRANTED, NOT_GRANTED_EXIT_CODE, SOCKET, SOCKET_UNIT,
-    sandbox_mark,
+    ARGUMENTS_VARIABLE, COMMAND_DIRECTORY, DROP_IN, MARK_VARIABLE, NOT_GRANTED, NOT_GRANTED_EXIT_CODE, SOCKET,
+    SOCKET_UNIT, request_line, sandbox_mark,
 };
 use crate::cli::init::service::is_systemd_running;
+use crate::cli::unit_hook::restrictions_that_need_restart;
 
 const DEFAULT_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
@@ -23,8 +24,12 @@ const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 /// Has root run a granted call of the service's `systemctl`. That script discards standard error.
 pub(in crate::cli) fn pass_to_root(invocation: &mut Invocation) -> Result<(), Failure> {
     let arguments = (invocation.variable)(ARGUMENTS_VARIABLE).unwrap_or_default();
-    let action = UnitAction::parse(&Vec::from_iter(arguments.split_whitespace()));
-    let (output, code) = match action.and_then(|action| request(&action).transpose()) {
+    let arguments = Vec::from_iter(arguments.split_whitespace());
+    let action = UnitAction::parse(&arguments);
+    // An upgrade does not rewrite the script, which may therefore know the call only without its options.
+    let mut lines = Vec::from_iter(action.iter().flat_map(|it| [request_line(it, &arguments), request_line(it, &[])]));
+    lines.dedup();
+    let (output, code) = match lines.iter().find_map(|line| request(line).transpose()) {
         Some(result) => result.unwrap_or_else(|error| (format!("could not run systemctl: {error}"), 1)),
         None => (String::new(), NOT_GRANTED_EXIT_CODE),
     };
@@ -33,9 +38,9 @@ pub(in crate::cli) fn pass_to_root(invocation: &mut Invocation) -> Result<(), Fa
 }
 
 /// Returns the output and the exit code, or `None` if the call is not granted.
-fn request(action: &UnitAction) -> io::Result<Option<(String, u8)>> {
+fn request(line: &str) -> io::Result<Option<(String, u8)>> {
     let Ok(mut stream) = UnixStream::connect(SOCKET) else { return Ok(None) };
-    stream.write_all(format!("{action}\n").as_bytes())?;
+    stream.write_all(format!("{line}\n").as_bytes())?;
     let mut response = Vec::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response)?;
     let response = String::from_utf8_lossy(&response);
@@ -76,10 +81,18 @@ fn property(name: &str) -> Result<String, GrantError> {
     call(&["show", "--value", "-p", name, "lictor"])
 }
 
-/// Whether the unit, with all its drop-ins, makes `directory` writable.
+/// Whether the unit or the operator's drop-ins make `directory` writable. An earlier grant does not count.
 pub(super) fn unit_can_write_in(directory: &Path) -> bool {
-    let paths = is_systemd_running().then(|| property("ReadWritePaths").ok()).flatten().unwrap_or_default();
-    paths.split_whitespace().any(|path| directory.starts_with(path.trim_start_matches(['-', '+'])))
+    let all = is_systemd_running().then(|| property("ReadWritePaths").ok()).flatten().unwrap_or_default();
+    let mut paths = Vec::from_iter(all.split_whitespace());
+    let drop_in = std::fs::read_to_string(DROP_IN).unwrap_or_default();
+    let granted = drop_in.lines().filter_map(|line| line.strip_prefix("ReadWritePaths="));
+    for path in granted.flat_map(str::split_whitespace) {
+        if let Some(place) = paths.iter().position(|listed| *listed == path.trim_matches('"')) {
+            paths.remove(place);
+        }
+    }
+    paths.iter().any(|path| directory.starts_with(path.trim_start_matches(['-', '+'])))
 }
 
 /// Whether a drop-in has replaced the `PATH` in which the service finds its own `systemctl`.
@@ -104,11 +117,14 @@ pub(super) fn running_agent_lacks(plan: &Plan) -> bool {
 
 /// Makes the agent use its grants, and with `reloads` also its configuration. Leaves a stopped agent stopped. Returns what
 /// it has done.
-pub(super) fn put_into_effect(plan: &Plan, reloads: bool) -> Result<Option<&'static str>, GrantError> {
+pub(super) fn put_into_effect(plan: &Plan, reloads: bool) -> Result<Option<String>, GrantError> {
     let (verb, message) = match &*property("ActiveState")? {
-        "active" | "reloading" if running_agent_lacks(plan) => ("restart", "Restarted the agent."),
-        "active" | "reloading" if reloads => ("reload", "Reloaded the agent."),
-        "activating" | "failed" if reloads => ("restart", "Started the agent."),
+        "active" | "reloading" if running_agent_lacks(plan) => ("restart", "Restarted the agent.".to_owned()),
+        "active" | "reloading" if reloads => match restrictions_that_need_restart() {
+            Some(settings) => ("restart", format!("Restarted the agent to apply {settings}.")),
+            None => ("reload", "Reloaded the agent.".to_owned()),
+        },
+        "activating" | "failed" if reloads => ("restart", "Started the agent.".to_owned()),
         _ => return Ok(None),
     };
     call(&[verb, "lictor"]).map(|_| Some(message))

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use agent_core::digest::Digest;
+use agent_daemon::config::needs::{JOB_OPTIONS, UnitAction};
 
 use super::plan::{Grant, Plan};
 
@@ -86,12 +87,25 @@ pub(super) fn controls_units(plan: &Plan) -> bool {
 
 fn script(plan: &Plan) -> Option<String> {
     let case = |grant: &Grant| match grant {
-        Grant::Unit(action) => Some(format!("'{action}') systemctl {action} </dev/null 2>&1; echo \"$?\" ;;\n")),
+        Grant::Unit(action) => Some(cases_of(action)),
         _ => None,
     };
     let cases = String::from_iter(plan.grants.keys().filter_map(case));
     controls_units(plan)
         .then(|| format!("{HEADER}read -r request\ncase $request in\n{cases}*) echo '{NOT_GRANTED}' ;;\nesac\n"))
+}
+
+/// The script's lines for one granted call, with each combination of the options.
+fn cases_of(action: &UnitAction) -> String {
+    let [first, second] = JOB_OPTIONS;
+    let requests = [&[][..], &[first], &[second], &[first, second]].map(|options| request_line(action, options));
+    String::from_iter(requests.map(|call| format!("'{call}') systemctl {call} </dev/null 2>&1; echo \"$?\" ;;\n")))
+}
+
+/// The request to the script for a call, with those [`JOB_OPTIONS`] that are among its `arguments`.
+pub(super) fn request_line(action: &UnitAction, arguments: &[&str]) -> String {
+    let options = JOB_OPTIONS.iter().filter(|option| arguments.contains(option));
+    options.fold(action.to_string(), |line, option| format!("{line} {option}"))
 }
 
 /// The lines of the sections `[Unit]` and `[Service]`.
