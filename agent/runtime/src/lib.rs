@@ -8,6 +8,7 @@
 //!   recorder is global and the simulator runs many agents in one process. Gauges are computed on request, so they need
 //!   no timer.
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.
+//! - [`arguments`] hides the secrets of the command line from `ps`.
 //! - [`mount_table`] and [`unit_sandbox`] tell the host's files from what a systemd unit shows in their place.
 //! - [`shortages`] lists the current resource shortages. [`fair_queue`] shares a bounded resource, such as the threads
 //!   of [`resolver`].
@@ -22,6 +23,7 @@
 
 pub mod accept;
 pub mod accounts;
+pub mod arguments;
 pub mod control;
 mod cpu_times;
 pub mod crash_guard;

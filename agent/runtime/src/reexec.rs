@@ -28,7 +28,7 @@ pub fn reexec_with_allocator_settings() -> io::Result<()> {
     if ALLOCATOR_ENV_VARS.iter().any(|(name, _)| std::env::var_os(name).is_some()) {
         return Ok(());
     }
-    let mut arguments = std::env::args_os();
+    let mut arguments = crate::arguments::original();
     let name = arguments.next().unwrap_or_default();
     Err(current_exe_command(name, arguments)?.envs(ALLOCATOR_ENV_VARS).exec())
 }
@@ -36,7 +36,7 @@ pub fn reexec_with_allocator_settings() -> io::Result<()> {
 /// Re-executes with the same arguments. Returns only on failure.
 pub fn restart_process() -> io::Error {
     crate::open_files::restore_inherited_limit(Some(std::process::id()));
-    let mut arguments = std::env::args_os();
+    let mut arguments = crate::arguments::original();
     let name = arguments.next().unwrap_or_default();
     match current_exe_command(name, arguments) {
         Ok(mut program) => program.exec(),

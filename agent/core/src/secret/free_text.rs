@@ -1,4 +1,4 @@
-//! Hides the parts of a renderer's error that may be secret, and keeps the rest readable.
+//! Hides the parts of an error that may be secret, and keeps the rest readable.
 
 use std::collections::BTreeSet;
 
@@ -36,6 +36,23 @@ fn map_quoted_parts(text: &str, mut convert: impl FnMut(&str, bool) -> String) -
     result + &convert(&text[start..], open.is_some())
 }
 
+/// Hides what an error has in double quotes, such as the name of a key or a URL.
+pub fn hide_quotations(message: &str) -> String {
+    let mut shown = String::new();
+    let mut is_quoted = false;
+    let mut characters = message.chars();
+    while let Some(character) = characters.next() {
+        match (character, is_quoted) {
+            ('"', false) => shown.extend(["\"", HIDDEN]),
+            ('\\', true) => _ = characters.next(),
+            ('"', true) | (_, false) => shown.push(character),
+            (_, true) => {}
+        }
+        is_quoted ^= character == '"';
+    }
+    shown
+}
+
 /// Hides data in the error of a renderer that has read `values`: words from those values, words that look like keys,
 /// and quotations. A quoted name stays if it is from the code of `template`.
 pub fn hide_values_in_error<'a>(message: &str, template: &str, values: impl Iterator<Item = &'a str>) -> String {
@@ -64,6 +81,11 @@ pub fn hide_values_in_error<'a>(message: &str, template: &str, values: impl Iter
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_quotation_is_hidden_up_to_its_unescaped_end() {
+        assert_eq!(hide_quotations(r#"'key:read' on "a\"b" or "cut"#), r#"'key:read' on "<hidden>" or "<hidden>"#);
+    }
 
     #[test]
     fn an_error_keeps_its_cause_and_the_names_of_the_template_but_no_value() {

@@ -1,5 +1,6 @@
 //! Secret values: a type that cannot be printed, references to secret files, and the removal of secrets from output.
 
+mod command_line;
 mod escapes;
 pub mod free_text;
 mod redactor;
@@ -7,6 +8,7 @@ pub mod reference;
 
 use std::fmt;
 
+pub use command_line::{arguments_without_credentials, command_without_credentials, find_secret_arguments};
 pub use redactor::{Redactor, has_credentials, is_credential_name, url_origin, url_without_credentials};
 
 /// The placeholder that replaces a secret in a message.

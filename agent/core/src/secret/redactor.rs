@@ -114,6 +114,11 @@ pub struct Redactor {
 }
 
 impl Redactor {
+    /// Whether any secret is known.
+    pub fn has_secrets(&self) -> bool {
+        !self.replacements.is_empty()
+    }
+
     /// Replaces every known secret.
     pub fn apply(&self, text: String) -> String {
         if self.replacements.len() >= REDACTED_STRINGS_MAX {

@@ -89,7 +89,7 @@ impl Handover {
     pub(super) fn agent_command(&self) -> io::Result<Command> {
         let released = self.launch.selection.agent.as_ref().map(|release| self.directory.binary_path(release));
         let mut command = Command::new(released.as_ref().unwrap_or(&self.installed_binary));
-        let mut arguments = std::env::args_os();
+        let mut arguments = agent_runtime::arguments::original();
         command.arg0(arguments.next().unwrap_or_else(|| OsString::from("lictor"))).args(arguments);
         command.env(HANDOVER_ENV_VAR, serde_json::to_string(&Handover { parent: std::process::id(), ..self.clone() })?);
         command.env_remove("NOTIFY_SOCKET").process_group(0).kill_on_drop(true);
