@@ -385,6 +385,7 @@ mod tests {
             let said = match given {
                 Ok(dependency) => dependency.to_string(),
                 Err(FunctionError::Failed(reason) | FunctionError::Call(reason)) => reason,
+                Err(FunctionError::Constant(reason)) => reason.to_owned(),
             };
             assert_eq!(said, expected);
         }

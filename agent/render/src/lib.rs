@@ -26,6 +26,7 @@ pub mod dependency;
 mod functions;
 pub mod language;
 mod renderer;
+pub mod secrecy;
 pub mod vault;
 
 pub use certificate_files::CertificateFiles;

@@ -261,3 +261,28 @@ fn rendering_fails_if_it_exceeds_the_memory_limit() {
     let appends = r#"{{ range $i := loop 1000 }}{{ $t = print $t $i }}{{ end }}{{ len $t }}"#;
     assert_eq!(run(&format!("{text}{appends}")), Ok(b"102890".to_vec()));
 }
+
+#[test]
+fn an_error_without_values_keeps_its_position_function_and_kind() {
+    let key = Arc::new(Dependency::parse_key("a").expect("it is a key"));
+    let facts = DependencyValues::from([(key, Value::from("tulip-42"))]);
+    let options = RenderOptions { hides_values: true, ..RenderOptions::default() };
+    for (action, expected) in [
+        ("parseInt .", "t:1:21: error calling parseInt: invalid syntax ("),
+        ("parseJSON .", "error calling parseJSON: invalid character"),
+        ("base64Decode .", "error calling base64Decode: illegal base64 data"),
+        ("add . 1", "error calling add: an operand is not a number"),
+        ("regexMatch (print . `(`) ``", "invalid regular expression"),
+        ("divide 0 1", "error calling divide: runtime error: integer divide by zero"),
+        ("executeTemplate .", "the template is not defined"),
+        ("sprig_fail .", "error calling sprig_fail: the details are hidden"),
+        ("sprig_fail `set a port`", "error calling sprig_fail: set a port"),
+        ("mustEnv .", "a required environment variable is empty"),
+        ("mustEnv `PORT`", "required environment variable PORT is empty"),
+    ] {
+        let source = format!("{{{{ with key `a` }}}}{{{{ {action} }}}}{{{{ end }}}}");
+        let template = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate).expect(action);
+        let error = render(&template, None, &facts, &FakeHost, &options).expect_err(action).0.to_string();
+        assert!(error.contains(expected) && !error.contains("tulip"), "{error}");
+    }
+}

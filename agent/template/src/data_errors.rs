@@ -10,6 +10,7 @@ use agent_core::doctor::TemplateReadFailure;
 use agent_render::Dependency;
 use tokio::time::Instant;
 
+use super::key_names::KeyNames;
 use super::watcher::{DependencyError, DependencyUpdate};
 
 /// Returns how long reads of a dependency may fail before the failure is reported as an error.
@@ -35,9 +36,15 @@ struct FailureStreak {
 pub struct DataErrors {
     failing: BTreeMap<Arc<Dependency>, FailureStreak>,
     emptied: BTreeSet<Arc<Dependency>>,
+    key_names: Arc<KeyNames>,
 }
 
 impl DataErrors {
+    /// Creates a record without failures.
+    pub fn new(key_names: Arc<KeyNames>) -> DataErrors {
+        DataErrors { key_names, ..DataErrors::default() }
+    }
+
     /// Records the result of an attempt to read a dependency.
     pub fn record_read_result(&mut self, update: &DependencyUpdate, now: Instant) {
         match update {
@@ -66,7 +73,8 @@ impl DataErrors {
             (streak.fault, streak.since) = (fault, now);
         }
         if now - streak.since >= grace_period(fault) {
-            streak.error = Some(DataError { fault, message: format!("{dependency}: {reason}") });
+            streak.error =
+                Some(DataError { fault, message: self.key_names.describe_failure(dependency, &reason.text) });
         }
     }
 
@@ -76,9 +84,9 @@ impl DataErrors {
         self.emptied.retain(|dependency| is_read(dependency));
     }
 
-    /// The lists that ACLs have emptied.
-    pub fn emptied_lists(&self) -> impl Iterator<Item = &Dependency> {
-        self.emptied.iter().map(|dependency| &**dependency)
+    /// The lists that ACLs have emptied, each with its description.
+    pub fn emptied_lists(&self) -> impl Iterator<Item = (&Dependency, String)> {
+        self.emptied.iter().map(|dependency| (&**dependency, self.key_names.describe(dependency)))
     }
 
     /// The dependencies that have failed for too long, each with its last error.

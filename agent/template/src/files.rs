@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use agent_compat::go::format_io_error;
 use agent_render::FileToWrite;
+use agent_render::secrecy::is_secret_content;
 use agent_runtime::accounts;
 use agent_runtime::unit_sandbox::explain_failed_write;
 
@@ -16,6 +17,9 @@ use super::file_transaction::ReplacedFile;
 /// The default mode of a new file.
 const DEFAULT_FILE_MODE: u32 = 0o644;
 
+/// The default mode of a new file that may contain a secret.
+const SECRET_FILE_MODE: u32 = 0o600;
+
 /// A destination file and its attributes.
 #[derive(Clone, Debug)]
 pub struct Target {
@@ -23,6 +27,8 @@ pub struct Target {
     pub path: PathBuf,
     /// The file mode. Defaults to that of the existing file.
     pub mode: Option<u32>,
+    /// Whether the file's template reads a secret.
+    pub uses_secrets: bool,
     /// The owner, by name or ID. Defaults to that of the existing file.
     pub user: String,
     /// The group, by name or ID. Defaults to that of the existing file.
@@ -107,7 +113,9 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
             return Err(said(error));
         }
     }
-    let mode = target.mode.or(before.as_ref().map(|before| before.mode() & 0o7777)).unwrap_or(DEFAULT_FILE_MODE);
+    let default_mode =
+        || if is_secret_content(text, target.uses_secrets) { SECRET_FILE_MODE } else { DEFAULT_FILE_MODE };
+    let mode = target.mode.or(before.as_ref().map(|before| before.mode() & 0o7777)).unwrap_or_else(default_mode);
     file.set_permissions(Permissions::from_mode(mode)).map_err(said)?;
     file.sync_all().map_err(said)?;
     Ok(Some(staged))
@@ -197,7 +205,11 @@ fn back_up(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// The path is rejected, or a file operation failed as described for [`write`].
-pub fn prepare_additional_file(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), String> {
+pub fn prepare_additional_file(
+    file: &FileToWrite,
+    sandbox: &str,
+    uses_secrets: bool,
+) -> Result<(Target, Vec<u8>), String> {
     let path = Path::new(&file.path);
     if fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink()) {
         return Err(format!("{}: refusing to write through a symbolic link", file.path));
@@ -214,7 +226,8 @@ pub fn prepare_additional_file(file: &FileToWrite, sandbox: &str) -> Result<(Tar
     text.extend_from_slice(&file.text);
     let target = Target {
         path: path.to_owned(),
-        mode: Some(file.mode),
+        mode: file.mode,
+        uses_secrets,
         user: file.user.clone(),
         group: file.group.clone(),
         create_dirs: true,
@@ -265,7 +278,15 @@ mod tests {
     use super::*;
 
     fn target_with_defaults(path: PathBuf) -> Target {
-        Target { path, mode: None, user: String::new(), group: String::new(), create_dirs: true, backup: false }
+        Target {
+            path,
+            mode: None,
+            uses_secrets: false,
+            user: String::new(),
+            group: String::new(),
+            create_dirs: true,
+            backup: false,
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ use std::time::Duration;
 use agent_api::health::CheckStatus;
 use agent_api::{Client, Lock};
 use agent_compat::go::quote;
+use agent_core::secret::command_without_credentials;
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use parking_lot::Mutex;
@@ -328,7 +329,9 @@ impl FileReplacementTask {
     async fn reload_and_check_health(&self) -> Result<(), WriteError> {
         if let Some(reload) = &self.group.reload {
             let done = run_write_step(reload, self.group.timeout, &self.variables).await;
-            done.map_err(|error| error.with_context(&format!("reload {}", quote(reload))))?;
+            done.map_err(|error| {
+                error.with_context(&format!("reload {}", quote(&command_without_credentials(reload))))
+            })?;
         }
         self.check_health().await.map_err(WriteError::rejected)
     }

@@ -38,6 +38,7 @@ mod files;
 mod group;
 mod host;
 mod ineffective;
+mod key_names;
 mod ledger;
 mod notices;
 mod output;

@@ -9,6 +9,7 @@ use agent_render::Dependency;
 use agent_runtime::telemetry::Level;
 use tokio::time::Instant;
 
+use super::key_names::KeyNames;
 use super::runner::LogCallback;
 
 /// The delay before missing data is logged. Every dependency is briefly missing until its first query returns.
@@ -20,6 +21,7 @@ const LOGGED_DEPENDENCIES_MAX: usize = 5;
 /// Limits how often the template runner logs query failures and missing data.
 pub struct ThrottledLog {
     report: LogCallback,
+    key_names: Arc<KeyNames>,
     /// For each recently logged failure cause, the time until which further warnings are suppressed. That time is the
     /// next retry of the query that caused the warning.
     suppressed_until: BTreeMap<String, Instant>,
@@ -30,9 +32,10 @@ pub struct ThrottledLog {
 
 impl ThrottledLog {
     /// Creates an empty log state that writes its messages to `report`.
-    pub fn new(report: &LogCallback) -> ThrottledLog {
+    pub fn new(report: &LogCallback, key_names: Arc<KeyNames>) -> ThrottledLog {
         ThrottledLog {
             report: Arc::clone(report),
+            key_names,
             suppressed_until: BTreeMap::new(),
             missing: BTreeMap::new(),
             waiting_due: None,
@@ -57,7 +60,8 @@ impl ThrottledLog {
             self.suppressed_until.insert(cause.to_owned(), now + wait);
             level = Level::Warn;
         }
-        (self.report)(level, &format!("{dependency}: {reason} (retrying in {wait:?})"));
+        let failure = self.key_names.describe_failure(dependency, reason);
+        (self.report)(level, &format!("{failure} (retrying in {wait:?})"));
     }
 
     /// Records which templates lack data, and which have been rendered.
@@ -84,8 +88,12 @@ impl ThrottledLog {
         if missing.is_empty() {
             return;
         }
-        let mut names =
-            missing.iter().take(LOGGED_DEPENDENCIES_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let mut names = missing
+            .iter()
+            .take(LOGGED_DEPENDENCIES_MAX)
+            .map(|it| self.key_names.describe(it))
+            .collect::<Vec<_>>()
+            .join(", ");
         if missing.len() > LOGGED_DEPENDENCIES_MAX {
             names = format!("{names} and {} more", missing.len() - LOGGED_DEPENDENCIES_MAX);
         }

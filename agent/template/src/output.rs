@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::fleet::report::FILE_RESTORED_NOTICE;
+use agent_core::secret::arguments_without_credentials;
 use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Level;
@@ -350,7 +351,8 @@ impl<'a> Output<'a> {
                 None => Ok(()),
                 Some(exec) if let Some(result) = ran.get(&exec.command[..]) => result.clone(),
                 Some(exec) => {
-                    let command = format!("{:?} from {}", exec.command, describe_template(template));
+                    let words = arguments_without_credentials(&exec.command);
+                    let command = format!("{words:?} from {}", describe_template(template));
                     (runner.report)(Level::Info, &format!("executing command {command}"));
                     let result = self.run_command(*place, exec, places).await;
                     let result = result.map_err(|reason| format!("failed to execute command {command}: {reason}"));

@@ -11,6 +11,7 @@ use agent_api::template_state::TemplateStates;
 use agent_core::plugin::render::{DataDependency, File, RenderRequest};
 use agent_render::Dependency;
 use agent_render::dependency::InstanceSelector;
+use agent_render::secrecy::is_secret_name;
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::spawn;
 use agent_runtime::telemetry::Level;
@@ -19,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::data_errors::DataErrors;
 use super::emptied_lists::deny_emptied_lists;
+use super::key_names::KeyNames;
 use super::runner::LogCallback;
 use super::watcher::{
     AbortOnDropTask, DataSource, DependencyUpdate, QueryOptions, emptied_list_warning, reads_keys, watch_dependency,
@@ -49,8 +51,8 @@ pub type PluginResult = Result<Vec<File>, String>;
 pub enum PluginEvent {
     /// The template waits, because its plugin is being fetched or compiled.
     Loading,
-    /// The plugin ran, or could not run.
-    Finished(PluginResult),
+    /// The plugin ran, or could not run. `uses_secrets` is set if it has read a key with the name of a secret.
+    Finished { made: PluginResult, uses_secrets: bool },
 }
 
 /// Runs renderer plugins.
@@ -79,21 +81,21 @@ pub async fn render(
     plugins: Arc<dyn PluginRenderer>,
     data: Arc<dyn DataSource>,
     options: Arc<QueryOptions>,
-    (states, report): (Option<Arc<TemplateStates>>, LogCallback),
+    (states, report, key_names): (Option<Arc<TemplateStates>>, LogCallback, Arc<KeyNames>),
     tx: mpsc::Sender<(usize, PluginEvent)>,
 ) {
     let (updates_tx, mut updates) = mpsc::channel(64);
     let mut tasks: BTreeMap<Arc<Dependency>, AbortOnDropTask> = BTreeMap::new();
     // The dependencies whose watches are established, so that changes to them are reported.
     let mut known: BTreeSet<Arc<Dependency>> = BTreeSet::new();
-    let mut data_errors = DataErrors::default();
+    let mut data_errors = DataErrors::new(Arc::clone(&key_names));
     let mut publish = |update: Option<&DependencyUpdate>, reads: &BTreeSet<Arc<Dependency>>| {
         update.inspect(|update| data_errors.record_read_result(update, Instant::now()));
         data_errors.retain(|dependency| reads.contains(dependency));
         let error = data_errors.errors().next().map(|(_, error)| error);
         if let Some(states) = &states {
             states.set_data_errors([(template.place, error)]);
-            states.set_emptied_lists([(template.place, data_errors.emptied_lists().next().map(Dependency::to_string))]);
+            states.set_emptied_lists([(template.place, data_errors.emptied_lists().next().map(|(_, list)| list))]);
         }
     };
     loop {
@@ -121,7 +123,9 @@ pub async fn render(
             while reads.iter().any(|read| reads_keys(read)) && data.wait_until_keys_usable().await.is_err() {
                 sleep(KEYS_USABLE_RETRY_INTERVAL).await;
             }
-            if tx.send((template.place, PluginEvent::Finished(made))).await.is_err() {
+            let uses_secrets =
+                reads.iter().any(|read| matches!(&**read, Dependency::Key { path, .. } if is_secret_name(path)));
+            if tx.send((template.place, PluginEvent::Finished { made, uses_secrets })).await.is_err() {
                 return;
             }
         }
@@ -144,7 +148,9 @@ pub async fn render(
                     publish(Some(&told), &reads);
                     match told {
                         DependencyUpdate::Known(dependency, _) => _ = known.insert(dependency),
-                        DependencyUpdate::Emptied(list, true) => report(Level::Warn, &emptied_list_warning(&list)),
+                        DependencyUpdate::Emptied(list, true) => {
+                            report(Level::Warn, &emptied_list_warning(&key_names.describe(&list)))
+                        }
                         // A plugin may ignore a denial, and render the data as missing.
                         DependencyUpdate::Failed(dependency, reason, _) if reason.is_denial => {
                             known.remove(&dependency);

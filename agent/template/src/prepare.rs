@@ -1,6 +1,7 @@
 //! Reads and parses the templates of a runner. All functions block.
 
 use std::fs;
+use std::sync::Arc;
 
 use agent_compat::go::format_io_error;
 use agent_compat::text;
@@ -8,6 +9,7 @@ use agent_core::plugin::render::RenderRequest;
 use agent_render::{Dialect, ForEach, Renderer, Template, TemplateError, TemplateSpec};
 use agent_runtime::unit_sandbox::explain_failed_read;
 
+use super::key_names::KeyNames;
 use super::plugin::PluginTemplate;
 use super::quarantine::TemplateQuarantines;
 use super::settings::{Settings, TemplateSettings};
@@ -23,6 +25,7 @@ pub(crate) struct PreparedTemplates {
     pub quarantines: TemplateQuarantines,
     /// Quarantined templates, and the reasons.
     pub disabled: Vec<(usize, String)>,
+    pub key_names: Arc<KeyNames>,
 }
 
 /// Reads and parses the templates as a runner without plugins would. This function blocks.
@@ -39,12 +42,20 @@ pub(crate) fn prepare_templates(
     identity: Option<(String, String)>,
 ) -> Result<PreparedTemplates, String> {
     let renderer = Renderer::new(Vec::new());
-    let (places, unusable, quarantines, disabled) = Default::default();
-    let mut prepared = PreparedTemplates { renderer, places, by_plugin: Vec::new(), unusable, quarantines, disabled };
+    let (places, unusable, quarantines, disabled, key_names) = Default::default();
+    let mut prepared =
+        PreparedTemplates { renderer, places, by_plugin: Vec::new(), unusable, quarantines, disabled, key_names };
+    let mut key_names = KeyNames::default();
     let mut sources = Vec::new();
     for (place, template) in settings.templates.iter().enumerate() {
+        let mut add_key_names = |text: &str| {
+            if template.options.hides_values {
+                [text, &template.for_each, &template.config].into_iter().for_each(|it| key_names.add_template_text(it));
+            }
+        };
         let read = match template.renderer.as_str() {
             "" => read_template_text(template).and_then(|text| {
+                add_key_names(&text);
                 sources.push(parse(template, &text)?);
                 prepared.places.push(place);
                 if let Some(quarantine) = prepared.quarantines.add_template(&text) {
@@ -53,6 +64,7 @@ pub(crate) fn prepare_templates(
                 Ok(())
             }),
             _ => prepare_plugin_template(place, template, identity.clone())
+                .inspect(|template| add_key_names(&template.request.template))
                 .map(|template| prepared.by_plugin.push(template)),
         };
         match read {
@@ -62,6 +74,7 @@ pub(crate) fn prepare_templates(
         }
     }
     prepared.renderer = Renderer::new(sources);
+    prepared.key_names = Arc::new(key_names);
     Ok(prepared)
 }
 

@@ -15,6 +15,7 @@ use tokio::time::Instant as TokioInstant;
 
 use super::data_errors::DataErrors;
 use super::host::SystemHost;
+use super::key_names::KeyNames;
 use super::notices::ThrottledLog;
 use super::output::Output;
 use super::plugin::{PluginEvent, PluginRenderer, PluginTemplate, render};
@@ -101,6 +102,7 @@ struct RenderState {
     quarantines: TemplateQuarantines,
     tasks: BTreeMap<Arc<Dependency>, AbortOnDropTask>,
     data_errors: DataErrors,
+    key_names: Arc<KeyNames>,
     options: Arc<QueryOptions>,
     /// The Vault client, and the task that maintains its token.
     vault: Option<(Arc<Vault>, AbortOnDropTask)>,
@@ -176,10 +178,10 @@ impl Runner {
         let (results_tx, mut made) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         let settings = &self.settings;
         let options = QueryOptions::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
-        let _plugin_tasks = self.start_plugins(std::mem::take(&mut prepared.by_plugin), &options, &results_tx);
+        let _plugin_tasks = self.start_plugins(&mut prepared, &options, &results_tx);
         let mut followed = self.start_watches(prepared, options, tx);
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
-        let mut notices = ThrottledLog::new(&self.report);
+        let mut notices = ThrottledLog::new(&self.report, Arc::clone(&followed.key_names));
         loop {
             let mut products = self.render_due_templates(&mut followed, output, &mut notices).await?;
             while let Ok((place, made)) = made.try_recv() {
@@ -234,7 +236,7 @@ impl Runner {
                        };
             while let Some(told) = next {
                 followed.data_errors.record_read_result(&told, TokioInstant::now());
-                self.apply_dependency_update(&mut followed.renderer, told, &mut notices)?;
+                self.apply_dependency_update(&mut followed, told, &mut notices)?;
                 next = updates.try_recv().ok();
             }
         }
@@ -252,14 +254,14 @@ impl Runner {
             let task = spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
             (vault, AbortOnDropTask(task.abort_handle()))
         });
-        let (tasks, data_errors) = Default::default();
-        let PreparedTemplates { renderer, places, quarantines, .. } = prepared;
+        let PreparedTemplates { renderer, places, quarantines, key_names, .. } = prepared;
         RenderState {
             renderer,
             places,
             quarantines,
-            tasks,
-            data_errors,
+            tasks: BTreeMap::new(),
+            data_errors: DataErrors::new(Arc::clone(&key_names)),
+            key_names,
             options,
             vault,
             tx,
@@ -318,7 +320,7 @@ impl Runner {
         if let Some(states) = &self.states {
             for (place, waits_for) in step.waiting {
                 let needs_vault = waits_for.iter().any(|missing| matches!(missing, Dependency::Vault(_)));
-                let waits_for = waits_for.iter().map(Dependency::to_string).collect();
+                let waits_for = waits_for.iter().map(|missing| followed.key_names.describe(missing)).collect();
                 states.note(places[place], |state| (state.waits_for, state.waits_for_vault) = (waits_for, needs_vault));
             }
         }
@@ -343,8 +345,8 @@ impl Runner {
         }
         states.set_data_errors(places.iter().copied().zip(errors));
         let mut emptied = vec![None; places.len()];
-        for list in data_errors.emptied_lists() {
-            renderer.dependent_templates(list).iter().for_each(|reader| emptied[*reader] = Some(list.to_string()));
+        for (list, description) in data_errors.emptied_lists() {
+            renderer.dependent_templates(list).iter().for_each(|reader| emptied[*reader] = Some(description.clone()));
         }
         states.set_emptied_lists(places.iter().copied().zip(emptied));
     }
@@ -373,14 +375,15 @@ impl Runner {
     /// Starts the tasks of templates that plugins render.
     fn start_plugins(
         &self,
-        templates: Vec<PluginTemplate>,
+        prepared: &mut PreparedTemplates,
         options: &Arc<QueryOptions>,
         tx: &mpsc::Sender<(usize, PluginEvent)>,
     ) -> Vec<AbortOnDropTask> {
         let Some(renderers) = &self.renderers else { return Vec::new() };
+        let templates = std::mem::take(&mut prepared.by_plugin);
         let start = |template: PluginTemplate| {
             let (plugins, data) = (Arc::clone(&renderers.plugins), self.data_of_template(template.place));
-            let reporting = (self.states.clone(), Arc::clone(&self.report));
+            let reporting = (self.states.clone(), Arc::clone(&self.report), Arc::clone(&prepared.key_names));
             let task = render(template, plugins, data, Arc::clone(options), reporting, tx.clone());
             AbortOnDropTask(spawn(task).abort_handle())
         };
@@ -405,12 +408,12 @@ impl Runner {
                     state.waits_for = vec![format!("plugin({})", template.renderer)];
                     (state.error, state.has_result) = (state.command_error.clone(), false);
                 }
-                PluginEvent::Finished(_) => state.waits_for.clear(),
+                PluginEvent::Finished { .. } => state.waits_for.clear(),
             });
         }
-        let PluginEvent::Finished(made) = event else { return Ok(()) };
+        let PluginEvent::Finished { made, uses_secrets } = event else { return Ok(()) };
         match made {
-            Ok(files) => products.push((place, RenderedOutput::from_plugin_files(files, &template.destination))),
+            Ok(files) => products.push((place, RenderedOutput::from_plugin_files(files, template, uses_secrets))),
             Err(reason) => output.handle_template_error(place, format!("{}: {reason}", template.name()))?,
         }
         Ok(())
@@ -418,14 +421,17 @@ impl Runner {
 
     fn apply_dependency_update(
         &self,
-        renderer: &mut Renderer,
+        followed: &mut RenderState,
         updates: DependencyUpdate,
         notices: &mut ThrottledLog,
     ) -> Result<(), String> {
+        let RenderState { renderer, key_names, .. } = followed;
         match updates {
             DependencyUpdate::Known(dependency, value) => renderer.set_dependency_value(&dependency, value),
             DependencyUpdate::Recovered(_) | DependencyUpdate::Emptied(_, false) => {}
-            DependencyUpdate::Emptied(list, true) => (self.report)(Level::Warn, &emptied_list_warning(&list)),
+            DependencyUpdate::Emptied(list, true) => {
+                (self.report)(Level::Warn, &emptied_list_warning(&key_names.describe(&list)))
+            }
             DependencyUpdate::Failed(dependency, reason, _)
                 if self.settings.once && matches!(*dependency, Dependency::File { .. }) =>
             {
@@ -434,7 +440,9 @@ impl Runner {
             DependencyUpdate::Failed(dependency, reason, wait) => {
                 notices.log_failed_query(&dependency, &reason.text, wait)
             }
-            DependencyUpdate::RetriesExhausted(dependency, reason) => return Err(format!("{dependency}: {reason}")),
+            DependencyUpdate::RetriesExhausted(dependency, reason) => {
+                return Err(key_names.describe_failure(&dependency, &reason.text));
+            }
         }
         Ok(())
     }

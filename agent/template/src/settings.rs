@@ -202,6 +202,8 @@ pub fn decode_agent_templates(keys: Map<String, Value>) -> Result<Settings, Stri
     let mut places = BTreeMap::new();
     for (place, template) in settings.templates.iter_mut().enumerate() {
         template.error_fatal = false;
+        // A token that cannot read the template's data can read its errors, in the status, the log and `doctor`.
+        template.options.hides_values = true;
         if !template.token.0.is_empty() {
             template.options.token = Some(*places.entry(template.token.0.clone()).or_insert(place));
         }

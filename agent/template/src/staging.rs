@@ -10,6 +10,7 @@ use std::time::Duration;
 use agent_compat::go::{format_io_error, quote};
 use agent_core::digest::Digest;
 use agent_core::plugin::render::File;
+use agent_core::secret::command_without_credentials;
 use agent_render::{FileToWrite, RenderOutput};
 use agent_runtime::unit_sandbox::explain_failed_write;
 
@@ -19,11 +20,8 @@ use super::program::{expand_command, run_write_step};
 use super::retries::WriteError;
 use super::settings::TemplateSettings;
 
-/// The mode of files that have no configured mode.
-///
-/// It applies to the additional files that a plugin outputs. It also applies to the hidden file in which a `for_each`
-/// template lists its generated files.
-const DEFAULT_FILE_MODE: u32 = 0o644;
+/// The mode of the hidden file in which a `for_each` template lists its generated files.
+const LIST_FILE_MODE: u32 = 0o644;
 
 /// The timeout of a template's check command.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,6 +33,8 @@ pub struct RenderedOutput {
     destinations: Vec<(String, Vec<u8>)>,
     /// Additional files that the template writes.
     files: Vec<FileToWrite>,
+    /// Whether the template has read a secret.
+    uses_secrets: bool,
 }
 
 /// One file of a template's output.
@@ -54,25 +54,25 @@ impl RenderedOutput {
     /// Converts a template's output: one file, or one per `for_each` element.
     pub fn from_rendering(rendering: RenderOutput, destination: &str) -> RenderedOutput {
         let destinations = rendering.each.unwrap_or_else(|| vec![(destination.to_owned(), rendering.printed)]);
-        RenderedOutput { destinations, files: combine_writes(rendering.files) }
+        RenderedOutput { destinations, files: combine_writes(rendering.files), uses_secrets: rendering.uses_secrets }
     }
 
     /// Converts a plugin's output. A file without a path is written to `destination` itself. The path of any other file
     /// is relative to `destination`.
-    pub fn from_plugin_files(made: Vec<File>, destination: &str) -> RenderedOutput {
-        let mut product = RenderedOutput::default();
+    pub fn from_plugin_files(made: Vec<File>, template: &TemplateSettings, uses_secrets: bool) -> RenderedOutput {
+        let destination = &template.destination;
+        let mut product = RenderedOutput { uses_secrets, ..RenderedOutput::default() };
         for file in made {
             if file.path.is_empty() {
-                product.destinations.push((destination.to_owned(), file.content));
+                product.destinations.push((destination.clone(), file.content));
                 continue;
             }
             let path = Path::new(destination).join(file.path).display().to_string();
-            let (user, group) = (String::new(), String::new());
             product.files.push(FileToWrite {
                 path,
-                user,
-                group,
-                mode: DEFAULT_FILE_MODE,
+                user: template.user.clone(),
+                group: template.owning_group.clone(),
+                mode: template.perms,
                 appends: false,
                 text: file.content,
             });
@@ -105,7 +105,7 @@ impl RenderedOutput {
         own.chain(self.files.iter().map(|FileToWrite { path, text, mode, .. }| PlannedFile {
             path,
             text,
-            mode: Some(*mode),
+            mode: *mode,
             is_destination: false,
         }))
     }
@@ -142,10 +142,11 @@ pub fn describe_template(template: &TemplateSettings) -> String {
 }
 
 /// Returns the write target for one of a template's files.
-fn build_write_target(template: &TemplateSettings, path: &str) -> Target {
+fn build_write_target(template: &TemplateSettings, path: &str, uses_secrets: bool) -> Target {
     Target {
         path: path.into(),
         mode: template.perms,
+        uses_secrets,
         user: template.user.clone(),
         group: template.owning_group.clone(),
         create_dirs: template.create_dest_dirs,
@@ -210,7 +211,7 @@ fn stage_additional_files(template: &TemplateSettings, product: &RenderedOutput)
     check_output_paths(template, product)?;
     let mut staged = Vec::new();
     for file in &product.files {
-        let (target, text) = prepare_additional_file(file, &template.options.sandbox)?;
+        let (target, text) = prepare_additional_file(file, &template.options.sandbox, product.uses_secrets)?;
         staged.extend(stage(&target, &text)?);
     }
     Ok(staged)
@@ -223,7 +224,7 @@ pub fn stage_destination_files(
 ) -> Result<Vec<StagedFile>, String> {
     let mut staged = Vec::new();
     for (path, text) in product.destination_files() {
-        staged.extend(stage(&build_write_target(template, path), text)?);
+        staged.extend(stage(&build_write_target(template, path, product.uses_secrets), text)?);
     }
     Ok(staged)
 }
@@ -244,7 +245,9 @@ pub async fn check_staged_file(check: &str, staged: &StagedFile) -> Result<(), W
 pub async fn run_check_command(check: &str, new: &str, path: &str) -> Result<(), WriteError> {
     let command = expand_command(check, new, path).map_err(WriteError::rejected)?;
     let done = run_write_step(&command, CHECK_TIMEOUT, &Vec::new()).await;
-    done.map_err(|error| error.with_context(&format!("check command {} failed for {path}", quote(check))))
+    done.map_err(|error| {
+        error.with_context(&format!("check command {} failed for {path}", quote(&command_without_credentials(check))))
+    })
 }
 
 /// A template's pending file changes, which are applied together with those of its group.
@@ -278,12 +281,20 @@ impl PendingFileChanges {
 /// A file can't be staged. The message includes the path.
 pub fn stage_all_changes(template: &TemplateSettings, product: &RenderedOutput) -> Result<PendingFileChanges, String> {
     let mut changes = PendingFileChanges::default();
+    // The path of a `for_each` element that does not become a file can be any value.
+    let hide_paths = |reason: String| {
+        let mut paths = product.destination_files().filter(|_| template.options.hides_values);
+        match paths.find_map(|(path, _)| reason.strip_prefix(path.as_str())?.strip_prefix(": ")) {
+            Some(cause) => format!("{}: {cause}", template.destination),
+            None => reason.clone(),
+        }
+    };
     if !template.for_each.is_empty() {
-        check_base_directory(template, product)?;
+        check_base_directory(template, product).map_err(hide_paths)?;
     }
-    changes.destinations = stage_destination_files(template, product)?;
+    changes.destinations = stage_destination_files(template, product).map_err(hide_paths)?;
     for file in &product.files {
-        let (target, text) = prepare_additional_file(file, &template.options.sandbox)?;
+        let (target, text) = prepare_additional_file(file, &template.options.sandbox, product.uses_secrets)?;
         changes.others.extend(stage(&target, &text)?);
     }
     if !template.for_each.is_empty() {
@@ -348,7 +359,8 @@ fn find_obsolete_files(
     let text = serde_json::to_vec(&now).map_err(|error| said(error.to_string()))?;
     let target = Target {
         path: list.clone(),
-        mode: Some(DEFAULT_FILE_MODE),
+        mode: Some(LIST_FILE_MODE),
+        uses_secrets: false,
         user: String::new(),
         group: String::new(),
         create_dirs: true,
@@ -387,7 +399,8 @@ mod tests {
         let keys = json!({"template": {"contents": "x", "for_each": for_each, "destination": destination}});
         let settings = decode_agent_templates(keys.as_object().cloned().expect("an object")).expect("it is right");
         let path = |name: &&str| (folder.join(name).display().to_string(), b"x".to_vec());
-        let product = RenderedOutput { destinations: names.iter().map(path).collect(), files: others };
+        let product =
+            RenderedOutput { destinations: names.iter().map(path).collect(), files: others, uses_secrets: false };
         stage_all_changes(&settings.templates[0], &product)
             .expect("nothing is in the way")
             .into_replaced_files()
@@ -419,8 +432,7 @@ mod tests {
         fs::write(&path, "1").expect("a new file");
         let (user, group) = (String::new(), String::new());
         let shown = path.display().to_string();
-        let added =
-            FileToWrite { path: shown, user, group, mode: DEFAULT_FILE_MODE, appends: true, text: b"2".to_vec() };
+        let added = FileToWrite { path: shown, user, group, mode: None, appends: true, text: b"2".to_vec() };
         let all = stage_one_file_per_name(folder.path(), "services", &[], vec![added]);
         let new = all.iter().find(|file| file.path == path).and_then(|file| file.new.clone());
         assert_eq!(fs::read_to_string(new.expect("it is staged")).ok().as_deref(), Some("12"));

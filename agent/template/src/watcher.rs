@@ -86,7 +86,7 @@ pub(crate) fn reads_keys(dependency: &Dependency) -> bool {
 }
 
 /// The warning about a [`DependencyUpdate::Emptied`] list.
-pub(crate) fn emptied_list_warning(dependency: &Dependency) -> String {
+pub(crate) fn emptied_list_warning(dependency: &impl fmt::Display) -> String {
     format!("{dependency}: the list is empty because ACLs hide its items; use a token that can read them")
 }
 

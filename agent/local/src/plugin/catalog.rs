@@ -6,6 +6,7 @@ use agent_api::health::{CheckStatus, ServiceEntry};
 use agent_api::kv::KvEntry;
 use agent_api::{Client, Error, Request};
 use agent_compat::sort::CompactSort;
+use agent_core::secret::free_text::hide_values_in_error;
 use agent_wasm::catalog::{Catalog, CatalogFailure, CatalogFuture, Entry, Health, Instance, Node};
 use parking_lot::Mutex;
 
@@ -29,6 +30,12 @@ impl HttpApiCatalog {
 
     pub(super) fn take_values(&self) -> BTreeSet<String> {
         self.values.as_ref().map(|values| std::mem::take(&mut *values.lock())).unwrap_or_default()
+    }
+
+    /// Hides the remembered values in a line that the renderer logs.
+    pub(super) fn hide_values(&self, line: String) -> String {
+        let Some(values) = &self.values else { return line };
+        hide_values_in_error(&line, "", values.lock().iter().map(String::as_str))
     }
 
     fn to_plugin_entry(&self, KvEntry { key, value, flags, .. }: KvEntry) -> Entry {

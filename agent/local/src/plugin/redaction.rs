@@ -8,10 +8,15 @@ use agent_core::secret::free_text::hide_values_in_error;
 use agent_wasm::{Grants, RenderRequest};
 use serde_json::Value;
 
+use super::catalog::HttpApiCatalog;
+
 tokio::task_local! {
     /// The secrets of the plugin that is running on this task. A task-local value suffices, because a plugin writes its
     /// log lines on the task that runs it.
     static CURRENT_REDACTOR: Arc<Redactor>;
+
+    /// The catalog of the renderer that is running on this task.
+    pub(super) static CURRENT_CATALOG: Arc<HttpApiCatalog>;
 }
 
 /// The secrets of one run.
@@ -51,7 +56,8 @@ impl SecretRedactor {
 
 /// Returns a log line with the secrets of the current run removed.
 pub(super) fn redact_log_line(message: &str) -> String {
-    CURRENT_REDACTOR.try_with(|redactor| redactor.apply(message.to_owned())).unwrap_or_else(|_| message.to_owned())
+    let line = CURRENT_REDACTOR.try_with(|it| it.apply(message.to_owned())).unwrap_or_else(|_| message.to_owned());
+    CURRENT_CATALOG.try_with(|catalog| catalog.hide_values(line.clone())).unwrap_or(line)
 }
 
 /// Returns a renderer's error for readers who may see neither its config nor the `values` of the keys that it has read.

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::redaction::{SecretRedactor, hide_values_in_render_error};
+use super::redaction::{CURRENT_CATALOG, SecretRedactor, hide_values_in_render_error};
 use super::settings::{PluginOrigin, PluginSettings};
 use super::{ActivationError, CheckRunParameters, HttpApiCatalog, RunError};
 use crate::checks::secrets;
@@ -338,9 +338,8 @@ impl LoadedPluginVersion {
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let secrets = SecretRedactor::new(Redactor::default(), grants, &request.config);
         let catalog = Arc::new(if hides_values { catalog.remembering_values() } else { catalog });
-        let ran = secrets
-            .run_with_redaction(self.plugin.render(grants, limits, subject, request.clone(), catalog.clone()))
-            .await;
+        let run = self.plugin.render(grants, limits, subject, request.clone(), catalog.clone());
+        let ran = secrets.run_with_redaction(CURRENT_CATALOG.scope(Arc::clone(&catalog), run)).await;
         let denied = match &ran.denied[..] {
             [] => String::new(),
             denied => format!("; the plugin {}", denied.join(", and ")),

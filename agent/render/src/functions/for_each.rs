@@ -51,6 +51,8 @@ impl ForEach {
         self.elements.run(&Value::Absent, missing_key, &mut taken)?;
         let elements = taken.elements;
         let wrong = |reason: String| Err(TemplateError(format!("template: destination: {reason}")));
+        let hides_values = scope.hides_values();
+        let shown = |path: &str| if hides_values { "an element's path".to_owned() } else { quote(path) };
         let (mut files, mut paths) = (Vec::new(), BTreeSet::new());
         let mut output = MemoryCharge::default();
         for element in elements {
@@ -59,12 +61,12 @@ impl ForEach {
             let path = self.destination.run(&element, missing_key, scope)?;
             let path = String::from_utf8_lossy(&path).into_owned();
             if path.is_empty() || path.ends_with('/') {
-                return wrong(format!("{} is not a valid file name", quote(&path)));
+                return wrong(format!("{} is not a valid file name", shown(&path)));
             }
             if !paths.insert(path.clone()) {
                 return wrong(format!(
                     "for_each would write {} twice: give each element its own destination",
-                    quote(&path)
+                    shown(&path)
                 ));
             }
             let text = template.run(&element, missing_key, scope)?;
@@ -109,6 +111,10 @@ impl Functions for ElementCollector<'_, '_> {
             }
             _ => self.scope.call(name, arguments),
         }
+    }
+
+    fn hides_values(&self) -> bool {
+        self.scope.hides_values()
     }
 }
 

@@ -26,6 +26,7 @@ use agent_compat::go;
 use super::certificate_files::{CertificateFiles, missing_certificate};
 use super::dependency::Dependency;
 use super::language::{FunctionError, Functions, MissingKeyPolicy, Template, TemplateError, Value, memory};
+use super::secrecy::calls_secret_function;
 use arguments::Arguments;
 pub use confd::Keys;
 pub use for_each::ForEach;
@@ -156,8 +157,8 @@ pub struct FileToWrite {
     pub user: String,
     /// The group's name or ID; empty for the default.
     pub group: String,
-    /// The file mode.
-    pub mode: u32,
+    /// The file mode, if one is set.
+    pub mode: Option<u32>,
     /// Whether to append to the existing file.
     pub appends: bool,
     /// The contents.
@@ -177,6 +178,8 @@ pub struct RenderOutput {
     pub missing: BTreeSet<Dependency>,
     /// Files to be written.
     pub files: Vec<FileToWrite>,
+    /// Whether the template reads a secret, which its output may then contain.
+    pub uses_secrets: bool,
     /// Set if the render is waiting only for a `pkiCert` certificate. Holds that dependency, and the files in which an
     /// earlier run may have stored the certificate.
     pub certificate_files: Option<(Dependency, CertificateFiles)>,
@@ -226,6 +229,7 @@ pub fn render(
     });
     let mut rendering = scope.rendering;
     (rendering.printed, rendering.each) = (printed, each);
+    rendering.uses_secrets |= scope.holds_secrets || rendering.missing.is_empty() && calls_secret_function(template);
     match missing_certificate(&rendering).cloned() {
         // The render is missing both a `pkiCert` certificate and other data. Before a new certificate is requested, the
         // template's output files are checked for one from an earlier run. But the paths of those files may depend on
@@ -275,7 +279,7 @@ pub struct RenderScope<'a> {
     options: &'a RenderOptions,
     rendering: RenderOutput,
     scratch: BTreeMap<String, Value>,
-    /// Whether a Vault function has been called, or [`RenderOptions::hides_values`] is set.
+    /// Whether a Vault function or `policyToken` has been called.
     holds_secrets: bool,
 }
 
@@ -295,7 +299,7 @@ impl<'a> RenderScope<'a> {
             options,
             rendering: RenderOutput::default(),
             scratch: BTreeMap::new(),
-            holds_secrets: options.hides_values,
+            holds_secrets: false,
         }
     }
 }
@@ -379,8 +383,8 @@ impl Functions for RenderScope<'_> {
         name.strip_prefix("sprig_").is_some_and(|name| sprig::SHALLOW_FUNCTIONS.contains(&name))
     }
 
-    fn holds_secrets(&self) -> bool {
-        self.holds_secrets
+    fn hides_values(&self) -> bool {
+        self.holds_secrets || self.options.hides_values
     }
 }
 

@@ -7,6 +7,7 @@ use super::{ANY_ARGUMENT_COUNT, Function, RenderScope, function, variadic_functi
 use crate::api_query::field_text;
 use crate::dependency::Dependency;
 use crate::language::{FunctionError, Value};
+use crate::secrecy::is_secret_name;
 
 pub const FUNCTIONS: &[Function] = &[
     variadic_function("caLeaf", 0, 1, |scope, given| match given.count() {
@@ -98,6 +99,9 @@ impl RenderScope<'_> {
     /// Records that the template uses `dependency`, and returns the value fetched for it. If there is none yet, records
     /// the dependency as missing, which makes the render incomplete.
     pub(super) fn read(&mut self, dependency: Dependency) -> Option<Value> {
+        if let Dependency::Key { path, .. } | Dependency::File { path, .. } = &dependency {
+            self.rendering.uses_secrets |= is_secret_name(path);
+        }
         let dependency = dependency.with_token(self.options.token);
         let known = self.facts.get(&dependency).cloned();
         if known.is_none() {
@@ -156,6 +160,9 @@ fn read_kv_pairs(
         Some(Value::List(pairs)) => Value::list(pairs.iter().filter(|pair| wanted(&field_text(pair, "Key"))).cloned()),
         _ => Value::list([]),
     };
+    if let Value::List(pairs) = &found {
+        scope.rendering.uses_secrets |= pairs.iter().any(|pair| is_secret_name(&field_text(pair, "Key")));
+    }
     if must_be_some && !found.is_true() {
         scope.mark_dependency_missing(keys);
     }

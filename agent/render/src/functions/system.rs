@@ -2,21 +2,22 @@
 
 use agent_compat::go::{StrconvError, format_time, strconv_error};
 
-use super::{ANY_ARGUMENT_COUNT, FileToWrite, Function, function, variadic_function};
+use super::{ANY_ARGUMENT_COUNT, FileToWrite, Function, RenderScope, function, variadic_function};
 use crate::language::Value;
+use crate::secrecy::is_secret_name;
 
 /// The default layout of `timestamp`: RFC 3339.
 const RFC_3339: &str = "2006-01-02T15:04:05Z07:00";
 
 pub const FUNCTIONS: &[Function] = &[
-    function("env", 1, |scope, given| Ok(Value::from(scope.host.variable(&given.text(0)?).unwrap_or_default()))),
+    function("env", 1, |scope, given| Ok(Value::from(scope.read_variable(&given.text(0)?).unwrap_or_default()))),
     function("envOrDefault", 2, |scope, given| {
         let otherwise = given.text(1)?;
-        Ok(Value::from(scope.host.variable(&given.text(0)?).unwrap_or_else(|| otherwise.into_owned())))
+        Ok(Value::from(scope.read_variable(&given.text(0)?).unwrap_or_else(|| otherwise.into_owned())))
     }),
     function("mustEnv", 1, |scope, given| {
         let name = given.text(0)?;
-        match scope.host.variable(&name).filter(|value| !value.is_empty()) {
+        match scope.read_variable(&name).filter(|value| !value.is_empty()) {
             Some(value) => Ok(Value::from(value)),
             None => Err(format!("required environment variable {name} is empty").into()),
         }
@@ -63,10 +64,17 @@ pub const FUNCTIONS: &[Function] = &[
             path: given.text(0)?.into_owned(),
             user: given.text(1)?.into_owned(),
             group: given.text(2)?.into_owned(),
-            mode,
+            mode: Some(mode),
             appends: flags.contains("append"),
             text,
         });
         Ok(Value::from(""))
     }),
 ];
+
+impl RenderScope<'_> {
+    pub(super) fn read_variable(&mut self, name: &str) -> Option<String> {
+        self.rendering.uses_secrets |= is_secret_name(name);
+        self.host.variable(name)
+    }
+}

@@ -63,6 +63,8 @@ pub enum FunctionError {
     Call(String),
     /// The function ran and failed.
     Failed(String),
+    /// The function ran and failed with a constant message, which cannot quote a value.
+    Constant(&'static str),
 }
 
 impl From<String> for FunctionError {
@@ -71,9 +73,9 @@ impl From<String> for FunctionError {
     }
 }
 
-impl From<&str> for FunctionError {
-    fn from(reason: &str) -> FunctionError {
-        FunctionError::Failed(reason.to_owned())
+impl From<&'static str> for FunctionError {
+    fn from(reason: &'static str) -> FunctionError {
+        FunctionError::Constant(reason)
     }
 }
 
@@ -109,8 +111,8 @@ pub trait Functions {
         false
     }
 
-    /// Whether the template may have read a secret. If so, errors must not quote values.
-    fn holds_secrets(&self) -> bool {
+    /// Whether errors must not quote values.
+    fn hides_values(&self) -> bool {
         false
     }
 }

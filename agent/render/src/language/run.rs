@@ -65,6 +65,14 @@ struct Evaluator<'t, 'f> {
 
 impl<'t> Evaluator<'t, '_> {
     fn fail<T>(&self, at: Span, reason: impl AsRef<str>) -> Result<T, TemplateError> {
+        let reason = reason.as_ref();
+        match self.functions.hides_values() {
+            true => self.fail_without_redaction(at, &redact(reason)),
+            false => self.fail_without_redaction(at, reason),
+        }
+    }
+
+    fn fail_without_redaction<T>(&self, at: Span, reason: &str) -> Result<T, TemplateError> {
         let source = &self.template.source;
         let before = &source[..at.error_offset];
         let line = 1 + before.matches('\n').count();
@@ -80,11 +88,10 @@ impl<'t> Evaluator<'t, '_> {
         let exceeded = memory::is_memory_limit_exceeded().then(|| {
             format!("the template needs more than {} bytes of memory, which is the limit", memory::render_bytes_max())
         });
-        let reason = exceeded.as_deref().unwrap_or(reason.as_ref());
-        if self.functions.holds_secrets() {
-            // Redact the reason, and omit the action's source text too. The source text may contain secret data that
-            // the template writes to Vault.
-            return Err(TemplateError(format!("template: {file}:{line}:{column}: {}", redact(reason))));
+        let reason = exceeded.as_deref().unwrap_or(reason);
+        if self.functions.hides_values() {
+            // Omit the action's source text, which may contain secret data, such as data that is written to Vault.
+            return Err(TemplateError(format!("template: {file}:{line}:{column}: {reason}")));
         }
         Err(TemplateError(format!("template: {file}:{line}:{column}: executing {running} at <{shown}>: {reason}")))
     }
@@ -502,8 +509,20 @@ impl<'t> Evaluator<'t, '_> {
                 _ => value,
             }),
             Err(FunctionError::Call(reason)) => self.fail(name_at, reason),
+            Err(FunctionError::Constant(reason)) => {
+                self.fail_without_redaction(at, &format!("error calling {name}: {reason}"))
+            }
+            Err(FunctionError::Failed(reason)) if self.is_literal_assertion(full_name, arguments) => {
+                self.fail_without_redaction(at, &format!("error calling {name}: {reason}"))
+            }
             Err(FunctionError::Failed(reason)) => self.fail(at, format!("error calling {name}: {reason}")),
         }
+    }
+
+    /// Whether the call's error quotes only a string literal that the template's author has written for that purpose.
+    fn is_literal_assertion(&self, name: &str, arguments: &[Value]) -> bool {
+        let ("mustEnv" | "sprig_fail", [Value::Text(text)]) = (name, arguments) else { return false };
+        self.template.literal_arguments_of(name).contains(&Some(text.chars().into_owned()))
     }
 }
 

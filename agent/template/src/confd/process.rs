@@ -11,6 +11,7 @@ use std::time::Duration;
 use agent_compat::go::{clean_path, format_io_error, quote};
 use agent_compat::text;
 use agent_render::language::{Record, Text};
+use agent_render::secrecy::is_secret_name;
 use agent_render::{Delimiters, Dependency, Dialect, Keys, Template, Value, render_confd_template};
 use agent_runtime::file_watch::FileWatch;
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
@@ -167,6 +168,7 @@ impl Confd {
             let target = Target {
                 path: given.dest,
                 mode: given.mode,
+                uses_secrets: contains_secret_value(&text, &keys),
                 user: given.user,
                 group: given.group,
                 create_dirs: false,
@@ -289,4 +291,13 @@ fn render_resource_template(resource: &Resource, keys: &Keys, host: &SystemHost)
     let template = Template::parse(&name, text.into_owned(), &Delimiters::default(), &Dialect::Confd);
     let template = template.map_err(|error| format!("Unable to process template {src}, {error}"))?;
     render_confd_template(&template, keys, host).map_err(|error| error.to_string())
+}
+
+/// Whether `text` contains the value of a key or an environment variable that has the name of a secret. A resource
+/// loads whole prefixes, of which its template may use little.
+fn contains_secret_value(text: &[u8], keys: &Keys) -> bool {
+    let text = String::from_utf8_lossy(text);
+    let is_shown_secret = |name: &str, value: &str| is_secret_name(name) && !value.is_empty() && text.contains(value);
+    keys.iter().any(|(name, value)| is_shown_secret(name, &value.chars()))
+        || std::env::vars_os().any(|(name, value)| is_shown_secret(&name.to_string_lossy(), &value.to_string_lossy()))
 }

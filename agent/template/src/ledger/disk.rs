@@ -79,8 +79,15 @@ pub(super) fn revert_file(store: &mut Store, path: &Path, file: &ManagedFile) ->
 
 fn restore_file(path: &Path, bytes: &[u8], attributes: FileAttributes) -> Result<(), String> {
     let (user, group) = Default::default();
-    let target =
-        Target { path: path.into(), mode: Some(attributes.mode), user, group, create_dirs: true, backup: false };
+    let target = Target {
+        path: path.into(),
+        mode: Some(attributes.mode),
+        uses_secrets: false,
+        user,
+        group,
+        create_dirs: true,
+        backup: false,
+    };
     files::write(&target, bytes)?;
     restore_owner(path, attributes);
     Ok(())

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::{Arc, Mutex};
 
 use real::http::get;
@@ -166,6 +167,39 @@ fn the_pki_cert_function_reuses_the_certificate_in_the_destination_file() {
     let first = render("{{ .CA }}{{ .Cert }}{{ .Key }}");
     assert_eq!((first.matches("-----BEGIN").count(), issued()), (3, 2), "a certificate without its key is not reused");
     assert_eq!((render("{{ .CA }}{{ .Cert }}{{ .Key }}"), issued()), (first, 2));
+}
+
+#[test]
+fn a_new_file_with_a_secret_is_private_unless_perms_is_set() {
+    let vault = MockVault::start(|_, _| (200, json!({"data": {"password": "hunter2"}})));
+    let secret = r#"{{ (secret "a").Data.password | base64Encode }}"#;
+    let certificate = r#"{{ (sprig_genCA "ca" 1).Cert }}"#;
+    for (text, perms, existing, expected) in [
+        ("plain", "", None, 0o644),
+        (certificate, "", None, 0o644),
+        (secret, "", None, 0o600),
+        (r#"{{ if false }}{{ secret "a" }}{{ end }}"#, "", None, 0o600),
+        (r#"{{ sprig_genPrivateKey "ecdsa" | base64Encode }}"#, "", None, 0o600),
+        ("-----BEGIN EC PRIVATE KEY-----", "", None, 0o600),
+        (r#"{{ env "VAULT_TOKEN" }}"#, "", None, 0o600),
+        (secret, "perms = 0640", None, 0o640),
+        (secret, "", Some(0o664), 0o664),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("file");
+        if let Some(mode) = existing {
+            fs::write(&file, "").unwrap();
+            fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
+        }
+        write_config_file(
+            directory.path(),
+            "c.hcl",
+            &format!(r#"template {{ source = "t" destination = "file" {perms} }}"#),
+        );
+        let done = vault.lictor_template_command(directory.path(), text, &["-once", "-config=c.hcl"]).output().unwrap();
+        assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));
+        assert_eq!(fs::metadata(file).unwrap().mode() & 0o777, expected, "{text} {perms}");
+    }
 }
 
 #[test]

@@ -1,0 +1,66 @@
+//! Decides whether a rendered file may contain a secret, so that only its owner may read it by default.
+
+use crate::language::Template;
+
+/// The functions that return a Vault secret, a private key or a token.
+const SECRET_FUNCTIONS: [&str; 8] = [
+    "caLeaf",
+    "pkiCert",
+    "policyToken",
+    "secret",
+    "sprig_genCA",
+    "sprig_genPrivateKey",
+    "sprig_genSelfSignedCert",
+    "sprig_genSignedCert",
+];
+
+const SECRET_NAME_SUFFIXES: [&str; 8] =
+    ["token", "secret", "secretid", "secretkey", "password", "passwd", "privatekey", "apikey"];
+
+/// Whether the name of a key, a file or an environment variable says that its value is a secret.
+#[must_use]
+pub fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase().replace(['_', '-'], "");
+    SECRET_NAME_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+}
+
+/// Whether `content` must be private. `uses_secrets` says whether its template reads a secret.
+#[must_use]
+pub fn is_secret_content(content: &[u8], uses_secrets: bool) -> bool {
+    let text = String::from_utf8_lossy(content);
+    text.contains("PRIVATE KEY-----") || uses_secrets && !has_only_certificates(&text)
+}
+
+/// Whether any branch of `template` calls a function that returns a secret. A branch that has not run counts, because a
+/// file keeps the mode of its first render.
+pub(crate) fn calls_secret_function(template: &Template) -> bool {
+    SECRET_FUNCTIONS.iter().any(|function| !template.literal_arguments_of(function).is_empty())
+}
+
+fn has_only_certificates(text: &str) -> bool {
+    let mut blocks = text.split("-----BEGIN CERTIFICATE-----");
+    let is_blank = |text: &str| text.trim().is_empty();
+    let is_certificate = |block: &str| block.split_once("-----END CERTIFICATE-----").is_some_and(|it| is_blank(it.1));
+    !is_blank(text) && blocks.next().is_some_and(is_blank) && blocks.all(is_certificate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificates_are_public_unless_anything_else_is_beside_them() {
+        let certificate = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+        assert!(!is_secret_content(certificate.repeat(2).as_bytes(), true));
+        for text in [String::new(), format!("{certificate}AAAA"), format!("AAAA{certificate}")] {
+            assert!(is_secret_content(text.as_bytes(), true), "{text}");
+            assert!(!is_secret_content(text.as_bytes(), false), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_the_end_of_a_name_marks_a_secret() {
+        assert!(["VAULT_TOKEN", "db/password", "app/api-key", "/run/secret_id"].into_iter().all(is_secret_name));
+        assert!(!["app/token_ttl", "secret/color", "ssh/public_key"].into_iter().any(is_secret_name));
+    }
+}
