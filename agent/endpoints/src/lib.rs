@@ -153,7 +153,7 @@ async fn dispatch_and_add_headers(api: &Api, request: &mut Request) -> Response 
     }
     let ms = started.elapsed().as_secs_f64() * 1000.0;
     api.metrics.record_http_request(&request.method, route, ms);
-    tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.client_address_label(), latency = %format!("{ms:.3}ms"), "Request finished");
+    tracing::debug!(method = %request.method, url = %request.url_for_log(), from = %request.client_address_label(), latency = %format!("{ms:.3}ms"), "Request finished");
     response
 }
 
@@ -201,7 +201,7 @@ async fn dispatch_within_budget(api: &ServerApi, request: &mut Request) -> Respo
 }
 
 fn log_forwarded_request_finished(request: &Request) {
-    tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.client_address_label(), agent = request.agent.as_deref(), "Forwarded request finished");
+    tracing::debug!(method = %request.method, url = %request.url_for_log(), from = %request.client_address_label(), agent = request.agent.as_deref(), "Forwarded request finished");
 }
 
 #[cfg(test)]

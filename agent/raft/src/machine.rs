@@ -118,7 +118,8 @@ impl StateMachine {
                 };
                 self.lock_delays.with(|delays, now| delays.observe(now, &self.state, &proposal));
                 tracing::debug!(request_id = trace.request_id(), index = applied.index, "applied a log entry");
-                agent_core::trace!(trace_id = %trace, index = applied.index, changes = ?applied.changes, "Raft write applied");
+                // Only count the changes, because they name keys, and the IDs of sessions and prepared queries.
+                agent_core::trace!(trace_id = %trace, index = applied.index, changes = applied.changes.len(), "Raft write applied");
                 touched.extend(applied.changes);
                 if !applied.turns.is_empty() || !std::mem::replace(&mut self.is_recording_transitions, true) {
                     self.store.record_check_transitions(now_ms, applied.turns);

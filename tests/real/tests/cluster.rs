@@ -290,7 +290,7 @@ fn a_kv_write_or_check_result_has_the_same_trace_id_on_the_follower_and_the_lead
     let follower = &mut others[0];
 
     put(follower.address, "a", "1");
-    let finished = follower.wait_for_line("url=/v1/kv/a ");
+    let finished = follower.wait_for_line("url=/v1/kv/<hidden> ");
     let id = trace_id(&finished);
     leader.wait_for_line(&format!("Raft write applied: trace_id={id}"));
     let at_follower = trace_messages(follower, &id);

@@ -279,9 +279,10 @@ fn the_agent_invokes_both_script_handlers_and_http_handlers_for_configured_watch
     let folder = tempfile::tempdir().expect("a temporary folder");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let url = format!("http://{}/news", listener.local_addr().expect("it is bound"));
+    let events = folder.path().join("events");
     let text = format!(
         r#"watches = [
-            {{ type = "event", name = "deploy", args = ["cat"] }},
+            {{ type = "event", name = "deploy", args = ["tee", "-a", {events:?}] }},
             {{ type = "key", key = "colour", handler_type = "http", http_handler_config {{ path = "{url}" }} }}
         ]"#
     );
@@ -301,7 +302,7 @@ fn the_agent_invokes_both_script_handlers_and_http_handlers_for_configured_watch
     assert!(said.starts_with("POST /news HTTP/1.1\r\n") && lower.contains("x-consul-index: "), "{said}");
 
     put(agent.address, "/v1/event/fire/deploy", "1.2.3");
-    agent.wait_for_line("MS4yLjM=");
+    poll_until(AGENT_TIMEOUT, "the event", || std::fs::read_to_string(&events).ok()?.find("MS4yLjM="));
 }
 
 #[test]

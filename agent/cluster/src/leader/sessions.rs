@@ -57,7 +57,8 @@ pub(super) async fn expire_sessions(deps: &Deps, leader: &Leader) {
         known = current;
         let expired = timer.lock().tick(deps.env.now(), leader.term.is_serving());
         for id in expired {
-            tracing::debug!(session = %id, "Session TTL expired");
+            // The whole ID is a credential.
+            tracing::debug!(session = id.get(..8), "Session TTL expired");
             let destroy = write_or_warn(leader, Command::SessionDestroy { id }, "invalidate an expired session");
             run_timed(deps, Timer::SessionInvalidate, destroy).await;
         }

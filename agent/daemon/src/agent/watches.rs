@@ -1,10 +1,12 @@
 //! Runs one configured watch against the agent's own API. Dropping the future stops the watch.
+//!
+//! A handler's output may repeat the watched data, so it reaches neither the log nor a finding.
 
 use std::sync::Arc;
 
 use agent_api::Response;
 use agent_api::watch::{Handler, Watch, WatchState};
-use agent_core::secret::Redactor;
+use agent_core::secret::{Redactor, command_without_credentials};
 use agent_core::state::tables::Status;
 use agent_endpoints::Api;
 use agent_endpoints::in_process_api::InProcessApi;
@@ -36,7 +38,7 @@ impl Drop for HandlerStatus<'_> {
 /// Runs a watch until the future is dropped.
 pub async fn run_watch(agent: Arc<Api>, prober: Arc<dyn Prober>, watch: Watch) {
     let Watch { plan, handler } = watch;
-    let status = HandlerStatus { faults: &agent.env.faults, name: handler.name() };
+    let status = HandlerStatus { faults: &agent.env.faults, name: command_without_credentials(&handler.name()) };
     let api = InProcessApi::new(Arc::clone(&agent));
     let client = api.with_token(&plan.token).client();
     let mut query = plan.query(&client);
@@ -57,7 +59,7 @@ pub async fn run_watch(agent: Arc<Api>, prober: Arc<dyn Prober>, watch: Watch) {
             Ok(Response { index, value }) => {
                 let value = plan.handler_input(progress.index(), value);
                 if let Some(news) = progress.record(index, value) {
-                    status.set(invoke_watch_handler(&*prober, &handler, index, news).await);
+                    status.set(invoke_watch_handler(&*prober, &handler, &status.name, index, news).await);
                 }
             }
             Err(error) => {
@@ -69,14 +71,19 @@ pub async fn run_watch(agent: Arc<Api>, prober: Arc<dyn Prober>, watch: Watch) {
 }
 
 /// Invokes the handler with a new result. A failure is logged, and the handler is not run again.
-async fn invoke_watch_handler(prober: &dyn Prober, handler: &Handler, index: u64, news: &Value) -> Result<(), String> {
-    let name = handler.name();
+async fn invoke_watch_handler(
+    prober: &dyn Prober,
+    handler: &Handler,
+    name: &str,
+    index: u64,
+    news: &Value,
+) -> Result<(), String> {
     let body = news.to_string();
     match handler {
         Handler::Script(script) => {
             let result = match script.run(Some(index), format!("{body}\n").as_bytes()).await {
                 Ok(ran) => {
-                    tracing::debug!(watch_handler = %name, output = %ran.output, "watch handler output");
+                    tracing::debug!(watch_handler = %name, code = ran.code, "watch handler finished");
                     ran.result()
                 }
                 Err(error) => Err(error.to_string()),
@@ -84,18 +91,19 @@ async fn invoke_watch_handler(prober: &dyn Prober, handler: &Handler, index: u64
             result.inspect_err(|error| tracing::error!(watch_handler = %name, %error, "Failed to run watch handler"))
         }
         Handler::Http(target) => {
-            let mut outcome = prober.probe(&target.request(index, body)).await;
-            let mut redactor = Redactor::default();
-            redactor.add_url_with_secret_path(&target.url);
-            outcome.output = redactor.apply(outcome.output);
+            let outcome = prober.probe(&target.request(index, body)).await;
             match outcome.status {
                 Status::Passing => {
-                    agent_core::trace!(watch = %name, output = %outcome.output, "http watch handler output");
+                    tracing::debug!(watch = %name, "http watch handler finished");
                     Ok(())
                 }
                 Status::Warning | Status::Critical => {
-                    tracing::error!(watch = %name, error = %outcome.output, "Failed to invoke http watch handler");
-                    Err(outcome.output)
+                    let mut redactor = Redactor::default();
+                    redactor.add_url_with_secret_path(&target.url);
+                    let error =
+                        redactor.apply(outcome.loggable_cause.unwrap_or_else(|| "the request failed".to_owned()));
+                    tracing::error!(watch = %name, %error, "Failed to invoke http watch handler");
+                    Err(error)
                 }
             }
         }

@@ -144,8 +144,9 @@ fn token_description(api: &Api, accessor: &str) -> String {
     token.map(|token| token.string_field("Description").chars().take(64).collect()).unwrap_or_default()
 }
 
-/// Describes the token, caller and data with the most writes; `None` if this agent receives few.
-pub(super) fn describe_busiest_writer(api: &Api) -> Option<String> {
+/// Describes the token, caller and data with the most writes; `None` if this agent receives few. Keys are
+/// named only if `names_keys` is set.
+pub(super) fn describe_busiest_writer(api: &Api, names_keys: bool) -> Option<String> {
     let names = api.load.0.lock().read(api.env.now()).names;
     let busiest = |is_wanted: fn(NameKind) -> bool| {
         let entry = names.iter().filter(|it| is_wanted(it.kind)).max_by_key(|it| it.usage.write_weight())?;
@@ -158,6 +159,7 @@ pub(super) fn describe_busiest_writer(api: &Api) -> Option<String> {
         (NameKind::Token, _) => Some(format!("token {name} ({detail})")),
         (NameKind::Node(_), "") => Some(format!("node {name}")),
         (NameKind::Node(_), _) => Some(format!("{detail} at node {name}")),
+        (NameKind::KeyPrefix, _) if !names_keys => Some("the KV store".to_owned()),
         (NameKind::KeyPrefix, "") => Some(format!("keys below {name:?}")),
         (NameKind::KeyPrefix, _) => Some(format!("key {detail:?}")),
         (NameKind::Service, _) => Some(format!("service {name:?}")),

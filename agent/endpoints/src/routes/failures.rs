@@ -8,8 +8,8 @@ use super::{Route, route_of};
 use crate::AgentApi;
 
 pub(super) fn record_failed_request(api: &AgentApi, request: &Request, route: &Route, error: &ApiError) {
-    let (method, url, from) = (&request.method, request.redacted_url(), request.client_address_label());
-    let message = request.without_secrets(error.to_string());
+    let (method, url, from) = (&request.method, request.url_for_log(), request.client_address_label());
+    let message = request.error_for_log(error.to_string());
     // The pattern contains no name and no secret.
     let (faults, call) = (&api.env.faults, format_args!("{method} {}", route.pattern));
     if error.status().is_server_error() {
@@ -31,7 +31,8 @@ pub(super) fn record_failed_request(api: &AgentApi, request: &Request, route: &R
 pub(crate) fn record_oversized_request(api: &AgentApi, request: &Request, error: &ApiError) {
     if error.status() == StatusCode::PAYLOAD_TOO_LARGE {
         let pattern = route_of(&request.method, &request.path).map_or("an unknown route", |route| route.pattern);
-        let cause = format_args!("{} {pattern}: {error}", request.method);
+        let message = request.error_for_log(error.to_string());
+        let cause = format_args!("{} {pattern}: {message}", request.method);
         api.env.faults.record(FaultKind::BodyLimit, &caller(request), &cause);
     }
 }

@@ -1,21 +1,72 @@
-//! Keeps the secrets in a request's URL out of the log.
+//! Keeps the secrets in a request's URL out of the log and the audit log.
+//!
+//! Every token with `agent:read` can read the log. It therefore also omits key names and session IDs.
 
 use agent_compat::go::uuid_error;
 use agent_core::ca::invitation;
 use agent_core::secret::HIDDEN;
+use agent_core::secret::free_text::hide_quotations;
 
 use super::Request;
 
+/// The query parameters whose values are logged. Any other may hold a key, a session ID or a check's output.
+const LOGGED_PARAMETERS: [&str; 16] = [
+    "cas",
+    "consistent",
+    "dc",
+    "enable",
+    "format",
+    "index",
+    "loglevel",
+    "near",
+    "ns",
+    "partition",
+    "passing",
+    "peer",
+    "recurse",
+    "stale",
+    "tag",
+    "wait",
+];
+
 impl Request {
-    /// The URL for the log, without secrets.
+    /// The URL without secrets.
     pub fn redacted_url(&self) -> String {
-        let mut url = hide_secrets(self.path.clone(), find_secret_in_path(&self.path));
+        self.format_url(&self.path, is_secret_parameter)
+    }
+
+    /// The URL for the log, without secrets, key names and session IDs.
+    #[doc(hidden)]
+    pub fn url_for_log(&self) -> String {
+        let private = find_key_or_session_in_path(&self.path);
+        let path = match self.path.strip_suffix(private).filter(|_| !private.is_empty()) {
+            Some(route) => format!("{route}{HIDDEN}"),
+            None => self.path.clone(),
+        };
+        self.format_url(&path, |name| !LOGGED_PARAMETERS.contains(&name))
+    }
+
+    /// Prepares an error message for the log by hiding the secrets, key names and session IDs that it quotes.
+    #[doc(hidden)]
+    pub fn error_for_log(&self, message: String) -> String {
+        let message = self.without_secrets(message);
+        let family = self.path.trim_start_matches("/v1/").split('/').next().unwrap_or_default();
+        if !matches!(family, "kv" | "txn" | "session" | "query" | "stream") && !message.contains("'key:") {
+            return message;
+        }
+        let message = hide_quotations(&message);
+        let words = message.split(|character: char| character != '-' && !character.is_ascii_hexdigit());
+        hide_secrets(message.clone(), words.filter(|word| is_uuid(word)))
+    }
+
+    fn format_url(&self, path: &str, is_hidden: impl Fn(&str) -> bool) -> String {
+        let mut url = hide_secrets(path.to_owned(), find_secret_in_path(path));
         for (place, (name, value)) in self.query.iter().enumerate() {
             url.push(if place == 0 { '?' } else { '&' });
             url.push_str(name);
             if !value.is_empty() {
                 url.push('=');
-                url.push_str(if is_secret_parameter(name) { HIDDEN } else { value });
+                url.push_str(if is_hidden(name) { HIDDEN } else { value });
             }
         }
         url
@@ -44,7 +95,6 @@ fn find_secret_in_path(path: &str) -> Option<&str> {
     }
     let mut segments =
         path.split('/').filter(|segment| !matches!(*segment, "" | ".")).skip_while(|segment| *segment != "v1");
-    let is_uuid = |segment: &&str| uuid_error(segment).is_none();
     match (segments.nth(1)?, segments.next()?) {
         // Legacy token IDs are secrets, and may contain slashes.
         ("acl", action @ ("info" | "clone" | "destroy")) => Some(path.split_once(action)?.1.trim_matches('/')),
@@ -52,9 +102,31 @@ fn find_secret_in_path(path: &str) -> Option<&str> {
         ("acl", "token" | "tokens") => segments.next().filter(|id| *id != "self"),
         // The ID of a prepared query is a credential, because the query runs with the token that is stored in the
         // query.
-        ("query", id) => Some(id).filter(is_uuid),
+        ("query", id) => Some(id).filter(|id| is_uuid(id)),
         _ => None,
     }
+}
+
+/// Returns the end of a path that is a key or a session ID, also of a mistyped path. It is empty if there is none.
+fn find_key_or_session_in_path(path: &str) -> &str {
+    let mut rest = path;
+    let mut is_session = false;
+    while let Some((segment, after)) = rest.split_once('/') {
+        match segment.to_ascii_lowercase().as_str() {
+            "kv" => return after,
+            "session" => is_session = true,
+            "" | "." => {}
+            "node" if is_session => break,
+            _ if is_session => return after,
+            _ => {}
+        }
+        rest = after;
+    }
+    ""
+}
+
+fn is_uuid(text: &str) -> bool {
+    uuid_error(text).is_none()
 }
 
 fn hide_secrets<'a>(mut text: String, secrets: impl IntoIterator<Item = &'a str>) -> String {
@@ -88,5 +160,26 @@ mod tests {
             assert_eq!(request.redacted_url(), url.replace('$', HIDDEN));
             assert_eq!(request.without_secrets(format!("no {secret}")), "no <hidden>");
         }
+    }
+
+    #[test]
+    fn the_log_has_no_key_or_session_id() {
+        let id = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+        for url in [
+            "/v1/kv/$?acquire=$&dc=dc2&raw",
+            "//v1/KV/$",
+            "/ui/dc1/kv/$",
+            "/v1/kv/?keys",
+            "/v1/session/renew/$",
+            "/v1/session/node/n1",
+            "/v1/agent/check/fail/web?note=$",
+        ] {
+            let uri = url.replace('$', id).parse().unwrap();
+            let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).unwrap();
+            assert_eq!(request.url_for_log(), url.replace('$', HIDDEN));
+        }
+        let uri = "/v1/txn".parse().unwrap();
+        let request = Request::new(Method::PUT, &uri, &HeaderMap::new(), Default::default(), None).unwrap();
+        assert_eq!(request.error_for_log(format!("key \"a\": no '{id}'")), "key \"<hidden>\": no '<hidden>'");
     }
 }

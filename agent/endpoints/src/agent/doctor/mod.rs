@@ -103,7 +103,8 @@ async fn collect_facts(
     };
     let counters = api.gossip.inspect(|pool| *pool.counters()).await?;
     facts.rates = local::sample_rates(api, &facts, &counters);
-    facts.busiest_writer = facts.rates.excessive_write_rate.and_then(|_| super::top::describe_busiest_writer(api));
+    facts.busiest_writer =
+        facts.rates.excessive_write_rate.and_then(|_| super::top::describe_busiest_writer(api, true));
     facts.gossip = members::gossip_facts(api, viewer, &facts, &tcp_blocked).await?;
     denials::add_denied_updates(&mut facts, &api.local.view(), |resource| viewer.may_read(resource));
     if let Api::Server(server) = api {

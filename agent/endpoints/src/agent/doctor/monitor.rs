@@ -22,6 +22,7 @@ use super::findings_file::{FILE_NAME, load, save};
 use super::servers::{ServerFingerprint, ServerProbes};
 use super::{Viewer, collect_facts, dns_token};
 use crate::Api;
+use crate::agent::top::describe_busiest_writer;
 
 /// A larger step of the wall clock may have caused or removed a skew.
 const CLOCK_STEP_MAX_MS: u64 = 2_000;
@@ -102,7 +103,9 @@ impl RemoteFacts {
     async fn evaluate(&mut self, api: &Api) -> Option<Vec<Problem>> {
         self.refresh(api).await;
         let facts = collect_facts(api, Viewer::Host, self.probes.clone(), self.unknown_dns_token).await.ok()?;
-        let problems = diagnose(&Facts { is_unattended: true, ..facts }).problems;
+        // A finding reaches the log, alerts and a hub, whose readers may have no permission for any key.
+        let busiest_writer = facts.busiest_writer.as_ref().and_then(|_| describe_busiest_writer(api, false));
+        let problems = diagnose(&Facts { is_unattended: true, busiest_writer, ..facts }).problems;
         if problems.iter().any(|it| PROBED_CHECKS.contains(&it.check.as_str())) || !self.probes.tcp_blocked.is_empty() {
             self.circumstances = None;
         }
