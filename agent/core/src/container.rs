@@ -2,8 +2,9 @@
 //!
 //! A [`Container`] holds a container's description from the Docker Engine API. Each published port is converted to the
 //! body of an ordinary service registration request, so all registrations use the same decoder and validator.
-//! `SERVICE_80_NAME` applies only to port 80, and `SERVICE_NAME` applies to all ports. Unknown attributes become
-//! service metadata, except environment variables that look like credentials.
+//! `SERVICE_80_NAME` applies only to port 80, and `SERVICE_NAME` applies to all ports. Unknown labels become
+//! service metadata. An unknown environment variable does so only if it names a port, because an application may have
+//! its own `SERVICE_` variables.
 
 mod check_labels;
 
@@ -17,6 +18,9 @@ use crate::secret::{has_credentials, is_credential_name};
 
 /// The length of a short container ID.
 const SHORT_ID_LEN: usize = 12;
+
+/// The maximum number of variables that one message names.
+const UNPUBLISHED_NAMES_MAX: usize = 16;
 
 /// The default check interval.
 const DEFAULT_CHECK_INTERVAL: &str = "10s";
@@ -222,11 +226,8 @@ impl Container {
     /// Returns a port's attributes from the labels and environment variables. The keys omit the `SERVICE_` prefix. The
     /// returned Boolean is true if the service name was set specifically for that port.
     fn port_attributes(&self, port: &str) -> (BTreeMap<String, String>, bool) {
-        let env = self.config.env.iter().flatten().filter_map(|pair| pair.split_once('='));
-        // Skip variables that look like credentials, because an application may have its own `SERVICE_` variables, such
-        // as `SERVICE_PASSWORD`.
-        let env = env.filter(|(name, value)| {
-            is_service_setting_variable(name) || !is_credential_name(name) && !has_credentials(value)
+        let env = self.service_variables().filter(|(name, value)| {
+            is_service_setting_variable(name) || is_port_variable(name) && !may_be_credential(name, value)
         });
         let labels = self.config.labels.iter().flatten().map(|(name, value)| (name.as_str(), value.as_str()));
         let (mut of_all, mut of_port) = (BTreeMap::new(), BTreeMap::new());
@@ -241,6 +242,23 @@ impl Container {
         let named_by_port = of_port.contains_key("name");
         of_all.extend(of_port);
         (of_all, named_by_port)
+    }
+
+    fn service_variables(&self) -> impl Iterator<Item = (&str, &str)> {
+        let variables = self.config.env.iter().flatten().filter_map(|pair| pair.split_once('='));
+        variables.filter(|(name, _)| name.starts_with("SERVICE_"))
+    }
+
+    /// Names the environment variables that may be meant as metadata, but are not published. Returns `None` if there
+    /// are none, or if no variable configures the registration.
+    pub fn describe_unpublished_variables(&self) -> Option<String> {
+        self.service_variables().find(|(name, _)| is_service_setting_variable(name))?;
+        let is_unpublished = |(name, value): &(&str, &str)| {
+            !is_service_setting_variable(name) && !is_port_variable(name) && !may_be_credential(name, value)
+        };
+        let names = self.service_variables().filter(is_unpublished).map(|(name, _)| name);
+        let names = Vec::from_iter(names.take(UNPUBLISHED_NAMES_MAX));
+        (!names.is_empty()).then(|| format!("{names:?}: to publish a value as service metadata, set it as a label"))
     }
 
     /// The last part of the image's name, without its tag and digest.
@@ -301,6 +319,15 @@ fn is_service_setting_variable(variable: &str) -> bool {
     let name = variable.trim_start_matches("SERVICE_").trim_start_matches(|one: char| one.is_ascii_digit());
     let name = name.trim_start_matches('_').to_lowercase();
     ["name", "id", "tags", "ignore"].contains(&name.as_str()) || name.starts_with("check_")
+}
+
+/// Whether a variable has the form `SERVICE_80_REGION`, which only a registration uses.
+fn is_port_variable(variable: &str) -> bool {
+    variable.split('_').nth(1).is_some_and(|port| port.parse::<u16>().is_ok())
+}
+
+fn may_be_credential(name: &str, value: &str) -> bool {
+    is_credential_name(name) || has_credentials(value)
 }
 
 /// Shortens a container ID for display.
@@ -382,7 +409,8 @@ mod tests {
 
     #[test]
     fn credentials_and_check_settings_of_a_container_are_not_copied_to_service_metadata() {
-        let env = ["SERVICE_PASSWORD=x", "SERVICE_80_API_KEY=x", "SERVICE_DB=pg://u:x@db", "SERVICE_REGION=eu"];
+        let env = ["SERVICE_PASSWORD=x", "SERVICE_80_API_KEY=x", "SERVICE_80_DB=pg://u:x@db", "SERVICE_80_REGION=eu"];
+        let env = [&env[..], &["SERVICE_ACCOUNT_JSON={}"]].concat();
         let env = [&env[..], &["SERVICE_HEALTH_CHECK_TOKEN=x", "SERVICE_80_TAGS=urlprefix-/ auth=basic"]].concat();
         let labels = json!({"SERVICE_CHECK_CMD": "login -p x", "SERVICE_shard_key": "a"});
         let found =

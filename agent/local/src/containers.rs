@@ -211,6 +211,9 @@ impl ContainerWatcher {
             for mistake in container.describe_ignored_check_labels() {
                 memory.warn_once(&container.id, "ignored a container's check label", &mistake);
             }
+            if let Some(variables) = container.describe_unpublished_variables() {
+                memory.warn_once(&container.id, "did not publish a container's environment variables", &variables);
+            }
         }
         specs
     }

@@ -176,12 +176,13 @@ fn container_services_stay_in_sync_across_agent_and_container_engine_restarts() 
     engine.start_container(
         "aaaaaaaaaaaaaaaa",
         "one",
-        &["SERVICE_NAME=web", "SERVICE_TAGS=v1", "SERVICE_ODD LABEL=x"],
+        &["SERVICE_NAME=web", "SERVICE_TAGS=v1", "SERVICE_80_ODD LABEL=x", r#"SERVICE_ACCOUNT_JSON={"id": "tulip"}"#],
         8001,
     );
     let agent = start();
     let found = get_until(address, web, |found| instance_ids(found).len() == 1);
     assert_eq!((&found[0]["ServicePort"], &found[0]["ServiceTags"]), (&json!(8001), &json!(["v1"])));
+    assert!(!found.to_string().contains("tulip"), "{found}");
 
     let count = |wanted| {
         poll_until(EVENT_DELAY_MAX, "change in the catalog", || {
