@@ -33,7 +33,8 @@ pub fn compute_outcome<'a>(
         None => "No checks found.".to_owned(),
         Some(Check { status: Status::Passing, .. }) => "All checks passing.".to_owned(),
         Some(check) if copies_output => format!("Aliased check {:?} failing: {}", check.name, check.output),
-        Some(check) => format!("Aliased check {:?} failing", check.name),
+        // The alias's author may have no permission for the check.
+        Some(_) => "An aliased check is failing.".to_owned(),
     };
     CheckOutcome::new(worst.map_or(Status::Passing, |worst| worst.status), output)
 }
@@ -77,6 +78,13 @@ mod tests {
             let outcome = compute_outcome("a", "n1", service, exists, true, checks.iter());
             assert_eq!(outcome, CheckOutcome::new(status, output.into()), "{service}");
         }
+    }
+
+    #[test]
+    fn an_alias_that_may_not_copy_output_does_not_name_the_failing_check() {
+        let checks = [check("payroll", "db", Status::Warning)];
+        let expected = CheckOutcome::new(Status::Warning, "An aliased check is failing.".into());
+        assert_eq!(compute_outcome("a", "n1", "db", true, false, checks.iter()), expected);
     }
 
     #[test]
