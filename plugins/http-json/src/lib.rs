@@ -62,8 +62,10 @@ fn run(config: Config) -> Result<Outcome> {
     let mut answer = if evaluates_redirect { request.send()? } else { request.send_following_redirects()? };
     let decompressed = answer.decompress(BODY_BYTES_MAX);
     if answer.status != config.status {
-        // An error page can echo the `Authorization` header, whose encoded password the agent cannot redact.
-        let has_credentials = config.username.is_some() || url != config.url;
+        // The page of an authenticated request is private. It can also echo the credentials in an encoded form, which
+        // the agent cannot redact.
+        let sends_data = !config.headers.is_empty() || !config.body.is_empty() || config.form.is_some();
+        let has_credentials = config.username.is_some() || url != config.url || url.contains('?') || sends_data;
         ensure!(!has_credentials && decompressed.is_ok(), "{url} answered {}, not {}", answer.status, config.status);
         bail!("{url} answered {}, not {}: {}", answer.status, config.status, truncate_for_display(&answer.text()));
     }

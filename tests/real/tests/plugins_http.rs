@@ -40,6 +40,19 @@ fn header_names_are_sent_in_title_case() {
 }
 
 #[test]
+fn an_error_page_is_quoted_only_if_the_request_has_no_credentials() {
+    let device = start_device(b"HTTP/1.0 503 Down\r\n\r\ntulip");
+    let url = format!("http://{device}/");
+    for (headers, is_quoted) in [(json!({}), true), (json!({"Cookie": "a=1"}), false)] {
+        let config = json!({"url": url, "headers": headers}).to_string();
+        let mut command = lictor_command(&["plugin", "run", &format!("-allow-url={url}"), "-config", &config]);
+        let done = command.arg(precompiled_component_path("http-json")).output().expect("the binary starts");
+        let output = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+        assert!(output.contains("answered 503") && output.contains("tulip") == is_quoted, "{output}");
+    }
+}
+
+#[test]
 fn the_http_client_tolerates_the_malformed_responses_that_curl_accepts() {
     let responses: [&[u8]; 8] = [
         b"HTTP/1.1 200 OK\r\nContent-Length : 15\r\n\r\n{\"battery\": 87}padding",

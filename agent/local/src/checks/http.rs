@@ -34,6 +34,9 @@ const REDIRECTS_MAX: usize = 10;
 
 const TIMEOUT_MESSAGE: &str = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
 
+/// Replaces the response to an authenticated request, because every reader of the catalog sees a check's output.
+const HIDDEN_BODY_MESSAGE: &str = "<hidden because the check sends credentials>";
+
 /// The parameters of an HTTP check.
 pub(super) struct Request<'a> {
     pub(super) url: &'a str,
@@ -45,6 +48,16 @@ pub(super) struct Request<'a> {
     pub(super) output_bytes_max: usize,
     pub(super) permit: &'a CheckRunPermissions,
     pub(super) redactor: &'a Redactor,
+    /// Whether an HTTPS request may present the agent's certificate.
+    pub(super) uses_agent_tls: bool,
+}
+
+impl Request<'_> {
+    fn sends_credentials_to(&self, url: &Url) -> bool {
+        self.redactor.has_secrets()
+            || self.header.keys().any(|name| is_credential_name(name))
+            || self.uses_agent_tls && url.scheme == "https"
+    }
 }
 
 /// One request in a chain of redirects.
@@ -118,7 +131,9 @@ async fn send_following_redirects(
                 // A timeout while reading the body does not fail the check: the status is already known.
                 let _ = timeout_at(deadline, read_body(&mut stream, &head, &mut tail)).await;
             }
-            return Ok((head, request.redactor.hide_partial_secrets(tail.text(), request.output_bytes_max)));
+            let body = tail.text();
+            let is_hidden = !body.is_empty() && request.sends_credentials_to(&hop.url);
+            return Ok((head, if is_hidden { HIDDEN_BODY_MESSAGE.to_owned() } else { body }));
         };
         let shown = url_without_credentials(&location);
         hop = next_redirect_hop(hop, head.code, &location, &home)

@@ -102,7 +102,9 @@ impl Prober for SystemProber {
                 .and_then(|tls| tls.health_check_connector());
             let connector = of_agent.as_deref().unwrap_or(&self.tls);
             match &spec.kind {
-                CheckKind::Http { .. } => probe_http(spec, connector, timeout, output_bytes_max).await,
+                CheckKind::Http { .. } => {
+                    probe_http(spec, connector, of_agent.is_some(), timeout, output_bytes_max).await
+                }
                 CheckKind::Tcp { address, use_tls, tls } => {
                     with_output_as_cause(tcp::probe(address, use_tls.then_some((connector, tls)), timeout).await)
                 }
@@ -145,6 +147,7 @@ impl Prober for SystemProber {
 async fn probe_http(
     spec: &CheckSpec,
     tls: &agent_tls::TlsConnector,
+    uses_agent_tls: bool,
     timeout: Duration,
     output_bytes_max: usize,
 ) -> CheckOutcome {
@@ -158,8 +161,18 @@ async fn probe_http(
         unreachable!("resolving references keeps the type of a check")
     };
     let (follow_redirects, permit, redactor) = (!disable_redirects, &spec.permit, &redactor);
-    let request =
-        http::Request { url, method, header, body, follow_redirects, tls_options, output_bytes_max, permit, redactor };
+    let request = http::Request {
+        url,
+        method,
+        header,
+        body,
+        follow_redirects,
+        tls_options,
+        output_bytes_max,
+        permit,
+        redactor,
+        uses_agent_tls,
+    };
     let outcome = http::probe(&request, tls, timeout).await;
     CheckOutcome { output: redactor.apply(outcome.output), ..outcome }
 }

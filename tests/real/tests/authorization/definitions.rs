@@ -84,7 +84,7 @@ fn a_check_never_gets_the_default_token_if_it_was_registered_with_a_service_toke
     let marks: Vec<_> = head.recv().unwrap().into_iter().filter(|line| line.contains("X-Lictor-Origin")).collect();
     assert_eq!(marks, ["X-Lictor-Origin: api"]);
     let own_token = json!({"HTTP": url, "Header": {"X-Consul-Token": [reader.secret]}});
-    assert!(register_and_await_check_output(&web, "token", own_token).ends_with("Output: 4711"));
+    assert!(register_and_await_check_output(&web, "token", own_token).contains("200 OK"));
 
     agent.wait_for_line("activated a plugin version");
     let output = register_and_await_check_output(
