@@ -96,6 +96,7 @@ mod rollout_gates;
 mod rollout_windows;
 mod rust_client;
 mod sdk;
+mod secrets;
 mod secure_example;
 mod server_identity;
 mod session_checks;
