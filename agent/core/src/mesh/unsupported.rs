@@ -65,6 +65,12 @@ pub fn check_restrictions(entry: &Entry) -> Result<(), ValidationError> {
     }
     match entry.kind {
         Kind::ExportedServices => reject("Services.Namespace", &["default", "*"], use_default),
+        Kind::ServiceIntentions => {
+            for path in ["JWT", "Sources.Permissions.JWT"] {
+                check_jwt_providers(path, &entry.values_at_path(path))?;
+            }
+            Ok(())
+        }
         Kind::Mesh => {
             let Mesh { tls, http } = Mesh::of(&entry.members);
             TlsPolicy::read(tls)?;
@@ -101,9 +107,17 @@ pub(super) fn unsupported_source_field(source: &IntentionSource<'_>) -> Option<&
     fields.into_iter().find_map(|(field, is_set)| is_set.then_some(field))
 }
 
-/// Whether an intentions entry has a `JWT` field other than an empty block.
+/// Whether an intentions entry has a `JWT` field.
 pub(super) fn requires_jwt(entry: &Entry) -> bool {
-    entry.values_at_path("JWT").into_iter().any(|jwt| !jwt.is_object() || !values_at_path(jwt, "*").is_empty())
+    !entry.values_at_path("JWT").is_empty()
+}
+
+/// Rejects a `JWT` block without providers, such as a template with an empty list produces. No JWT could satisfy it.
+pub(super) fn check_jwt_providers(path: &str, blocks: &[&Value]) -> Result<(), ValidationError> {
+    if blocks.iter().any(|block| block.is_object() && values_at_path(block, "*").is_empty()) {
+        return Err(invalid!("{path}.Providers is empty: name a jwt-provider entry, or remove the JWT block"));
+    }
+    Ok(())
 }
 
 /// Returns the reason for denying all connections to a service, if a config entry delegates the authorization of those

@@ -210,11 +210,6 @@ fn incomplete_block_warnings(fields: &Value) -> Vec<String> {
             ));
         }
     }
-    for path in ["JWT", "Sources.Permissions.JWT"] {
-        if values_at_path(fields, path).into_iter().any(|jwt| values_at_path(jwt, "*").is_empty()) {
-            warnings.push(format!("{path} has no Providers, so it requires no JWT"));
-        }
-    }
     warnings
 }
 
@@ -357,7 +352,6 @@ mod tests {
                 json!(0),
                 "counts as 1",
             ),
-            (|v| json!({"JWT": {"Providers": v}}), json!([]), json!([{"Name": "idp"}]), "requires no JWT"),
         ];
         for (layout, wrong, right, expected) in cases {
             let warnings = suspicious_value_warnings(&layout(wrong));

@@ -35,6 +35,23 @@ fn intentions_entry(source: Value) -> Value {
 }
 
 #[test]
+fn a_jwt_block_without_providers_is_rejected() {
+    let mesh = Mesh::start();
+    let write = |entry: &Value| request(mesh.agent.address, "PUT", "/v1/config", entry.to_string().as_bytes());
+    let mut whole_entry = intentions_entry(json!({"Name": "web", "Action": "allow"}));
+    whole_entry["JWT"] = json!({});
+    let permission = json!({"Action": "allow", "HTTP": {"PathPrefix": "/"}, "JWT": {"Providers": []}});
+    for entry in [whole_entry, intentions_entry(json!({"Name": "web", "Permissions": [permission]}))] {
+        let response = write(&entry);
+        assert!(response.status == 500 && response.text().contains("JWT.Providers is empty"), "{}", response.text());
+    }
+
+    // An entry without the block can be read and written back.
+    mesh.write_config_entry(&intentions_entry(json!({"Name": "web", "Permissions": [{"Action": "allow"}]})));
+    assert_eq!(write(&real::http::get(mesh.agent.address, "/v1/config/service-intentions/api")).status, 200);
+}
+
+#[test]
 fn a_denied_path_never_reaches_the_service_under_any_spelling() {
     let (mesh, backend) = start_mesh_with_tcp_upstream();
     mesh.write_config_entry(&intentions_entry(json!({"Name": "web", "Permissions": [

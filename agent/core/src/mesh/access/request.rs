@@ -14,6 +14,7 @@ use crate::mesh::normalization::{decode_path, leniently_decoded_path};
 use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch, TextMatch};
 use crate::mesh::shape;
 use crate::mesh::typed_views::{DecodedWithJson, Field, NullableStrings, blocks};
+use crate::mesh::unsupported::check_jwt_providers;
 use crate::mesh::validation::{ErrorPathExt, ValidationError, invalid};
 use crate::state::tables::UnixMs;
 
@@ -102,6 +103,7 @@ pub(in crate::mesh) fn canonical_permissions(source: &IntentionSource<'_>) -> Re
 impl Permission {
     /// Reads the permissions of an intention source. The list may be empty.
     pub fn read_all(source: &IntentionSource<'_>) -> Result<Vec<Permission>, ValidationError> {
+        check_jwt_providers("Permissions.JWT", &shape::values_at_path(source.permissions, "JWT"))?;
         let written = canonical_permissions(source)?;
         if !written.is_empty() && !source.action.is_empty() {
             return Err(invalid!("Action must be omitted if Permissions are specified"));
@@ -142,6 +144,7 @@ impl Permission {
 impl JwtRequirement {
     /// Reads the `JWT` field of a `service-intentions` entry.
     pub fn of_entry(entry: &Entry) -> Result<Option<JwtRequirement>, ValidationError> {
+        check_jwt_providers("JWT", &entry.values_at_path("JWT"))?;
         let written = entry.members.get("JWT").unwrap_or_default();
         let fields = shape::read(written, IntentionJwt::FIELDS).within("JWT: ")?;
         JwtRequirement::read(&IntentionJwt::of(&fields))

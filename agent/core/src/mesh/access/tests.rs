@@ -210,6 +210,16 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
 }
 
 #[test]
+fn a_stored_jwt_block_without_providers_denies_all_connections() {
+    let permission = json!({"Action": "allow", "JWT": {"Providers": []}});
+    let mut whole_entry = intentions_entry("db", json!([{"Name": "web", "Action": "allow"}]));
+    whole_entry["JWT"] = json!({});
+    for entry in [whole_entry, intentions_entry("db", json!([{"Name": "web", "Permissions": [permission]}]))] {
+        assert_eq!(status_for_request(&state_with_entries(&[entry]), true, &Request("GET /", &[])), 0);
+    }
+}
+
+#[test]
 fn a_jwt_is_rejected_if_its_signature_or_claims_are_invalid() {
     let entries = [
         jwt_provider_entry(json!({"Issuer": "us", "Audiences": ["db"]})),

@@ -54,7 +54,7 @@ fn check_listener(listener: &ApiListener<'_>) -> Result<(), ValidationError> {
         host => check_host(host).within("Hostname ")?,
     }
     for (field, policy) in [("Default", listener.default_policy), ("Override", listener.override_policy)] {
-        if !values_at_path(policy, "*.*").is_empty() {
+        if !values_at_path(policy, "*").is_empty() {
             return Err(invalid!("{field}.{JWT_UNSUPPORTED_MESSAGE}"));
         }
     }

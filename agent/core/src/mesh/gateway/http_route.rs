@@ -61,7 +61,7 @@ fn build_backend(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<Backe
 /// Builds the route policy for one service of a rule. The service's filters override the rule's filters.
 fn build_route_policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<RoutePolicy, ValidationError> {
     let (inner, outer) = (&service.filters, &rule.filters);
-    if [outer, inner].iter().any(|filters| !values_at_path(filters.jwt, "*").is_empty()) {
+    if [outer, inner].iter().any(|filters| !values_at_path(filters.jwt, "").is_empty()) {
         return Err(invalid!("Filters.{JWT_UNSUPPORTED_MESSAGE}"));
     }
     let (no_retry, no_timeout) = (RetryFilter::default(), TimeoutFilter::default());

@@ -163,6 +163,8 @@ fn an_invalid_or_unenforceable_entry_is_rejected_with_an_error_that_names_the_fi
         (gateway(Kind::ApiGateway, json!([{"Name": "a", "Port": 80}, {"Name": "b", "Port": 80}])), "Listeners[1].Port"),
         (listener("Protocol", json!("udp")), "Listeners[0].Protocol"),
         (listener("Override", jwt.clone()), "Listeners[0].Override.JWT"),
+        (listener("Default", json!({"JWT": {}})), "Listeners[0].Default.JWT"),
+        (http_route("r", &[], json!({"Filters": {"JWT": {"Providers": []}}})), "Rules[0]: Filters.JWT"),
         (listener("TLS", json!({"MinVersion": "TLSv1_3"})), "Listeners[0].TLS.Certificates"),
         (http_route("r", &["a.*"], Value::Null), "Hostnames"),
         (http_route("r", &[], json!({"Filters": jwt})), "Rules[0]: Filters.JWT"),

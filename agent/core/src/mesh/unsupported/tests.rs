@@ -67,6 +67,8 @@ fn a_restriction_that_proxies_cannot_enforce_is_rejected_with_the_field_name() {
         ("service-resolver", "Redirect", json!({"Service": "db", "Partition": "team"})),
         ("service-resolver", "Failover", json!({"*": {"Targets": [{"Namespace": "team"}]}})),
         ("exported-services", "Services", json!([{"Name": "db", "Namespace": "team"}])),
+        ("service-intentions", "JWT", json!({"Providers": []})),
+        ("service-intentions", "Sources", json!([{"Name": "db", "Permissions": [{"Action": "allow", "jwt": {}}]}])),
     ] {
         let error = check_restrictions(&entry(kind, field, &value)).expect_err(field).to_string();
         assert!(error.starts_with(field), "{error}");
@@ -81,7 +83,7 @@ fn harmless_values_of_security_related_fields_are_accepted() {
         ("proxy-defaults", "Config", json!({"bind_address": "0.0.0.0", "max_inbound_connections": 0})),
         ("mesh", "HTTP", json!({"SanitizeXForwardedClientCert": false})),
         ("service-resolver", "Redirect", json!({"Service": "db", "Namespace": "default"})),
-        ("service-intentions", "JWT", json!({"Providers": []})),
+        ("service-intentions", "JWT", json!(null)),
     ] {
         assert_eq!(check_restrictions(&entry(kind, field, &value)), Ok(()), "{field}");
     }
