@@ -39,7 +39,7 @@ pub(crate) struct Context {
     pub identity: ProxyIdentity,
     pub settings: watch::Receiver<Option<Arc<Settings>>>,
     /// Whether the servers have rejected the proxy's ACL token. Keeps its last value while the servers are unreachable.
-    revoked: watch::Receiver<bool>,
+    pub revoked: watch::Receiver<bool>,
     _tasks: JoinSet<()>,
 }
 

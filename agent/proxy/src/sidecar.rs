@@ -42,10 +42,30 @@ pub async fn run(
 
 /// Runs a proxy and applies each new configuration, which must be for the same service. If a listener's port is in use,
 /// the proxy retries that port while the other listeners keep running. When the sender of `spec` is dropped, the proxy
-/// closes its listeners and drains its connections.
-pub async fn run_sidecar(host: ProxyDependencies, spec: watch::Receiver<ProxySpec>) {
+/// closes its listeners and drains its connections. Until then, `is_denied` says whether the proxy serves no traffic
+/// because its token no longer exists.
+pub async fn run_sidecar(host: ProxyDependencies, spec: watch::Receiver<ProxySpec>, is_denied: watch::Sender<bool>) {
     let service = spec.borrow().service.clone();
-    Sidecar::new(&host, &service).apply_spec_changes(spec).await;
+    let sidecar = Sidecar::new(&host, &service);
+    let report = report_denials(sidecar.context.revoked.clone(), spec.clone(), is_denied);
+    tokio::join!(sidecar.apply_spec_changes(spec), report);
+}
+
+/// Copies `revoked` to `is_denied`, until the sender of `spec` is dropped.
+async fn report_denials(
+    mut revoked: watch::Receiver<bool>,
+    mut spec: watch::Receiver<ProxySpec>,
+    is_denied: watch::Sender<bool>,
+) {
+    loop {
+        tokio::select! {
+            biased;
+            changed = spec.changed() => if changed.is_err() { return },
+            Ok(()) = revoked.changed() => {
+                is_denied.send_replace(*revoked.borrow_and_update());
+            }
+        }
+    }
 }
 
 /// How a listener handles its connections.

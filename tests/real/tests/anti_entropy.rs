@@ -108,6 +108,47 @@ fn a_failing_service_is_absent_from_the_catalog_while_acls_deny_its_check_update
 }
 
 #[test]
+fn a_service_stops_passing_when_acls_deny_its_warning() {
+    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let client = start_client_with_node_only_token(directory.path(), &root);
+    let web = root.create_token_with_policy("web", WEB_RULES);
+    register_web(&client, &web);
+    wait_for_status(&root, "beat", "passing");
+
+    root.delete_token(&web);
+    root.for_agent(&client).call_ok("PUT agent/check/warn/beat");
+
+    poll_until(SYNC_TIMEOUT, "no passing instance", || {
+        root.list("health/service/web?passing").is_empty().then_some(())
+    });
+}
+
+#[test]
+fn gateways_and_sidecars_stop_passing_while_their_token_is_deleted() {
+    let agent_token = format!(r#"-hcl=acl {{ tokens {{ agent = "{ROOT_TOKEN}" }} }}"#);
+    let flags = ["-hcl=connect { gateways = true sidecars = true }", &agent_token];
+    let (_server, root) = start_default_deny_server(Binary::Lictor, &flags);
+    let passing = || root.list("health/service/gw?passing").len();
+    let proxy = json!({"DestinationServiceName": "web", "LocalServicePort": 9000});
+    for (place, kind) in ["ingress-gateway", "terminating-gateway", "connect-proxy"].into_iter().enumerate() {
+        let mut service = json!({"Kind": kind, "Name": "gw", "Address": root.address, "Port": 8080 + place});
+        if kind == "connect-proxy" {
+            service["Proxy"] = proxy.clone();
+        }
+        let register = format!("PUT agent/service/register {service}");
+        let token = root.create_token_with_policy(kind, r#"service_prefix "" { policy = "write" }"#);
+        token.call_ok(&register);
+        eventually("a passing instance", || passing() == 1);
+
+        root.delete_token(&token);
+
+        poll_until(SYNC_TIMEOUT, &format!("no passing {kind}"), || (passing() == 0).then_some(()));
+        root.call_ok(&register);
+        poll_until(SYNC_TIMEOUT, &format!("the {kind} with a new token"), || (passing() == 1).then_some(()));
+    }
+}
+
+#[test]
 fn a_node_check_is_still_synced_after_its_token_is_deleted() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let client = start_client_with_node_only_token(directory.path(), &root);

@@ -40,6 +40,8 @@ pub(super) struct AclFallbackState {
     /// The services that the catalog already shows as critical. They get no traffic, so there is no need to remove them
     /// from the catalog when ACLs deny a check update.
     critical_services: BTreeSet<ServiceId>,
+    /// The services that the catalog shows with a warning, so that `?passing` omits them.
+    warning_services: BTreeSet<ServiceId>,
     /// The statuses of the node checks in the catalog.
     node_checks: BTreeMap<CheckId, Status>,
     /// The services in the catalog, unless they are hidden from the agent token or were written since the last read.
@@ -56,6 +58,8 @@ impl AclFallbackState {
         let checks = || remote.checks.values().filter(|check| check.id != SERF_HEALTH);
         let critical = checks().filter(|check| check.status == Status::Critical);
         self.critical_services = critical.map(|check| check.service_id.clone()).collect();
+        let warning = checks().filter(|check| check.status == Status::Warning);
+        self.warning_services = warning.map(|check| check.service_id.clone()).collect();
         let of_node = checks().filter(|check| check.service_id.is_empty());
         self.node_checks = of_node.map(|check| (check.id.clone(), check.status)).collect();
     }
@@ -162,7 +166,10 @@ impl LocalState {
                 if differs && !local.spec.token.is_empty() && local.source != DefinitionSource::Hub {
                     writes.push(AclFallbackWrite::NodeCheck(Arc::clone(local)));
                 }
-            } else if check.status == Status::Critical || self.may_have_stale_tag(local) {
+            } else if check.status == Status::Critical
+                || self.has_unlisted_warning(local)
+                || self.may_have_stale_tag(local)
+            {
                 failed_services.insert(&check.service_id);
             }
         }
@@ -183,6 +190,11 @@ impl LocalState {
             (command, vec![RecordToSync::Fallback(write)])
         };
         writes.into_iter().map(with_command).collect()
+    }
+
+    /// Whether the check has a warning while the catalog may still show its service as passing.
+    fn has_unlisted_warning(&self, local: &LocalCheck) -> bool {
+        local.check.status == Status::Warning && !self.fallback.warning_services.contains(&local.check.service_id)
     }
 
     /// Whether the catalog may still show a tag that this check has removed, such as `primary` after a switchover.

@@ -8,9 +8,10 @@ use agent_endpoints::mesh::AgentProxySource;
 use agent_proxy::{Gateway, GatewayCapacity, GatewaySpec};
 use agent_runtime::task::SpawnBoxed;
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
+use super::token_check;
 use crate::config::GatewaySettings;
 
 /// The identity of a gateway: its service ID, registration and token. A change to any of them replaces the gateway.
@@ -36,7 +37,10 @@ pub async fn supervise(api: &Arc<Api>, settings: GatewaySettings, tasks: &mut Jo
                             (source.clone().into_proxy_dependencies(), settings.key_directory.clone());
                         let (source, capacity) = (Arc::new(source), Arc::clone(&capacity));
                         let gateway = Gateway { spec, host, source, capacity, key_directory };
-                        tasks.spawn_boxed(gateway.run(Box::pin(async { stopped.await.unwrap_or_default() })));
+                        let (denied_tx, denied_rx) = watch::channel(false);
+                        tasks.spawn_boxed(token_check::run(api.local.clone(), known.service.id.clone(), denied_rx));
+                        tasks
+                            .spawn_boxed(gateway.run(denied_tx, Box::pin(async { stopped.await.unwrap_or_default() })));
                     }
                     Err(error) => tracing::error!(service = known.service.id, error, "could not start the gateway"),
                 }

@@ -40,6 +40,7 @@ pub mod template_source;
 mod templates;
 #[cfg(test)]
 mod tests;
+mod token_check;
 pub mod unit_control;
 mod unix_socket;
 mod validate;

@@ -13,6 +13,8 @@ use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::token_check;
+
 /// The identity of a proxy: its service ID, proxied service and token. A change to any of them replaces the proxy.
 type ProxyKey = (String, String, String);
 
@@ -28,9 +30,12 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
             let key = (known.service.id.clone(), spec.service.clone(), known.token.clone());
             let tx = before.remove(&key).unwrap_or_else(|| {
                 let (tx, rx) = watch::channel(spec.clone());
+                let (denied_tx, denied_rx) = watch::channel(false);
+                tasks.spawn_boxed(token_check::run(api.local.clone(), known.service.id.clone(), denied_rx));
                 tasks.spawn_boxed(run_sidecar(
                     AgentProxySource::new(Arc::clone(api), &known.token).into_proxy_dependencies(),
                     rx,
+                    denied_tx,
                 ));
                 tx
             });

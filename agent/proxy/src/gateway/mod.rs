@@ -130,15 +130,16 @@ pub struct Gateway {
 type Snapshots = watch::Receiver<Snapshot>;
 
 impl Gateway {
-    /// Runs the gateway until `stop` resolves, and then drains its connections.
-    pub fn run<'a>(self, stop: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
+    /// Runs the gateway until `stop` resolves, and then drains its connections. Until then, `is_denied` says whether
+    /// the gateway serves no traffic because ACLs reject its token.
+    pub fn run<'a>(self, is_denied: watch::Sender<bool>, stop: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let (gateway, (tx, snapshots)) = (Arc::new(self), watch::channel(Snapshot::default()));
             let published = async {
                 tokio::select! {
                     biased;
                     () = stop => {}
-                    () = gateway.publish_snapshots(tx) => {}
+                    () = gateway.publish_snapshots(tx, is_denied) => {}
                 }
             };
             let served = async {
@@ -151,12 +152,15 @@ impl Gateway {
         })
     }
 
-    async fn publish_snapshots(&self, tx: watch::Sender<Snapshot>) {
+    async fn publish_snapshots(&self, tx: watch::Sender<Snapshot>, is_denied: watch::Sender<bool>) {
         let GatewaySpec { kind, name, .. } = &self.spec;
         let mut query = self.source.snapshot(kind, name);
         loop {
             let snapshot = match query.next().await {
-                Ok(response) => response.value,
+                Ok(response) => {
+                    is_denied.send_if_modified(std::mem::take);
+                    response.value
+                }
                 // Stop serving if the query is denied. If the gateway kept its cached configuration, as it does during
                 // an outage, it would miss every later change.
                 Err(error) if error.rejection().is_some_and(Rejection::is_denial) => {
@@ -164,6 +168,7 @@ impl Gateway {
                         gateway = name,
                         "the gateway is not serving traffic: its ACL token was deleted or lacks service:write"
                     );
+                    is_denied.send_replace(true);
                     Snapshot::default()
                 }
                 Err(error) => {

@@ -24,8 +24,6 @@ fn world_with_deleted_token(status: Status) -> World {
 #[test]
 fn a_service_is_withdrawn_when_acls_deny_reporting_its_failure() {
     let mut world = world_with_deleted_token(Passing);
-    world.update_ttl_check("beat", Warning, "");
-    assert_eq!(world.catalog_services(), ["web"]);
     for status in [Critical, Passing, Critical] {
         world.update_ttl_check("beat", status, "");
         assert_eq!(world.catalog_services(), [""; 0]);
@@ -37,6 +35,16 @@ fn a_service_is_withdrawn_when_acls_deny_reporting_its_failure() {
     world.advance_time(120 * SECOND);
     assert_eq!(world.catalog_check("beat"), Some((Critical, String::new())));
     assert!(world.local.view().denied.is_empty() && world.local.view().withdrawn.is_empty());
+}
+
+#[test]
+fn a_denied_warning_withdraws_a_service_unless_the_catalog_shows_a_warning() {
+    for (listed, expected) in [(Passing, &[][..]), (Warning, &["web"])] {
+        let mut world = world_with_deleted_token(listed);
+        world.update_ttl_check("beat", Warning, "slow");
+        world.advance_time(HOUR);
+        assert_eq!(world.catalog_services(), expected);
+    }
 }
 
 #[test]
