@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use agent_cluster::client::ImportGate;
 use agent_compat::go::escape_path;
+use agent_core::leader::reconcile::command_to_remove_failed_agent;
 use agent_core::migration::progress;
 use agent_core::migration::{
     CLIENT_WAITS_MESSAGE, IMPORT_PARAMETER, IMPORT_PENDING_MESSAGE, ServersInUse, command_to_announce_import,
@@ -165,14 +166,17 @@ async fn expect_import(api: &ServerApi, request: &Request) -> Result<Response, A
 
 async fn remove_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     api.server().barrier().await?;
-    let command = api.store.read(|state| command_to_remove_unmigrated_node(state, request.path_after_route()));
+    let node = request.path_after_route();
+    let command = api.store.read(|state| {
+        command_to_remove_unmigrated_node(state, node).or_else(|| command_to_remove_failed_agent(state, node))
+    });
     let Some(command) = command else { return Ok(Response::empty(StatusCode::NOT_FOUND)) };
     api.write(command).await?;
     Ok(Response::empty(StatusCode::OK))
 }
 
 /// Serves a `force-leave` request for a host that gossip does not know. Returns true if that was a host that still ran
-/// Consul, and it has been removed.
+/// Consul, or a failed agent that gossip has reaped, and it has been removed.
 pub(crate) async fn force_unmigrated_node_to_leave(api: &Api, request: &Request) -> bool {
     let response = match api {
         Api::Server(server) => remove_node(server, request).await,

@@ -93,10 +93,9 @@ async fn reconcile_catalog(deps: &Deps, leader: &Leader) {
         let (now, roster) = (deps.env.now(), deps.gossip.roster());
         let reconcile = async {
             let members = roster::agents_in_datacenter(&roster, &deps.datacenter);
-            let unknown = if now.saturating_since(leads_since) >= UNKNOWN_NODE_GRACE_PERIOD {
-                reconcile::UnknownAgents::All
-            } else {
-                reconcile::UnknownAgents::Pruned(failed_members::pruned_names(&deps.gossip).await)
+            let unknown = reconcile::UnknownAgents {
+                pruned: failed_members::pruned_names(&deps.gossip).await,
+                is_discovery_over: now.saturating_since(leads_since) >= UNKNOWN_NODE_GRACE_PERIOD,
             };
             let mut plan = reconcile::plan(&members, &deps.own_name, &unknown, &deps.store.snapshot());
             for name in failures.hold_back(now, &mut plan) {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::queue::Queue;
 use super::settings::CheckFilter;
 use super::tracker::{AlertCondition, AlertObservation};
 use super::truncate_with_marker;
@@ -84,9 +85,7 @@ impl CheckAlertSource {
             let check = state.checks.get(key);
             let observation =
                 check.map_or_else(AlertObservation::for_removed_item, |check| self.observe_check(state, node, check));
-            // Hash the names, because their length is unbounded but the length of a document ID is limited.
-            let digest = Digest::of(format!("{}/{node}/{id}", node.len()).as_bytes());
-            report(format!("check/{}", digest.hex()), observation);
+            report(alert_key(node, id), observation);
         }
     }
 
@@ -168,6 +167,19 @@ impl CheckAlertSource {
         }
         AlertCondition::Failing(Severity::Critical)
     }
+}
+
+/// Whether `node` is unreachable, and a notifier has an open alert about it. Removing such a node from the catalog
+/// would report a recovery. `node` is in lowercase.
+pub(crate) fn has_open_alert_while_unreachable(state: &State, node: &str) -> bool {
+    let is_open = |key: String| Queue::notifier_names(state).iter().any(|name| Queue::new(state, name).has_alert(&key));
+    is_unreachable(state, node) && state.checks.records_on_node(node).any(|check| is_open(alert_key(node, &check.id)))
+}
+
+fn alert_key(node: &str, id: &str) -> String {
+    // Hash the names, because their length is unbounded but the length of a document ID is limited.
+    let digest = Digest::of(format!("{}/{node}/{id}", node.len()).as_bytes());
+    format!("check/{}", digest.hex())
 }
 
 fn is_critical(state: &State, node: &str, id: &str) -> bool {

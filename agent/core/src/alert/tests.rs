@@ -16,6 +16,7 @@ use super::declared_notifiers::{
 use super::settings::{AlertPolicy, AlertSources, CheckFilter, SensitivePluginConfig};
 use super::tracker::AlertCondition;
 use super::*;
+use crate::leader::reconcile;
 use crate::plugin::notification::Event;
 use crate::split_mix::SplitMix64;
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
@@ -225,6 +226,21 @@ fn an_unreachable_node_raises_one_alert_if_any_check_matches_the_notifier_filter
         assert_eq!(world.titles(), expected[..count], "{filter}");
         assert!(world.received.iter().take(1).all(|failure| failure.checks[0].output.ends_with("web")));
     }
+}
+
+#[test]
+fn a_reaped_node_stays_in_the_catalog_while_its_alert_is_open_unless_it_is_pruned() {
+    let mut world = NotifierHarness::with_default_settings();
+    let removals = |world: &NotifierHarness, pruned: &[String]| {
+        let unknown = reconcile::UnknownAgents { pruned: pruned.to_vec(), is_discovery_over: true };
+        reconcile::plan(&[], "leader", &unknown, &world.trial.state).len()
+    };
+    world.set_check(SERF_HEALTH, "", Critical);
+    assert_eq!(removals(&world, &[]), 1);
+
+    world.wait(ALERT_DELAY_S);
+
+    assert_eq!([removals(&world, &[]), removals(&world, &["N1".to_owned()])], [0, 1]);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::alert::checks::has_open_alert_while_unreachable;
 use crate::migration::IMPORTED_NODE_NOTES;
 use crate::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
 use crate::state::command::{Command, Register};
@@ -64,21 +65,26 @@ pub struct ServerTags {
 }
 
 /// Which of the agents that gossip does not list are removed from the catalog.
-#[derive(Debug)]
-pub enum UnknownAgents {
-    /// The leader has had time to discover all members.
-    All,
-    /// Only these, which an operator has pruned. The others may just not have been discovered yet.
-    Pruned(Vec<String>),
+#[derive(Debug, Default)]
+pub struct UnknownAgents {
+    /// The agents that an operator has pruned, which are always removed.
+    pub pruned: Vec<String>,
+    /// Whether the leader has had time to discover all members. The other agents are then removed too, except failed
+    /// ones with an open alert.
+    pub is_discovery_over: bool,
 }
 
 impl UnknownAgents {
-    fn includes(&self, folded_name: &str) -> bool {
-        match self {
-            UnknownAgents::All => true,
-            UnknownAgents::Pruned(names) => names.iter().any(|name| fold_case(name) == folded_name),
-        }
+    fn includes(&self, state: &State, folded_name: &str) -> bool {
+        self.pruned.iter().any(|name| fold_case(name) == folded_name)
+            || self.is_discovery_over && !has_open_alert_while_unreachable(state, folded_name)
     }
+}
+
+/// Returns the command that removes a failed agent from the catalog, for a `force-leave` after gossip has reaped it.
+pub fn command_to_remove_failed_agent(state: &State, node: &str) -> Option<Command> {
+    let health = state.checks.find(node, SERF_HEALTH).filter(|check| check.status == Status::Critical)?;
+    Some(deregister_node_command(&health.node))
 }
 
 /// Returns the commands that bring the catalog up to date with `members`.
@@ -107,8 +113,9 @@ pub fn plan(members: &[Member], own_name: &str, unknown: &UnknownAgents, state: 
     commands.extend(expelled_agents.map(|check| deregister_node_command(&check.node)));
     let known: BTreeSet<String> = members.iter().map(|member| fold_case(&member.name)).chain([own]).collect();
     let agents = state.checks.values().filter(|check| check.id == SERF_HEALTH && check.notes != IMPORTED_NODE_NOTES);
-    let gone =
-        agents.map(|check| fold_case(&check.node)).filter(|node| !known.contains(node) && unknown.includes(node));
+    let gone = agents
+        .map(|check| fold_case(&check.node))
+        .filter(|node| !known.contains(node) && unknown.includes(state, node));
     commands.extend(gone.filter_map(|node| state.nodes.get(&node)).map(|node| deregister_node_command(&node.name)));
     commands
 }
@@ -235,7 +242,7 @@ mod tests {
 
     /// Returns the commands that the leader, the node `alpha`, plans for these members.
     fn plan_as_leader(members: &[Member], state: &State) -> Vec<Command> {
-        plan(members, "alpha", &UnknownAgents::Pruned(Vec::new()), state)
+        plan(members, "alpha", &UnknownAgents::default(), state)
     }
 
     fn state_with_members(members: &[Member]) -> State {
@@ -369,7 +376,10 @@ mod tests {
         apply_commands(vec![Command::Register(Box::new(external))], &mut state);
         assert_eq!(plan_as_leader(&[server_member()], &state), Vec::new());
 
-        for unknown in [UnknownAgents::All, UnknownAgents::Pruned(vec!["Beta".to_owned()])] {
+        for unknown in [
+            UnknownAgents { is_discovery_over: true, ..UnknownAgents::default() },
+            UnknownAgents { pruned: vec!["Beta".to_owned()], ..UnknownAgents::default() },
+        ] {
             assert_eq!(plan(&[server_member()], "alpha", &unknown, &state), [deregister_node_command("beta")]);
         }
     }

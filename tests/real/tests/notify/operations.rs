@@ -11,6 +11,7 @@ use super::{
     OUTPUT_WITH_MARKUP, Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status,
     try_set_check_status,
 };
+use crate::authorization::api::Api;
 
 #[test]
 fn markup_in_check_output_is_escaped_in_every_webhook_format() {
@@ -166,4 +167,30 @@ fn a_misconfigured_notifier_is_reported_before_any_check_fails() {
     });
     let (_, output) = server.agent.run_cli(&["doctor"]);
     assert!(output.contains("Notifier ops cannot deliver messages"), "{error}: {output}");
+}
+
+#[test]
+fn the_alert_of_a_dead_node_stays_open_until_an_operator_removes_the_node() {
+    let receiver = Receiver::start();
+    let url = format!("http://{}/alerts", receiver.address);
+    let plugin = plugin_block("webhook", &format!("urls = [{url:?}]"));
+    let server = Server::start(&(plugin + &notify_block("ops", "webhook", format!("url = {url:?}"))), &[]);
+    let api = Api::of(&server.agent, "");
+    // To the leader, these are failed agents that gossip has reaped. The notifier selects only `device`.
+    for node in ["device", "unwatched"] {
+        let check = json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
+        let register =
+            format!("PUT catalog/register {}", json!({"Node": node, "Address": "192.0.2.1", "Check": check}));
+        poll_until(TIMEOUT, "registration", || (api.call_for_status(&register) == 200).then_some(()));
+    }
+    receiver.wait_for("/alerts", 1);
+
+    poll_until(TIMEOUT, "the reaping", || api.list("health/node/unwatched").is_empty().then_some(()));
+
+    assert_eq!((api.list("health/node/device").len(), receiver.requests("/alerts").len()), (1, 1));
+    server.agent.run_cli_ok(&["force-leave", "device"]);
+    assert_eq!(
+        receiver.wait_for("/alerts", 2)[1].json()["title"],
+        "RESOLVED: node device is unreachable (deregistered)"
+    );
 }
