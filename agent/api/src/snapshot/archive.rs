@@ -34,7 +34,7 @@ const STATE_FILE: &str = "state.bin";
 #[derive(Debug)]
 pub struct Archive<T> {
     /// The metadata: Consul's fields `ID`, `Index`, `Term`, `Version` and `Size`, and the field `Lictor` with the
-    /// lictor version that saved the archive.
+    /// lictor version that saved the archive. `Datacenter` names the origin, if the archive records it.
     pub meta: Value,
     /// The value that the `read_state` callback of `scan` returned.
     pub state: T,
@@ -78,6 +78,18 @@ impl<W: Write> Write for DigestStream<W> {
 /// # Errors
 /// Writing to `out` failed, or the state is too large.
 pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::Result<()> {
+    pack_with_origin(state, None, term, now_ms, out)
+}
+
+/// Like [`pack`], and records the name of the datacenter in the metadata. Only for the agent itself.
+#[doc(hidden)]
+pub fn pack_with_origin(
+    state: &State,
+    datacenter: Option<&str>,
+    term: u64,
+    now_ms: u64,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let size = snapshot::encoded_size(state);
     if size > SAVED_STATE_BYTES_MAX {
         return Err(io::Error::other(format!(
@@ -87,6 +99,7 @@ pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::R
     let meta = json!({
         "Version": 1, "ID": format!("{term}-{}-{now_ms}", state.index), "Index": state.index, "Term": term, "Peers": "",
         "Configuration": {"Servers": []}, "ConfigurationIndex": 0, "Size": size, "Lictor": env!("CARGO_PKG_VERSION"),
+        "Datacenter": datacenter,
     });
     let meta = format!("{meta}\n");
     compress::on_all_cores(out, |out| {
@@ -195,12 +208,12 @@ pub fn verify_checksums(from: impl Read) -> Result<Value, String> {
 /// # Errors
 /// The archive is damaged, or was saved by Consul or a newer version.
 pub fn verify(from: impl Read) -> Result<u64, String> {
-    verify_and_inspect(from, |_| ())
+    verify_and_inspect(from, |_| ()).map(|archive| archive.state)
 }
 
 /// Like [`verify`], and passes each record to `each`. Only for the agent itself.
 #[doc(hidden)]
-pub fn verify_and_inspect(from: impl Read, each: impl FnMut(&SnapshotRecord)) -> Result<u64, String> {
+pub fn verify_and_inspect(from: impl Read, each: impl FnMut(&SnapshotRecord)) -> Result<Archive<u64>, String> {
     let archive = scan(from, |mut state, _| {
         let records = for_each_record(&mut state, each).map_err(|error| error.to_string())?;
         match discard(&mut state)? {
@@ -209,7 +222,7 @@ pub fn verify_and_inspect(from: impl Read, each: impl FnMut(&SnapshotRecord)) ->
         }
     })?;
     match archive.is_ours() {
-        true => archive.state,
+        true => Ok(Archive { meta: archive.meta, state: archive.state? }),
         false => {
             Err("this is a Consul snapshot and cannot be restored directly: use `lictor import-consul`".to_owned())
         }

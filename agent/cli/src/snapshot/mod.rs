@@ -54,7 +54,7 @@ pub const COMMANDS: &[Command] = &[
             A restored hub changes no site until you run `lictor fleet apply` or `lictor rollout confirm`.",
         examples: &["snapshot restore backup.snap"],
         http: RequestScope::Servers,
-        flags: &[FlagSpec::bool("force", "Restore the snapshot of a hub or site under another datacenter name.")],
+        flags: &[FlagSpec::bool("force", "Replace this datacenter's data with the snapshot of another datacenter.")],
         run: Some(restore),
         ..COMMAND_DEFAULTS
     },

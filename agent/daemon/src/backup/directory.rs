@@ -76,12 +76,17 @@ pub struct Directory {
     path: PathBuf,
     /// The prefix of the backups' file names.
     prefix: String,
+    datacenter: String,
 }
 
 impl Directory {
-    pub fn new(path: &Path, node: &str, cluster: u128) -> Directory {
+    pub fn new(path: &Path, datacenter: &str, node: &str, cluster: u128) -> Directory {
         let node = node.replace(|letter: char| !letter.is_alphanumeric() && !"-.".contains(letter), "_");
-        Directory { path: path.to_owned(), prefix: format!("{node}-{:08x}-", cluster & 0xffff_ffff) }
+        Directory {
+            path: path.to_owned(),
+            prefix: format!("{node}-{:08x}-", cluster & 0xffff_ffff),
+            datacenter: datacenter.to_owned(),
+        }
     }
 
     pub fn path(&self) -> &Path {
@@ -121,7 +126,7 @@ impl Directory {
         let time = Timestamp::from_millisecond(saved_ms.cast_signed()).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
         let path = self.path.join(format!("{}{:012}-{time}.snap", self.prefix, state.index));
         let mut draft = DraftFile::create(&path)?;
-        archive::pack(state, term, saved_ms, &mut draft.file())?;
+        archive::pack_with_origin(state, Some(&self.datacenter), term, saved_ms, &mut draft.file())?;
         archive::verify(draft.sync_and_rewind()?)
             .map_err(|why| io::Error::other(format!("the new backup file failed verification: {why}")))?;
         if is_pending {
@@ -185,7 +190,7 @@ mod tests {
     #[test]
     fn a_backup_from_before_a_restart_is_up_to_date_if_its_content_matches_the_state() {
         let temporary = tempfile::tempdir().unwrap();
-        let directory = Directory::new(temporary.path(), "node", 1);
+        let directory = Directory::new(temporary.path(), "dc1", "node", 1);
         let mut state = State::default();
         state.tombstones.insert("a".to_owned(), 3);
         state.index = 5;

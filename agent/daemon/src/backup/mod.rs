@@ -46,8 +46,12 @@ pub struct BackupSettings {
 pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
     let mut status = BackupStatus { measured_at: Instant::now(), age: Duration::ZERO, index: 0, failures: 0 };
     api.backup.store(Some(Arc::new(status)));
-    let directory =
-        Arc::new(Directory::new(&settings.directory, &api.identity.node_name, wait_for_cluster_id(&api).await));
+    let directory = Arc::new(Directory::new(
+        &settings.directory,
+        &api.identity.datacenter,
+        &api.identity.node_name,
+        wait_for_cluster_id(&api).await,
+    ));
     // Ignore an error here, because the first backup run reports an unreadable directory.
     let mut newest = run_blocking_io(&directory, Directory::newest_backup_if_intact).await.unwrap_or_default();
     let mut wait = Duration::ZERO;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use agent_api::snapshot::archive::StateReader;
 use agent_api::snapshot::compress::compress;
+use agent_compat::go::escape_query;
 use agent_core::level::Level;
 use agent_core::state::restore::SAVED_STATE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
@@ -21,7 +22,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::file::ArchiveSpool;
-use super::origin::{ArchiveSummary, protect_own_fleet, verify_and_summarize, warn_of_other_origin};
+use super::origin::{ArchiveSummary, protect_own_data, verify_and_summarize, warn_of_other_origin};
 use super::restore_parts::{self, RESTORE_PART_BYTES, RestorePartPosition};
 use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
@@ -38,8 +39,8 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = request.body.clone();
     let opened = run_blocking(move || Ok((verify_and_summarize(&body[..])?, StateReader::open(Cursor::new(body))?)));
-    let (ArchiveSummary { records, level, origin }, mut state) = opened.await?;
-    protect_own_fleet(api, request, origin.as_deref())?;
+    let (ArchiveSummary { records, level, origin, is_in_fleet }, mut state) = opened.await?;
+    protect_own_data(api, request, origin.as_deref())?;
     let mut position = first_part_position(api, &state, records, level);
     let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
@@ -48,7 +49,7 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
         response = restore_parts::propose_restore_part(api, request, position, &part).await?;
         position.offset += RESTORE_PART_BYTES;
     }
-    Ok(warn_of_other_origin(api, request, origin.as_deref(), response))
+    Ok(warn_of_other_origin(api, request, origin.as_deref().filter(|_| is_in_fleet), response))
 }
 
 /// Receives the whole archive from `body`, verifies the archive, and then restores it. Works on both servers and client
@@ -59,9 +60,9 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
         let mut spool = spool.flush_and_rewind()?;
         Ok((verify_and_summarize(&mut spool)?, StateReader::open(spool.flush_and_rewind()?)?))
     });
-    let (ArchiveSummary { records, level, origin }, mut state) = opened.await?;
+    let (ArchiveSummary { records, level, origin, is_in_fleet }, mut state) = opened.await?;
     let mut position = first_part_position(api, &state, records, level);
-    let origin_parameter = origin.as_ref().map(|name| format!("origin={name}&")).unwrap_or_default();
+    let origin_parameter = origin.as_ref().map(|name| format!("origin={}&", escape_query(name))).unwrap_or_default();
     let query = &(origin_parameter + request.raw_query.as_deref().unwrap_or_default());
     let cancellation =
         build_request_with_caller_token(request, Method::DELETE, &position.to_request_target(query), Vec::new())?;
@@ -85,7 +86,7 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
         }
     }
     guard.request = None;
-    Ok(warn_of_other_origin(api, request, origin.as_deref(), response))
+    Ok(warn_of_other_origin(api, request, origin.as_deref().filter(|_| is_in_fleet), response))
 }
 
 fn first_part_position(

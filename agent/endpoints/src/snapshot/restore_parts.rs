@@ -22,7 +22,7 @@ use flate2::bufread::GzDecoder;
 use hyper::StatusCode;
 use tokio::time::timeout;
 
-use super::origin::protect_own_fleet;
+use super::origin::protect_own_data;
 use super::run_blocking;
 use crate::ServerApi;
 use crate::fleet::history::record_restore;
@@ -90,7 +90,7 @@ pub(super) fn allocate_part_buffer() -> Vec<u8> {
 
 /// Receives one gzipped part of a snapshot's state from the agent that holds the archive.
 pub(super) async fn receive_part(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    protect_own_fleet(api, request, request.parameter("origin"))?;
+    protect_own_data(api, request, request.parameter("origin"))?;
     let (position, body) = (RestorePartPosition::from_request(request)?, request.body.clone());
     let mut part = allocate_part_buffer();
     let part =

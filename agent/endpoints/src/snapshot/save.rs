@@ -40,7 +40,8 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     let _charge = response_memory::reserve(&api.shedding.responses, request, SPOOL_MEMORY_BYTES).await?;
     let found = read(api, &options, Vec::new, |state| QueryResult { index: state.index, value: state.clone() }).await?;
     let (state, term, now_ms) = (found.value.clone(), api.consensus.stats().term, api.env.clock.wall_ms());
-    let pack = move |out: &mut dyn Write| archive::pack(&state, term, now_ms, out);
+    let datacenter = api.identity.datacenter.clone();
+    let pack = move |out: &mut dyn Write| archive::pack_with_origin(&state, Some(&datacenter), term, now_ms, out);
     let mut response = found.add_read_headers(Response::empty(StatusCode::OK));
     response.set_header("content-type", "application/x-gzip");
     // Buffer the whole archive before responding only if the request was not forwarded. A forwarding agent would time

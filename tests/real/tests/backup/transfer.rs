@@ -29,6 +29,28 @@ fn a_client_agent_can_save_and_restore_a_large_snapshot_of_another_datacenter() 
 }
 
 #[test]
+fn the_backup_of_another_datacenter_needs_force_to_overwrite_data() {
+    let mut lab = Lab::new();
+    let staging = lab.bootstrap("staging", &["-datacenter=staging"]);
+    let production = lab.bootstrap("production", &[]);
+    lab.run(&staging, "snapshot save small.snap");
+    write_large_keys(&staging, 4);
+    lab.run(&staging, "snapshot save large.snap");
+    // An empty datacenter has nothing to lose.
+    lab.run(&production, "snapshot restore small.snap");
+    production.call_ok("PUT kv/own 1");
+
+    for file in ["small.snap", "large.snap"] {
+        let error = lab.try_run(&production, &format!("snapshot restore {file}")).unwrap_err();
+        assert!(error.contains("from datacenter staging") && error.contains("-force"), "{error}");
+    }
+
+    production.call_ok("GET kv/own");
+    lab.run(&production, "snapshot restore -force large.snap");
+    assert_large_keys_exist(&production, 4);
+}
+
+#[test]
 fn snapshots_can_be_saved_and_restored_through_any_kind_of_agent() {
     let (mut lab, acl, token) = (Lab::new(), default_deny_acl_flag(""), root_token_flag());
     let leader = lab.bootstrap("leader", &[&acl, &token]);
