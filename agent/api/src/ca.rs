@@ -39,3 +39,18 @@ pub struct RevocationView {
     /// replaces the CA.
     pub rotation: Option<CaList>,
 }
+
+/// The whole response to a revocation. Only for the agent and its commands.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RevocationDetails {
+    /// The CAs.
+    #[serde(flatten)]
+    pub view: RevocationView,
+    /// Whether the gossip key was replaced. False if gossip is not encrypted.
+    pub replaced_gossip_key: bool,
+    /// Whether the secret of the shared DNS token was replaced. False if there is no such token.
+    #[serde(rename = "ReplacedDNSToken")]
+    pub replaced_dns_token: bool,
+}

@@ -10,7 +10,8 @@ use agent_cluster::ca::server_certificate::path_through_former_cas;
 use agent_cluster::ca::{
     EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential, agent_certificate_names, validity_from_now,
 };
-use agent_cluster::gossip::encode_key;
+use agent_cluster::gossip::{decode_key, encode_key};
+use agent_core::acl::DefaultPolicy;
 use agent_core::ca::eligibility::{
     AUTO_ENCRYPT_URI, Applicant, EligibilityError, IssuingPolicy, check_auto_encrypt_token,
 };
@@ -18,7 +19,8 @@ use agent_core::ca::enrollment::{AgentCa, AlternativeNames, Refusal, store_invit
 use agent_core::ca::node_keys::{
     CertificateRejection, CertificateToRenew, NodeKey, RequestCredential, admit_node_ops, certificate_issuance_ops,
 };
-use agent_core::ca::server_names::ServerNames;
+use agent_core::ca::revocation::KeyRotations;
+use agent_core::ca::server_names::{ServerNames, remove_foreign_names};
 use agent_core::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::document::DocumentBody;
@@ -122,29 +124,21 @@ pub(crate) async fn issue_certificate(
     let signer = SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
     let mut names =
         agent_certificate_names(&request.node, request.server, &api.identity.datacenter, &api.identity.domain);
-    let (mut gossip_keys, mut https_chain) = (Vec::new(), None);
-    match grant {
-        RequestCredential::Invitation | RequestCredential::Approval | RequestCredential::Renewal(_) => {
-            let keys = api.gossip.inspect(|machine| machine.keys().keys().map(encode_key).collect()).await;
-            gossip_keys = keys.map_err(unavailable_error)?;
-        }
-        RequestCredential::Token => {
-            names.uris.push(AUTO_ENCRYPT_URI.to_owned());
-            if let Some(mut alternative) = request.https.clone() {
-                let removed = server_names(api).remove_from(&mut alternative).join(", ");
-                if !removed.is_empty() {
-                    tracing::warn!(
-                        node = request.node,
-                        "left {removed} out of a client's HTTPS certificate, because that names a server: \
-                         correct auto_encrypt.dns_san or ip_san on the client"
-                    );
-                }
-                // If the mesh CA fails, log the error and continue, because that failure must not cut the client off
-                // from the servers.
-                let signed = sign_https_certificate(api, &signer, public_key, names.clone(), &alternative).await;
-                let warn = |error: &EnrollError| tracing::warn!(node = request.node, %error, "could not issue an HTTPS certificate");
-                https_chain = signed.inspect_err(warn).ok();
-            }
+    let mut gossip_keys = Vec::new();
+    if !matches!(grant, RequestCredential::Token) || has_replaced_gossip_key(api, request) {
+        let keys = api.gossip.inspect(|machine| machine.keys().keys().map(encode_key).collect()).await;
+        gossip_keys = keys.map_err(unavailable_error)?;
+    }
+    let mut https_chain = None;
+    if matches!(grant, RequestCredential::Token) {
+        names.uris.push(AUTO_ENCRYPT_URI.to_owned());
+        if let Some(requested) = request.https.clone() {
+            let alternative = permitted_https_names(api, request, requested).await?;
+            // If the mesh CA fails, log the error and continue, because that failure must not cut the client off from
+            // the servers.
+            let signed = sign_https_certificate(api, &signer, public_key, names.clone(), &alternative).await;
+            let warn = |error: &EnrollError| tracing::warn!(node = request.node, %error, "could not issue an HTTPS certificate");
+            https_chain = signed.inspect_err(warn).ok();
         }
     }
     let validity = validity_from_now(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
@@ -191,6 +185,47 @@ async fn store_node_key(
 fn issuer_of(state: &State, renewed: &RenewalCredential) -> Option<AgentCa> {
     let former = state.former_cas().into_iter().find(|former| renewed.certificate.ends_with(&former.certificate));
     former.or_else(|| state.agent_ca())
+}
+
+/// Whether an `auto_encrypt` client has presented a gossip key that a revocation has replaced. Its token is then
+/// sufficient for the current keys, provided that a request without a token would have been denied.
+fn has_replaced_gossip_key(api: &ServerApi, request: &EnrollRequest) -> bool {
+    let key = request.former_gossip_key.as_deref().and_then(|key| decode_key(key).ok());
+    denies_by_default(api) && key.is_some_and(|key| api.store.read(KeyRotations::of).has_replaced(&key))
+}
+
+pub(crate) fn denies_by_default(api: &ServerApi) -> bool {
+    api.access.settings.enabled && api.access.settings.default == DefaultPolicy::Deny
+}
+
+/// Returns the names that a client may have in its HTTPS certificate, and logs the others.
+async fn permitted_https_names(
+    api: &ServerApi,
+    request: &EnrollRequest,
+    mut names: AlternativeNames,
+) -> Result<AlternativeNames, EnrollError> {
+    let removed = server_names(api).remove_from(&mut names).join(", ");
+    if !removed.is_empty() {
+        tracing::warn!(
+            node = request.node,
+            "left {removed} out of a client's HTTPS certificate, because that names a server: \
+             correct auto_encrypt.dns_san or ip_san on the client"
+        );
+    }
+    let Some(token) = api.access.resolve(&api.store, &request.token).await? else { return Ok(names) };
+    let roster = api.gossip.roster();
+    let alive = roster.members.iter().filter(|member| member.status == Status::Alive);
+    let members: Vec<_> = alive.map(|member| (&*member.profile.name, member.profile.address.ip())).collect();
+    let shared_name = format!("client.{}.{}", api.identity.datacenter, api.identity.domain.trim_end_matches('.'));
+    let removed = remove_foreign_names(&mut names, &request.node, &token.rights, &shared_name, &members).join(", ");
+    if !removed.is_empty() {
+        tracing::warn!(
+            node = request.node,
+            "left {removed} out of a client's HTTPS certificate, because its agent token does not cover that: give the \
+             token node:write on each name in auto_encrypt.dns_san, and on the agent that has an address in ip_san"
+        );
+    }
+    Ok(names)
 }
 
 fn server_names(api: &ServerApi) -> ServerNames {

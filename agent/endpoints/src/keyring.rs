@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_cluster::ca::gossip_key::KeyRotation;
 use agent_cluster::gossip::key_recovery::gossips_with_quorum;
 use agent_cluster::gossip::key_transfer::{KeyRequest, KeyResponse, KeyTransfer};
 use agent_cluster::gossip::{decode_key, encode_key};
@@ -11,12 +12,15 @@ use agent_compat::go;
 use agent_gossip::{Key, KeyOperation, KeyOperationReport};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::parse_first_json_value;
+use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
-use hyper::StatusCode;
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
 use serde::Serialize;
 
 use super::routes::{Route, route};
 use super::{Api, ServerApi};
+use crate::in_process_api::build_request;
 use agent_core::encoding::EncodeError;
 
 pub(super) const ROUTES: &[Route] = &[
@@ -153,6 +157,32 @@ pub fn key_transfer(api: &Api) -> KeyTransfer<'_> {
         Api::Client(client) => &client.servers.pool,
     };
     KeyTransfer { gossip: &api.gossip, pool, datacenter: &api.identity.datacenter }
+}
+
+/// On the leader, replaces the gossip key after each revocation. Returns at once on a client agent.
+pub async fn replace_gossip_key_after_revocations(api: &Api) {
+    let Api::Server(api) = api else { return };
+    let rotation = |leader| KeyRotation {
+        server: api.server(),
+        leader,
+        gossip: &api.gossip,
+        offered_keys: &api.offered_keys,
+        node_name: &api.identity.node_name,
+    };
+    api.leader_scope().run(|leader| rotation(leader).run()).await;
+}
+
+/// Whether this agent is a server that knows a leader, or reaches such a server.
+pub async fn has_leader(api: &Api) -> bool {
+    let client = match api {
+        Api::Server(server) => return server.consensus.has_leader(),
+        Api::Client(client) => client,
+    };
+    let Ok(request) = build_request(Method::GET, "/v1/status/leader", "", Bytes::new()) else { return false };
+    let Ok(Response { body: Content::Whole(text), .. }) = client.forward_to_server(&request).await else {
+        return false;
+    };
+    serde_json::from_slice::<String>(&text).is_ok_and(|address| !address.is_empty())
 }
 
 /// Responds to an agent that offers or fetches a new gossip key.

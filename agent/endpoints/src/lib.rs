@@ -115,7 +115,7 @@ pub use fleet::site::diagnostics::node::run as answer_diagnostic_queries;
 pub use fleet::site::forward::at_site::SiteEnd;
 pub use fleet::site::node_status::run as report_node_status;
 pub use fleet::site::node_values::run as report_node_values;
-pub use keyring::key_transfer;
+pub use keyring::{has_leader, key_transfer, replace_gossip_key_after_revocations};
 pub use limits::{ApiLimits, MeshSettings};
 pub use lists::ListCache;
 pub use stream::shared::InFlightFetches;

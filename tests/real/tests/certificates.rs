@@ -12,6 +12,8 @@ use real::http::{get, request};
 use real::pool::poll_until;
 use tempfile::TempDir;
 
+use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_acl_flag, eventually, root_token_flag};
+
 const EC_KEY_OPTIONS: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
 const MUTUAL_TLS_CONFIG: &str = "verify_incoming_rpc = true\nverify_outgoing = true\n";
 const VERIFY_HOSTNAME_CONFIG: &str =
@@ -219,6 +221,101 @@ fn an_auto_encrypt_client_serves_https_with_its_issued_certificate_across_restar
     poll_until(AGENT_TIMEOUT, "HTTPS by dns_san without a server", || {
         site.run(Path::new("curl"), &format!("--noproxy * {by_name}")).0.then_some(())
     });
+}
+
+const GOSSIP_KEY_CONFIG: &str = r#"encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=""#;
+
+/// Starts a server with certificate files, `auto_encrypt`, a gossip key and default deny.
+fn start_auto_encrypt_server(site: &CertificateDirectory) -> (Agent, Api) {
+    let files = site.tls_file_settings("ca", "server");
+    let issuing = "auto_encrypt { allow_tls = true } connect { enabled = true }";
+    let settings = [SINGLE_SERVER_CONFIG, VERIFY_HOSTNAME_CONFIG, GOSSIP_KEY_CONFIG, issuing, &files];
+    let config = format!("-config-file={}", site.write_agent_config("server", &settings));
+    let flags = [&config[..], &default_deny_acl_flag(""), &root_token_flag()];
+    let mut server = Agent::start_member(site.0.path(), "server", unique_address(), &[], &flags);
+    let root = Api::of(&server, ROOT_TOKEN);
+    server.wait_for_leadership();
+    eventually("management token", || root.call_for_status("PUT kv/a 1") == 200);
+    (server, root)
+}
+
+/// Returns the settings of an `auto_encrypt` client whose token has `node:write` only on `nodes`.
+fn auto_encrypt_client_settings(site: &CertificateDirectory, root: &Api, nodes: &[&str], names: &str) -> String {
+    let rules: Vec<_> = nodes.iter().map(|node| format!(r#"node "{node}" {{ policy = "write" }}"#)).collect();
+    let token = root.create_token_with_policy(nodes[0], &rules.join("\n")).secret;
+    format!(
+        r#"{VERIFY_HOSTNAME_CONFIG} {GOSSIP_KEY_CONFIG} ca_file = "{}/ca.pem" auto_encrypt {{ tls = true {names} }}
+        acl {{ enabled = true tokens {{ agent = "{token}" }} }} retry_interval = "1s""#,
+        site.0.path().display()
+    )
+}
+
+fn wait_until_connected(root: &Api, client: &Agent) {
+    eventually("a connected client", || root.for_agent(client).call_for_status("PUT kv/a 1") == 200);
+}
+
+#[test]
+fn an_auto_encrypt_client_gets_only_the_https_names_that_its_token_covers() {
+    let site = CertificateDirectory::new();
+    let (server, root) = start_auto_encrypt_server(&site);
+    let other = site.start("db", &[server.address], &[&auto_encrypt_client_settings(&site, &root, &["db"], "")]);
+    wait_until_connected(&root, &other);
+    let address = unique_address();
+    let names = format!(
+        r#"dns_san = ["web.example.test", "shop.example.test", "consul.example.test", "db.example.test"]
+        ip_san = ["{address}", "{}"]"#,
+        other.address
+    );
+    let settings = auto_encrypt_client_settings(&site, &root, &["web", "shop.example.test"], &names);
+
+    let client = site.start_at(address, "web", &[server.address], &[HTTPS_PORT_CONFIG, &settings]);
+
+    wait_until_connected(&root, &client);
+    site.write("roots.pem", &root.call("GET connect/ca/roots?pem=true").text());
+    eventually("HTTPS", || site.curl_succeeds(&client, "--cacert roots.pem"));
+    let is_valid_for = |name: &str| {
+        let options = format!("--noproxy * --cacert roots.pem --connect-to ::{address}: https://{name}:8501/");
+        site.run(Path::new("curl"), &options).0
+    };
+    assert_eq!(["web.example.test", "shop.example.test"].map(is_valid_for), [true; 2]);
+    assert_eq!(["consul.example.test", "db.example.test", &other.address.to_string()].map(is_valid_for), [false; 3]);
+}
+
+#[test]
+fn auto_encrypt_clients_with_the_former_gossip_key_join_after_a_revocation() {
+    let site = CertificateDirectory::new();
+    let (server, root) = start_auto_encrypt_server(&site);
+    let [absent, stolen, new] = ["absent", "stolen", "new"].map(|name| {
+        let settings = auto_encrypt_client_settings(&site, &root, &[name], "");
+        let address = unique_address();
+        let site = &site;
+        move || site.start_at(address, name, &[root.address], &[&settings])
+    });
+    let thief = stolen();
+    wait_until_connected(&root, &thief);
+    wait_until_connected(&root, &absent());
+
+    server.run_cli_ok(&["revoke", &format!("-token={ROOT_TOKEN}"), "stolen"]);
+
+    let keyring_of = |name: &str| site.read(&format!("{name}/serf/local.keyring"));
+    for (name, client) in [("absent", absent()), ("new", new())] {
+        eventually("the new key", || keyring_of(name) == keyring_of("server"));
+        wait_until_connected(&root, &client);
+    }
+    assert_ne!(keyring_of("stolen"), keyring_of("server"));
+}
+
+#[test]
+fn revoking_a_node_with_a_certificate_file_fails_with_the_remedy() {
+    let site = CertificateDirectory::new();
+    let files = site.tls_file_settings("ca", "server");
+    let server = site.start("server", &[], &[SINGLE_SERVER_CONFIG, VERIFY_HOSTNAME_CONFIG, &files]);
+    let client = site.start("client", &[server.address], &[VERIFY_HOSTNAME_CONFIG, &files]);
+    wait_until_writable(&client);
+
+    let (succeeded, output) = server.run_cli(&["revoke", "client"]);
+
+    assert!(!succeeded && output.contains("install a new CA in ca_file"), "{output}");
 }
 
 #[test]

@@ -7,6 +7,10 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
 use real::pool::poll_until;
+use serde_json::{Value, json};
+
+use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_acl_flag, dig, eventually, root_token_flag};
+use crate::backup::named_hosts::Lab;
 
 const GOSSIP_KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 
@@ -102,7 +106,7 @@ fn a_client_keeps_working_after_a_server_is_revoked_but_not_after_its_own_revoca
     let can_write = || request(client.address, "PUT", "/v1/kv/a", b"1").status == 200;
     let wait_for_current_ca = |nodes: &[&str]| {
         poll_until(AGENT_TIMEOUT, "certificates from the current CA", || {
-            (get(server.address, "/v1/operator/ca")["CAs"][0]["Nodes"] == serde_json::json!(nodes)).then_some(())
+            (get(server.address, "/v1/operator/ca")["CAs"][0]["Nodes"] == json!(nodes)).then_some(())
         });
     };
     poll_until(AGENT_TIMEOUT, "successful write", || can_write().then_some(()));
@@ -222,13 +226,119 @@ fn a_revoked_node_does_not_get_the_next_gossip_key() {
         assert!(succeeded, "{output}");
         output
     };
-    run(&server, &["revoke", "stolen"]);
+    assert!(run(&server, &["revoke", "stolen"]).contains("Replaced the gossip key"));
+    let keyring_of = |name: &str| std::fs::read_to_string(folder.path().join(name).join("serf/local.keyring")).unwrap();
+    let keys = get(client.address, "/v1/operator/keyring")[0]["Keys"].take();
+    let [(replacement, count)] = Vec::from_iter(keys.as_object().unwrap())[..] else { panic!("{keys}") };
+    assert!(replacement != GOSSIP_KEY && count == 2 && !keyring_of("stolen").contains(replacement), "{keys}");
 
     run(&client, &["keyring", "-install", NEXT_KEY]);
     assert!(!stolen.run_cli(&["keyring", "-list"]).1.contains(NEXT_KEY));
     run(&server, &["keyring", "-use", NEXT_KEY]);
-    run(&server, &["keyring", "-remove", GOSSIP_KEY]);
+    run(&server, &["keyring", "-remove", replacement]);
     let listed = run(&client, &["keyring", "-list"]);
-    assert!(listed.contains(&format!("{NEXT_KEY} [2/2]")) && !listed.contains(GOSSIP_KEY), "{listed}");
-    assert!(!std::fs::read_to_string(folder.path().join("stolen/serf/local.keyring")).unwrap().contains(NEXT_KEY));
+    assert!(listed.contains(&format!("{NEXT_KEY} [2/2]")) && !listed.contains(replacement), "{listed}");
+    assert!(!keyring_of("stolen").contains(NEXT_KEY));
+}
+
+#[test]
+fn revoking_a_mistyped_name_fails_and_changes_nothing() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let server = start_server(folder.path());
+
+    let (succeeded, output) = server.run_cli(&["revoke", "frist"]);
+
+    assert!(!succeeded && output.contains("no agent named") && !output.contains("Revoked"), "{output}");
+    assert_eq!(get(server.address, "/v1/operator/keyring")[0]["Keys"], json!({ GOSSIP_KEY: 1 }));
+    server.run_cli_ok(&["revoke", "-force", "frist"]);
+}
+
+#[test]
+fn a_server_that_has_lost_its_keyring_does_not_keep_the_key_of_a_revoked_node() {
+    let mut lab = Lab::new();
+    let key = format!("-encrypt={GOSSIP_KEY}");
+    let flags = [VERIFY_FLAG, &key, "-hcl=disable_keyring_file = true"];
+    let server = lab.bootstrap("server", &flags);
+    lab.run(&server, "revoke -force stolen");
+
+    lab.bootstrap("server", &flags);
+
+    eventually("a new key", || !lab.run(&server, "keyring -list").contains(GOSSIP_KEY));
+}
+
+#[test]
+fn revoking_fails_while_any_server_accepts_agents_without_a_certificate() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let server = start_server(folder.path());
+    let second =
+        start_invited_agent_with_settings(folder.path(), "second", &server.invite(&["-server"]), "server = true");
+    let _client = join(folder.path(), "client", &server.invite(&[]));
+    eventually("three nodes", || get(server.address, "/v1/catalog/nodes").get(2).is_some());
+    eventually("a leader", || request(second.address, "GET", "/v1/catalog/nodes", b"").status == 200);
+
+    for agent in [&server, &second] {
+        let (succeeded, output) = agent.run_cli(&["revoke", "client"]);
+        assert!(!succeeded && output.contains("verify_incoming = true on second"), "{output}");
+    }
+}
+
+const VERIFY_FLAG: &str = "-hcl=verify_incoming = true verify_outgoing = true";
+const DNS_TOKEN_PATH: &str = "acl/token/646e7300-0000-0000-0000-000000000001";
+
+fn dns_token(api: &Api) -> Value {
+    serde_json::from_slice(&api.call(&format!("GET {DNS_TOKEN_PATH}")).body).unwrap_or_default()
+}
+
+fn start_server_with_dns_token(lab: &mut Lab) -> Api {
+    let acl = default_deny_acl_flag("enable_dns_token = true");
+    let server = lab.bootstrap("server", &[VERIFY_FLAG, &acl, &root_token_flag()]);
+    eventually("the DNS token", || dns_token(&server).is_object());
+    server
+}
+
+fn add_client_with_acls(lab: &mut Lab, server: &Api, name: &'static str) {
+    let join = format!("-join={}", lab.run(server, "invite"));
+    lab.start(name, &[&join, &default_deny_acl_flag("")]);
+    eventually("the client", || server.call(&format!("GET health/node/{name}")).text().contains("serfHealth"));
+}
+
+#[test]
+fn a_revocation_replaces_the_secret_of_the_dns_token_and_a_restore_does_not_bring_it_back() {
+    let mut lab = Lab::new();
+    let server = start_server_with_dns_token(&mut lab);
+    for name in ["client", "stolen"] {
+        add_client_with_acls(&mut lab, &server, name);
+    }
+    server.create_token_with_policy("nodes", r#"node_prefix "" { policy = "read" }"#);
+    let limited = server.call_ok(&format!(r#"PUT {DNS_TOKEN_PATH} {{"Policies": [{{"Name": "nodes"}}]}}"#));
+    let stolen = Api { secret: limited["SecretID"].as_str().unwrap().to_owned(), ..server };
+    lab.run(&server, "snapshot save backup.snap");
+
+    lab.run(&server, "revoke stolen");
+
+    assert_eq!(stolen.call_for_status("GET acl/token/self"), 403);
+    assert_eq!(dns_token(&server)["Policies"], limited["Policies"]);
+    eventually("DNS", || dig(lab.agent("client"), "server.node.consul") == server.address.to_string());
+    lab.run(&server, "snapshot restore backup.snap");
+    assert_eq!(stolen.call_for_status("GET acl/token/self"), 403);
+}
+
+#[test]
+fn a_revocation_in_a_secondary_datacenter_replaces_the_dns_token_at_the_primary() {
+    let mut lab = Lab::new();
+    let primary = start_server_with_dns_token(&mut lab);
+    let join = format!("-retry-join-wan={}", lab.run(&primary, "invite -wan"));
+    let acl =
+        default_deny_acl_flag(&format!("enable_token_replication = true tokens {{ replication = {ROOT_TOKEN:?} }}"));
+    let role = r#"-hcl=datacenter = "dc2" primary_datacenter = "dc1" server = true bootstrap = true"#;
+    let secondary = lab.start("secondary", &[VERIFY_FLAG, role, &acl, &join]);
+    eventually("the replica", || dns_token(&secondary).is_object() && secondary.call_for_status("PUT kv/a 1") == 200);
+    add_client_with_acls(&mut lab, &secondary, "stolen");
+    let stolen = dns_token(&primary)["SecretID"].as_str().unwrap().to_owned();
+
+    lab.run(&secondary, "revoke stolen");
+
+    let status_at = |api: &Api| Api { secret: stolen.clone(), ..*api }.call_for_status("GET acl/token/self");
+    assert_eq!(status_at(&primary), 403);
+    eventually("replication", || status_at(&secondary) == 403);
 }

@@ -41,6 +41,11 @@ fn an_agent_that_missed_a_gossip_key_rotation_rejoins_unless_it_is_revoked() {
 }
 
 #[test]
+fn an_interrupted_revocation_still_replaces_the_gossip_key() {
+    Seeds { ci: 2, all: 20 }.assert_all_pass(absence::run_interrupted_revocation);
+}
+
+#[test]
 fn an_agent_never_returns_to_a_removed_gossip_key() {
     Seeds { ci: 1, all: 20 }.assert_all_pass(absence::run_majority_with_removed_key);
 }

@@ -15,8 +15,7 @@ const NAMES_PER_LINE_MAX: usize = 10;
 /// The instructions for replacing the secrets that remain at risk after a server's disk was exposed.
 const SECRET_ROTATION_INSTRUCTIONS: &str = "\
 The servers' data also contains the following secrets. Replace them now:
-  ACL tokens    lictor acl token list, create and delete; agents replace their own node tokens
-  Gossip key    lictor keyring -install=NEW, -use=NEW and -remove=OLD, once the stolen host cannot reach port 8301
+  ACL tokens    lictor acl token list, create and delete; the node tokens and the DNS token are replaced
   Mesh CA       lictor connect ca set-config, with a new PrivateKey
   Invitations   lictor invite list; a new host trusts the CA that its invitation names, so cancel and replace them
   Stored data   the passwords and keys in the KV store, in config entries and in revisions";

@@ -43,7 +43,7 @@ pub struct Credentials {
     pub agent: IssuedCertificate,
     /// The certificate for HTTPS, if the agent requested it. Servers that run lictor 0.6 issue no HTTPS certificate.
     pub https: Option<IssuedCertificate>,
-    /// The gossip keys. The list is empty in a response to an `auto_encrypt` request, and in a renewal response from a
+    /// The gossip keys. The list is empty in a response to an ordinary `auto_encrypt` request, and in a renewal response from a
     /// server that runs lictor 0.7.
     pub gossip_keys: Vec<String>,
     /// At a site, the fingerprint of each hub's CA, by hub name.
@@ -119,12 +119,39 @@ pub(crate) async fn request_auto_encrypt(
         node: applicant.node.clone(),
         server: applicant.server,
         public_key: STANDARD.encode(key.public_key_der()),
-        invitation: None,
-        renewal: None,
         token,
         https,
+        ..EnrollRequest::default()
     };
     request_certificate_from_any_server(env, applicant, servers, ServerVerification::Configured(tls), &key, &request)
+        .await
+}
+
+/// Requests the gossip keys that have replaced `former_key`, with the token of an `auto_encrypt` client.
+///
+/// # Errors
+/// The server rejected the request, or failed.
+pub(crate) async fn request_keys_with_token(
+    env: &Env,
+    applicant: &Enrollee,
+    server: SocketAddr,
+    tls: &AgentTls,
+    token: String,
+    former_key: String,
+) -> Result<Credentials, EnrollError> {
+    // The certificate is discarded, so the servers must not record another key for this node.
+    let key = match tls.issued_certificate() {
+        Some(held) => CertificateKeyPair::from_pem(&held.key)?,
+        None => CertificateKeyPair::generate()?,
+    };
+    let request = EnrollRequest {
+        node: applicant.node.clone(),
+        public_key: STANDARD.encode(key.public_key_der()),
+        token,
+        former_gossip_key: Some(former_key),
+        ..EnrollRequest::default()
+    };
+    request_certificate_from_any_server(env, applicant, [server], ServerVerification::Configured(tls), &key, &request)
         .await
 }
 

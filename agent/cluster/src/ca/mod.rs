@@ -12,6 +12,7 @@
 //! | `server_certificate` | Issues and renews a server's own certificate |
 //! | `policy` | Rejects revoked certificates and withdrawn CAs on a server |
 //! | `rotation` | Replaces the CA, and revokes nodes |
+//! | `gossip_key` | Replaces the gossip key after a revocation |
 //! | `expulsion` | Keeps revoked nodes out of a server's gossip pool |
 //! | `wan_port` | Creates the CA once the WAN port is needed |
 //!
@@ -23,6 +24,7 @@ pub mod certificate_file;
 pub mod creation;
 pub mod expulsion;
 pub mod first_server;
+pub mod gossip_key;
 pub mod joining;
 pub mod policy;
 pub mod reenrollment;
@@ -67,6 +69,10 @@ pub struct EnrollRequest {
     /// The names for a second certificate, if the agent requests one for HTTPS. Both certificates use the same key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub https: Option<AlternativeNames>,
+    /// The primary gossip key of an `auto_encrypt` client that cannot gossip. If a revocation has replaced that key, the
+    /// response has the current keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_gossip_key: Option<String>,
 }
 
 /// A credential based on an invitation.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use agent_core::acl::node_token;
 use agent_core::ca::enrollment::revoke_node_op;
 use agent_core::ca::node_keys::{ServerRemovalError, check_quorum_after_removal, expel_node_ops};
+use agent_core::ca::revocation::request_key_rotation_op;
 use agent_core::ca::rotation::{self, RotationError, check_can_rotate};
 use agent_core::leader::reconcile::GossipPresence;
 use agent_core::level::SAFE_ROLLOUTS_LEVEL;
@@ -90,6 +91,8 @@ pub struct CaOperations<'a> {
     pub gossip: &'a GossipHandle,
     /// The server's node name.
     pub node_name: &'a str,
+    /// Whether this is a secondary datacenter, in which the shared DNS token is a replica.
+    pub is_secondary: bool,
 }
 
 impl CaOperations<'_> {
@@ -119,7 +122,7 @@ impl CaOperations<'_> {
         self.replace_ca(self.server.env.clock.wall_ms().saturating_add(grace_ms)).await
     }
 
-    /// Revokes a client agent.
+    /// Revokes a client agent. The same write replaces the secret of the shared DNS token, and requests a new gossip key.
     ///
     /// # Errors
     /// The revocation could not be written.
@@ -130,7 +133,10 @@ impl CaOperations<'_> {
         self.write_with_retries(|state| {
             let revocation =
                 if uses_invitations { expel_node_ops(state, node, false) } else { vec![revoke_node_op(node)] };
-            Ok([revocation, node_token::delete_node_tokens_ops(state, node)].concat())
+            let mut ops = [revocation, node_token::delete_node_tokens_ops(state, node)].concat();
+            ops.extend(self.replace_dns_secret_op(state));
+            ops.push(request_key_rotation_op(state));
+            Ok(ops)
         })
         .await
     }
@@ -154,7 +160,28 @@ impl CaOperations<'_> {
         self.write_with_retries(|state| Ok(expel_node_ops(state, node, true))).await?;
         self.remove_from_raft(node).await?;
         self.replace_ca_and_node_tokens().await?;
-        self.write_with_retries(|state| Ok(expel_node_ops(state, node, false))).await
+        // Request the gossip key last, because a certificate from the former CA could fetch it.
+        self.write_with_retries(|state| {
+            Ok([expel_node_ops(state, node, false), vec![request_key_rotation_op(state)]].concat())
+        })
+        .await
+    }
+
+    /// Replaces the secret of the shared DNS token, if this datacenter owns one.
+    ///
+    /// # Errors
+    /// The token could not be written.
+    pub async fn replace_dns_secret(&self) -> Result<(), CaOperationError> {
+        while let Some(op) = self.server.read(|state| self.replace_dns_secret_op(state)) {
+            if self.server.write_documents(vec![op]).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn replace_dns_secret_op(&self, state: &State) -> Option<DocumentOp> {
+        node_token::replace_dns_secret_op(state, || self.server.env.uuid()).filter(|_| !self.is_secondary)
     }
 
     /// Deletes a former CA. `is_connected` says whether a site is connected now.
@@ -214,7 +241,7 @@ impl CaOperations<'_> {
         Ok(())
     }
 
-    /// Replaces the CAs and the node tokens. Called when a copy of the replicated state may be in the wrong hands, for
+    /// Replaces the CAs, the node tokens and the DNS token. Called when a copy of the replicated state may be in the wrong hands, for
     /// example after a server is revoked. Such a copy reveals the CA keys and the tokens.
     ///
     /// The other secrets in the state are left unchanged, because replacing them requires an operator.
@@ -223,7 +250,7 @@ impl CaOperations<'_> {
         for ops in self.server.read(node_token::delete_all_node_tokens_ops).chunks(OPS_MAX) {
             self.server.update_documents(ops.to_vec()).await?;
         }
-        Ok(())
+        self.replace_dns_secret().await
     }
 
     /// Writes the operations that `change` computes from the state. Calls `change` again and retries if a concurrent

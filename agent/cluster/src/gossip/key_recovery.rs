@@ -1,9 +1,10 @@
 //! Fetches the gossip keys from a server, if this agent was away during a rotation and can no longer gossip.
 //!
-//! A client agent gets them with a certificate renewal, which works even if its certificate has expired. A server asks
-//! another over RPC. Both need a leader, so that a revoked agent gets nothing.
+//! A client agent gets them with a certificate renewal, which works even if its certificate has expired. An
+//! `auto_encrypt` client presents its token and its old key instead. A server asks another over RPC. All need a leader,
+//! so that a revoked agent gets nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -18,8 +19,9 @@ use tokio::time::sleep;
 
 use super::files::GossipFiles;
 use super::key_transfer::{KeyRequest, KeyResponse, KeyTransfer};
-use super::{GossipHandle, PoolSettings, decode_key, known_members, resolve, roster};
-use crate::ca::joining::{Enrollee, renew_certificate};
+use super::{GossipHandle, PoolSettings, decode_key, encode_key, known_members, resolve, roster};
+use crate::acl::{AccessControl, TokenPurpose};
+use crate::ca::joining::{Enrollee, renew_certificate, request_keys_with_token};
 
 /// The first delay leaves time for an ordinary join.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(8), Duration::from_secs(120));
@@ -39,6 +41,8 @@ pub struct KeyRecovery<'a> {
     pub settings: PoolSettings,
     /// This agent, as it describes itself in a certificate request.
     pub applicant: Enrollee,
+    /// The source of the agent token.
+    pub access: &'a AccessControl,
     /// The Raft node, if this agent is a server.
     pub consensus: Option<&'a Consensus>,
     /// The RPC addresses in the configured invitation.
@@ -58,17 +62,27 @@ pub fn gossips_with_quorum(gossip: &GossipHandle, consensus: &Consensus, datacen
 
 impl KeyRecovery<'_> {
     /// Runs until the future is dropped. Returns at once if gossip is not encrypted.
-    pub async fn run(self) {
-        let (gossip, mut backoff) = (self.transfer.gossip, BACKOFF);
+    ///
+    /// A revoked server keeps the old key, so a client agent with that key can still see a live server. The client
+    /// therefore calls `has_leader` after each change of its live servers.
+    pub async fn run<F: Future<Output = bool>>(self, has_leader: impl Fn() -> F) {
+        let gossip = self.transfer.gossip;
+        let mut backoff = BACKOFF;
+        let mut servers_with_leader = BTreeMap::new();
         while !self.own_keys().await.is_empty() {
             let version = gossip.roster().version;
-            if !self.is_cut_off() {
+            let is_confirmed = self.consensus.is_some() || self.transfer.servers() == servers_with_leader;
+            if is_confirmed && !self.is_cut_off() {
                 backoff.reset();
                 gossip.wait_for_roster_change(version).await;
                 continue;
             }
             sleep(with_jitter(backoff.next_delay(), self.env.random.u64())).await;
-            if self.is_cut_off() && self.transfer.pool.tls().expiry().certificate_ms.is_some() {
+            let servers = self.transfer.servers();
+            let can_ask = self.transfer.has_certificate() || self.transfer.pool.tls().settings().asks_for_certificate;
+            if !self.is_cut_off() && (self.consensus.is_some() || !can_ask || Box::pin(has_leader()).await) {
+                servers_with_leader = servers;
+            } else if can_ask {
                 Box::pin(self.ask_servers()).await;
             }
         }
@@ -125,10 +139,29 @@ impl KeyRecovery<'_> {
             let response = self.transfer.call(server, &KeyRequest::Keyring, CALL_TIMEOUT).await;
             return if let Ok(KeyResponse::Keyring(keys)) = response { Some(keys) } else { None };
         }
+        let keys = match self.keys_from_renewal(server).await {
+            Some(keys) => keys,
+            None => self.keys_from_auto_encrypt(server).await?,
+        };
+        keys.iter().map(|key| decode_key(key).ok()).collect()
+    }
+
+    async fn keys_from_renewal(&self, server: SocketAddr) -> Option<Vec<String>> {
         let held = self.transfer.pool.tls().issued_certificate()?;
         let renewed = renew_certificate(self.env, &self.applicant, [server], &held).await;
         let renewed = renewed.inspect_err(|error| tracing::debug!(%error, "could not fetch the gossip keys")).ok()?;
-        renewed.gossip_keys.iter().map(|key| decode_key(key).ok()).collect()
+        Some(renewed.gossip_keys).filter(|keys| !keys.is_empty())
+    }
+
+    async fn keys_from_auto_encrypt(&self, server: SocketAddr) -> Option<Vec<String>> {
+        let tls = self.transfer.pool.tls();
+        if !tls.settings().asks_for_certificate {
+            return None;
+        }
+        let token = self.access.configured_token(TokenPurpose::Agent)?;
+        let former_key = encode_key(self.own_keys().await.first()?);
+        let issued = request_keys_with_token(self.env, &self.applicant, server, tls, token, former_key).await;
+        Some(issued.inspect_err(|error| tracing::debug!(%error, "could not fetch the gossip keys")).ok()?.gossip_keys)
     }
 
     /// Whether this agent cannot gossip with a server that has `keys`. It never returns to a key that an operator has

@@ -42,7 +42,8 @@ pub enum KeyRequest {
 /// The response to a [`KeyRequest`].
 #[derive(Serialize, Deserialize)]
 pub enum KeyResponse {
-    /// No key has to be hidden, the offer is accepted, or no offered key has the fingerprint.
+    /// No key has to be hidden, the offer is accepted, or no offered key has the fingerprint. A server
+    /// without `verify_incoming` gives this response to every request.
     Nothing,
     /// The key must be hidden. The nodes with these lowercase names are revoked.
     Hide(BTreeSet<String>),
@@ -59,25 +60,30 @@ pub enum KeyResponse {
 pub struct OfferedKeys(Mutex<VecDeque<Key>>);
 
 impl OfferedKeys {
+    /// Lets the members fetch `key`.
+    pub(crate) fn offer(&self, key: Key) {
+        let mut offered = self.0.lock();
+        offered.push_front(key);
+        offered.truncate(OFFERED_KEYS_MAX);
+    }
+
     /// Responds to a caller whose certificate is verified. `is_current` says whether `state` has all revocations.
     pub fn respond(&self, state: &State, is_current: bool, request: KeyRequest) -> KeyResponse {
-        let mut offered = self.0.lock();
         match request {
-            KeyRequest::Fetch(wanted) => offered
+            KeyRequest::Fetch(wanted) => self
+                .0
+                .lock()
                 .iter()
                 .find(|key| key.fingerprint() == wanted)
                 .cloned()
                 .map_or(KeyResponse::Nothing, KeyResponse::Key),
             KeyRequest::Offer(key) => {
-                offered.push_front(key);
-                offered.truncate(OFFERED_KEYS_MAX);
+                self.offer(key);
                 KeyResponse::Nothing
             }
             // A new invitation lifts the revocation of a name, but the former host still has the gossip key.
             KeyRequest::Revocations if state.last_document_change_index(Collection::Revocation) > 0 => {
-                KeyResponse::Hide(
-                    state.document_list(Collection::Revocation).value.iter().map(|record| record.id.clone()).collect(),
-                )
+                KeyResponse::Hide(state.revoked_nodes())
             }
             KeyRequest::Revocations if is_current => KeyResponse::Nothing,
             KeyRequest::Revocations | KeyRequest::Keyring => KeyResponse::Unknown,
@@ -122,6 +128,18 @@ impl KeyTransfer<'_> {
             return Ok(without_revoked_nodes(report, &revoked));
         }
         Ok(report)
+    }
+
+    /// Returns the lowercase names of the live servers that do not set `verify_incoming`. Only a server may call this.
+    pub async fn servers_without_verification(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        for (server, name) in self.servers() {
+            // A server with the setting sends its keyring, or `Unknown`.
+            if let Ok(KeyResponse::Nothing) = self.call(server, &KeyRequest::Keyring, 2 * FETCH_TIMEOUT).await {
+                names.push(name);
+            }
+        }
+        names
     }
 
     async fn offer(&self, key: &Key, revoked: &BTreeSet<String>) -> Result<(), ApiError> {
@@ -177,12 +195,12 @@ impl KeyTransfer<'_> {
         }
     }
 
-    fn has_certificate(&self) -> bool {
+    pub(super) fn has_certificate(&self) -> bool {
         self.pool.tls().expiry().certificate_ms.is_some()
     }
 
     /// The live servers and their lowercase names, in the same order on every agent.
-    fn servers(&self) -> BTreeMap<SocketAddr, String> {
+    pub(super) fn servers(&self) -> BTreeMap<SocketAddr, String> {
         let known =
             roster::servers_in_datacenter(&self.gossip.roster(), self.datacenter).into_iter().map(|found| found.server);
         known
@@ -205,7 +223,7 @@ impl KeyTransfer<'_> {
 }
 
 /// Removes the failures of revoked nodes from a report. Client agents still list such nodes as members.
-fn without_revoked_nodes(mut report: KeyOperationReport, revoked: &BTreeSet<String>) -> KeyOperationReport {
+pub(crate) fn without_revoked_nodes(mut report: KeyOperationReport, revoked: &BTreeSet<String>) -> KeyOperationReport {
     let failed = report.errors.extract_if(.., |name, _| revoked.contains(&name.to_lowercase())).count();
     report.silent.retain(|name| !revoked.contains(&name.to_lowercase()));
     report.answered = report.answered.saturating_sub(failed);

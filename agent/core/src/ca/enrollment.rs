@@ -6,6 +6,7 @@
 mod datacenters;
 mod names;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -223,6 +224,11 @@ impl State {
     /// Whether a node is denied certificates until it is invited again.
     pub fn is_revoked(&self, node: &str) -> bool {
         self.document(Collection::Revocation, &node.to_lowercase()).value.is_some()
+    }
+
+    /// The lowercase names of the revoked nodes.
+    pub fn revoked_nodes(&self) -> BTreeSet<String> {
+        self.documents_with_id_prefix(Collection::Revocation, "").map(|(node, _)| node.to_owned()).collect()
     }
 }
 

@@ -7,6 +7,7 @@ pub mod invitation;
 pub mod invitation_options;
 pub mod node_keys;
 pub mod renewal;
+pub mod revocation;
 pub mod rotation;
 pub mod server_names;
 #[cfg(test)]

@@ -1,11 +1,44 @@
-//! Keeps the names and addresses of servers out of the HTTPS certificates of `auto_encrypt` clients.
+//! Keeps the names and addresses of other agents out of the HTTPS certificates of `auto_encrypt` clients.
 //!
-//! With such a name, a client could pose as a server's API, and collect the tokens of its callers.
+//! With such a name, a client could pose as another agent's API, and collect the tokens of its callers. No client gets
+//! a known name of a server. The servers cannot know every alias, so a client's token must also cover each DNS name.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::enrollment::AlternativeNames;
+use crate::acl::rights::Permissions;
+use crate::acl::{Access, Resource};
+
+/// Removes the names that the token of the client `node` does not cover, and returns them.
+///
+/// A DNS name needs `node:write` on that name, unless it is the node name in some domain. An address needs `node:write`
+/// on one of its holders, if `members` lists any. `shared_name` is the name that all clients have.
+pub fn remove_foreign_names(
+    requested: &mut AlternativeNames,
+    node: &str,
+    permissions: &Permissions,
+    shared_name: &str,
+    members: &[(&str, IpAddr)],
+) -> Vec<String> {
+    let may_write =
+        |name: &str| name.eq_ignore_ascii_case(node) || permissions.allows(Access::Write, Resource::Node(name));
+    let own_prefix = format!("{}.", node.to_lowercase());
+    let names = requested.dns_names.extract_if(.., |name| {
+        let name = name.to_lowercase();
+        let is_own = name.starts_with(&own_prefix) && !name.starts_with('*');
+        !(is_own || name == "localhost" || name.eq_ignore_ascii_case(shared_name) || may_write(&name))
+    });
+    let addresses = requested.addresses.extract_if(.., |address| {
+        let holders = || members.iter().filter(|(_, held)| held.to_canonical() == address.to_canonical());
+        holders().next().is_some() && !holders().any(|(name, _)| may_write(name)) && !is_local(*address)
+    });
+    names.chain(addresses.map(|address| address.to_string())).collect()
+}
+
+fn is_local(address: IpAddr) -> bool {
+    address == Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST
+}
 
 /// The names and addresses under which callers reach the servers.
 #[derive(Debug, Default)]
@@ -58,6 +91,24 @@ impl ServerNames {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::acl::{DefaultPolicy, rules};
+
+    #[test]
+    fn a_client_keeps_only_the_names_that_its_token_covers() {
+        let rules = rules::parse(r#"node "shop.example.com" { policy = "write" }"#, rules::RuleSyntax::Current);
+        let permissions = Permissions::new(rules.unwrap(), DefaultPolicy::Deny);
+        let [own, other, unused] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
+        let allowed = ["WEB", "web.example.com", "shop.example.com", "localhost", "client.dc1.consul"];
+        let foreign = ["consul.example.com", "db.node.consul", "*.example.com", "web2"];
+        let dns_names = allowed.iter().chain(&foreign).map(|name| (*name).to_owned()).collect();
+        let mut requested = AlternativeNames { dns_names, addresses: vec![own, other, unused] };
+
+        let members = [("Web", own), ("db", other)];
+        let removed = remove_foreign_names(&mut requested, "Web", &permissions, "client.dc1.consul", &members);
+
+        assert_eq!(removed, [&foreign[..], &["10.0.0.2"]].concat());
+        assert_eq!(requested.dns_names, allowed);
+    }
 
     #[test]
     fn a_client_keeps_only_the_names_that_no_server_has() {

@@ -1,10 +1,11 @@
-//! Fetches gossip keys from the servers: during a rotation, and after one that this agent has missed.
+//! Fetches gossip keys from the servers: during a rotation, and after one that this agent has missed. On the
+//! leader, also replaces the key after a revocation.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use agent_cluster::gossip::key_recovery::KeyRecovery;
-use agent_endpoints::{Api, key_transfer};
+use agent_endpoints::{Api, has_leader, key_transfer, replace_gossip_key_after_revocations};
 
 use super::Settings;
 
@@ -23,8 +24,21 @@ pub(super) fn keep_current(settings: &Settings, api: Arc<Api>) -> impl Future<Ou
             Api::Client(_) => None,
         };
         let (transfer, server_port) = (key_transfer(&api), server_port.unwrap_or(SERVER_PORT));
-        let recovery = KeyRecovery { env: &api.env, transfer, settings, applicant, consensus, invited_by, server_port };
+        let recovery = KeyRecovery {
+            env: &api.env,
+            access: &api.access,
+            transfer,
+            settings,
+            applicant,
+            consensus,
+            invited_by,
+            server_port,
+        };
         let transfer = key_transfer(&api);
-        tokio::join!(transfer.fetch_wanted_keys(), recovery.run());
+        tokio::join!(
+            transfer.fetch_wanted_keys(),
+            recovery.run(|| has_leader(&api)),
+            replace_gossip_key_after_revocations(&api)
+        );
     }
 }

@@ -25,6 +25,7 @@ use tokio::time::timeout;
 use super::origin::protect_own_data;
 use super::run_blocking;
 use crate::ServerApi;
+use crate::agent_ca::replace_dns_secret_after_restore;
 use crate::fleet::history::record_restore;
 use crate::fleet::hold::restore_notice_about_sites;
 use crate::routes::DEFAULT_BODY_BYTES_MAX;
@@ -155,6 +156,9 @@ pub(super) async fn propose_restore_part(
             api.write(command).await?;
         }
         record_restore(api, request).await;
+        if let Err(error) = replace_dns_secret_after_restore(api).await {
+            tracing::warn!(%error, "could not replace the restored DNS token, which a revoked node may know: repeat `lictor revoke`");
+        }
         // Ignore a failed barrier, because the restore has succeeded even if this server cannot read the restored state
         // yet.
         if api.server().barrier().await.is_ok()

@@ -6,7 +6,7 @@ use agent_runtime::env::Clock;
 use serde_json::{Value, json};
 
 use super::{ABSENT_CLIENT, CERTIFICATE_LIFETIME, CLIENT, HUB, Node, SITE, THIEF, World, simulate};
-use crate::federation::api::RECOVERY_TIMEOUT;
+use crate::federation::api::{Api, RECOVERY_TIMEOUT};
 use crate::federation::driver::SimulationDriver;
 use crate::world::Report;
 
@@ -33,15 +33,20 @@ impl World {
     }
 
     fn rotate_gossip_key(&mut self, at: Node) -> Result<(), String> {
-        [("POST", SECOND_KEY), ("PUT", SECOND_KEY), ("DELETE", FIRST_KEY)].into_iter().try_for_each(|(method, key)| {
+        let former = self.stored_keys(at)?[0].as_str().unwrap_or_default().to_owned();
+        [("POST", SECOND_KEY), ("PUT", SECOND_KEY), ("DELETE", &former)].into_iter().try_for_each(|(method, key)| {
             self.request(at, "", &format!("{method} operator/keyring"), json!({ "Key": key }).to_string()).map(drop)
         })
     }
 
-    fn expect_key(&mut self, node: Node, key: &str) -> Result<(), String> {
+    fn stored_keys(&mut self, node: Node) -> Result<Value, String> {
         let stored =
             std::fs::read(self.host(node).data_dir().join("serf/local.keyring")).map_err(|error| error.to_string())?;
-        let keys: Value = serde_json::from_slice(&stored).map_err(|error| error.to_string())?;
+        serde_json::from_slice(&stored).map_err(|error| error.to_string())
+    }
+
+    fn expect_key(&mut self, node: Node, key: &str) -> Result<(), String> {
+        let keys = self.stored_keys(node)?;
         if keys == json!([key]) { Ok(()) } else { Err(format!("keyring: {} has {keys}", node.name)) }
     }
 }
@@ -94,6 +99,33 @@ pub fn run_missed_key_rotation(seed: u64) -> Report {
         [(HUB[2], SECOND_KEY), (ABSENT_CLIENT, SECOND_KEY), (THIEF, FIRST_KEY)]
             .into_iter()
             .try_for_each(|(node, key)| world.expect_key(node, key))
+    })
+}
+
+/// The leader loses power while it replaces the gossip key after a revocation. A client agent is off, an invitation is
+/// unused, and the revoked agent keeps running.
+pub fn run_interrupted_revocation(seed: u64) -> Report {
+    simulate(seed, |world| {
+        world.install_hub()?;
+        world.add_servers(&HUB[1..3])?;
+        world.add_invited_clients(&[ABSENT_CLIENT, THIEF])?;
+        let unused = world.invite(HUB[0], json!({}))?;
+        world.cut_power(&[ABSENT_CLIENT]);
+
+        // The rotation waits for the absent agent, which gossip still lists.
+        let api = Api::new(&world.ground);
+        world.users.spawn(async move { api.send_ok(HUB[0], "PUT operator/revocation/thief", "").await.is_ok() });
+        world.run_for(Duration::from_millis(1_000 + seed % 16 * 1_000))?;
+        world.restart(&[HUB[0]]);
+
+        world.wait_for(HUB[1], "GET operator/keyring", RECOVERY_TIMEOUT, |found| {
+            found[0]["Keys"].as_object().is_some_and(|keys| keys.len() == 1 && !keys.contains_key(FIRST_KEY))
+        })?;
+        world.boot(&[ABSENT_CLIENT]);
+        world.add_client(CLIENT, &unused)?;
+        world.expect_live_members(HUB[1], &[HUB[0], HUB[1], HUB[2], CLIENT, ABSENT_CLIENT])?;
+        world.expect_write_accepted(ABSENT_CLIENT)?;
+        world.expect_key(THIEF, FIRST_KEY)
     })
 }
 

@@ -1,7 +1,7 @@
 //! The shared DNS token, which the servers send to every node along with its node tokens.
 //!
 //! A node token is local, so it cannot find the services of another datacenter. This one is an ordinary global token with
-//! a known accessor ID. An operator can therefore change its policies, or delete it to replace its secret.
+//! a known accessor ID. An operator can therefore change its policies. A revocation replaces its secret.
 
 use serde_json::json;
 
@@ -22,6 +22,12 @@ pub fn create_dns_token_op(state: &State, now_ms: UnixMs, uuid: impl FnOnce() ->
         token.set("TemplatedPolicies", json!([{"TemplateName": "builtin/dns"}]));
         token.conditional_put_op()
     })
+}
+
+/// Returns the operation that gives the token a new secret, if the token exists. The token keeps its policies.
+pub fn replace_dns_secret_op(state: &State, uuid: impl FnOnce() -> String) -> Option<DocumentOp> {
+    let token = Record::by_id(state, Collection::AclToken, DNS_TOKEN_ACCESSOR_ID)?;
+    Some(Record { name: uuid(), ..token }.conditional_put_op())
 }
 
 /// Returns the secret for `node`, if the token exists and the node has not been revoked.

@@ -16,7 +16,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use dns::{DNS_TOKEN_ACCESSOR_ID, create_dns_token_op};
+pub use dns::{DNS_TOKEN_ACCESSOR_ID, create_dns_token_op, replace_dns_secret_op};
 pub use grants::{HubGrants, POLICY_TOKENS_MAX, RequiredAccess};
 pub use plan::{Planner, reconciliation_topics, topics_for_node};
 
