@@ -33,7 +33,7 @@ pub const SOCKET_VARIABLE: &str = "LICTOR_UNIT_SOCKET";
 /// The request that reloads the configuration.
 pub const RELOAD: &str = "reload";
 
-/// The request that changes nothing, and fails with [`RESTART_REQUIRED`] if a reload would leave a restriction unapplied.
+/// The request that changes nothing. It fails with [`RESTART_REQUIRED`] if a reload cannot apply a restriction.
 pub const CHECK_RELOAD: &str = "check-reload";
 
 /// The start of a response to [`CHECK_RELOAD`]. The names of the settings follow.

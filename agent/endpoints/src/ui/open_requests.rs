@@ -1,7 +1,7 @@
 //! Ends the blocking queries and streams of a web UI session together with the session.
 //!
-//! A request keeps the token that it got from its session, so only this module notices that the session is over. A write
-//! that has begun is never cancelled, because its outcome would be unknown.
+//! A request keeps the token that it got from its session, so only this module notices that the session is over. A
+//! write that has begun is never cancelled, because its outcome would be unknown.
 
 use std::pin::Pin;
 

@@ -1,7 +1,7 @@
 //! Recognizes the directories on which other programs of the host rely, from their configuration. Changes nothing.
 //!
-//! The service's entry in an access control list shows as the group's permission to write, so 755 reads as 775. Programs
-//! that check a directory's mode then refuse to work. A `RuntimeDirectory` even changes the owner at each start.
+//! The service's entry in an access control list shows as the group's permission to write, so 755 reads as 775.
+//! Programs that check the mode then refuse to work. A `RuntimeDirectory` even changes the owner at each start.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -183,8 +183,8 @@ mod tests {
 
     #[test]
     fn sshd_checks_every_directory_above_its_paths() {
-        let text = "# ChrootDirectory /a\nAuthorizedKeysFile %h/.ssh/keys /keys/%u\n\tchrootdirectory \"/srv/sftp/%u\"\n\
-            AuthorizedKeysCommand /opt/bin/keys /b\nBanner /c/banner";
+        let text = "# ChrootDirectory /a\nAuthorizedKeysFile %h/.ssh/keys /keys/%u\n\
+            \tchrootdirectory \"/srv/sftp/%u\"\nAuthorizedKeysCommand /opt/bin/keys /b\nBanner /c/banner";
         let checked = select("/a /b /c /keys /opt/bin /srv /srv/sftp/op /srv/sftp/op/in /srv/www", |directory| {
             sshd_checks(text, directory)
         });
