@@ -35,7 +35,8 @@ pub(super) const COMMANDS: &[Command] = &[
             \x20 dns          for DNS queries\n\
             \x20 config_file_service_registration\n\
             \x20              for services and checks in configuration files that have no token\n\n\
-            The token survives a restart only if acl.enable_token_persistence is set.",
+            The token overrides the configured one until the configuration gets a new token of that type.\n\
+            It survives a restart, unless acl.enable_token_persistence is false.",
         arguments: "[options] TYPE TOKEN",
         examples: &["acl set-agent-token default c4d0f8df-3aba-4ab6-a7a0-35b760dc29a1"],
         run: Some(set_agent_token),

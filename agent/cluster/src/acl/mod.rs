@@ -28,6 +28,7 @@ use agent_core::state::Command;
 use agent_core::state::command::Register;
 use agent_core::store::Store;
 use agent_runtime::env::Env;
+use agent_runtime::task::spawn_blocking;
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -41,7 +42,7 @@ pub use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, TokenPermiss
 pub use delegation::{is_delegated_token, is_site_request_token};
 pub use node_tokens::NodeTokenRequestParams;
 pub use remote::PrimaryDatacenterClient;
-pub use tokens::{AgentTokens, TokenPurpose};
+pub use tokens::{AgentTokens, TokenOverrides, TokenPurpose};
 
 /// How long a request waits while a newly upgraded server determines whether the previous version enforced ACLs in this
 /// datacenter.
@@ -62,8 +63,6 @@ pub struct AccessSettings {
     pub key_list_policy: bool,
     /// Whether agent tokens set through the API persist across restarts (`acl.enable_token_persistence`).
     pub keeps_tokens: bool,
-    /// Whether the DNS token persists although the others do not.
-    pub keeps_dns_token: bool,
     /// Whether this server creates the DNS token that all agents get (`acl.enable_dns_token`).
     pub creates_dns_token: bool,
     /// The datacenter whose tokens, policies and roles also apply here (`primary_datacenter`); empty for this one.
@@ -87,7 +86,6 @@ impl Default for AccessSettings {
             token_ttl: Duration::from_secs(30),
             key_list_policy: false,
             keeps_tokens: false,
-            keeps_dns_token: false,
             creates_dns_token: false,
             primary: String::new(),
             copies: false,
@@ -101,19 +99,7 @@ impl Default for AccessSettings {
 impl AccessSettings {
     /// The directory for tokens set through the API, if token persistence is enabled.
     pub fn tokens_directory(&self) -> Option<PathBuf> {
-        self.data_dir.clone().filter(|_| self.keeps_tokens || self.keeps_dns_token)
-    }
-
-    /// Returns those of `tokens` that persist across restarts.
-    pub fn persistent_tokens(&self, tokens: &AgentTokens) -> AgentTokens {
-        if self.keeps_tokens {
-            return tokens.clone();
-        }
-        let mut kept = AgentTokens::default();
-        if let Some(token) = tokens.get(TokenPurpose::Dns).filter(|_| self.keeps_dns_token) {
-            kept.set(TokenPurpose::Dns, token);
-        }
-        kept
+        self.data_dir.clone().filter(|_| self.keeps_tokens)
     }
 
     /// The datacenter that tokens, policies and roles are replicated from, if any.
@@ -157,7 +143,7 @@ pub struct AccessControl {
     configured: ArcSwap<AgentTokens>,
     /// The agent tokens set through the API. These tokens are more recent than the configured tokens, so they take
     /// precedence.
-    set: ArcSwap<AgentTokens>,
+    set: Arc<TokenOverrides>,
     /// The tokens that the servers have issued to this node.
     issued: NodeTokenState,
     /// Signals a change of the agent's own tokens.
@@ -183,7 +169,7 @@ impl AccessControl {
     /// operator has assigned through the API. `kept_bytes_max` is the size limit of each token cache.
     pub fn new(
         settings: AccessSettings,
-        set: AgentTokens,
+        set: TokenOverrides,
         env: Env,
         (datacenter, node): (&str, &str),
         kept_bytes_max: usize,
@@ -193,7 +179,7 @@ impl AccessControl {
             place: TokenResolutionContext { datacenter: datacenter.to_owned(), default: settings.default },
             node: node.to_owned(),
             configured: ArcSwap::from_pointee(settings.tokens.clone()),
-            set: ArcSwap::from_pointee(set),
+            set: Arc::new(set),
             issued: NodeTokenState::default(),
             kept: Mutex::new(ResolvedTokens::new(kept_bytes_max)),
             tokens_changed: watch::Sender::new(()),
@@ -209,7 +195,7 @@ impl AccessControl {
     /// Creates an `AccessControl` with ACLs disabled.
     pub fn with_acls_disabled(env: Env) -> Arc<AccessControl> {
         let settings = AccessSettings::default();
-        Arc::new(AccessControl::new(settings, AgentTokens::default(), env, ("", ""), 0))
+        Arc::new(AccessControl::new(settings, TokenOverrides::default(), env, ("", ""), 0))
     }
 
     /// Returns the secret of the token that the agent uses for the purpose `wanted`. An empty string means the
@@ -241,8 +227,8 @@ impl AccessControl {
 
     /// The token that the operator has set for a purpose, without the fallback to the default token.
     pub fn token_without_default_fallback(&self, wanted: TokenPurpose) -> Option<String> {
-        let (set, configured) = (self.set.load(), self.configured.load());
-        set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
+        let configured = || self.configured.load().get(wanted).map(str::to_owned);
+        self.set.get(wanted).or_else(configured).filter(|token| !token.is_empty())
     }
 
     /// Returns the tokens that anti-entropy tries for a command, in order. `given` is the [`SyncToken`] of the
@@ -269,19 +255,33 @@ impl AccessControl {
         tokens
     }
 
-    /// Sets an agent token, and returns all tokens that were set through the API.
-    pub fn set_token(&self, wanted: TokenPurpose, token: &str) -> Arc<AgentTokens> {
-        let mut tokens = AgentTokens::clone(&self.set.load());
-        tokens.set(wanted, token);
-        let tokens = Arc::new(tokens);
-        self.set.store(Arc::clone(&tokens));
+    /// Sets an agent token, which overrides the configured one.
+    pub fn set_token(&self, wanted: TokenPurpose, token: &str) {
+        self.set.set(wanted, token, &self.configured.load());
         self.notify_token_watchers();
-        tokens
     }
 
-    /// Applies the tokens of a reloaded configuration.
+    /// Saves the tokens that were set through the API, if token persistence is enabled.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub async fn save_tokens(&self) -> std::io::Result<()> {
+        if self.settings.tokens_directory().is_none() {
+            return Ok(());
+        }
+        let set = Arc::clone(&self.set);
+        spawn_blocking(move || set.save()).await.map_err(|panic| std::io::Error::other(panic.to_string()))?
+    }
+
+    /// Applies the tokens of a reloaded configuration. A new token replaces the one that was set through the API.
     pub fn reload(&self, tokens: AgentTokens) {
-        self.configured.store(Arc::new(tokens));
+        let tokens = Arc::new(tokens);
+        self.configured.store(Arc::clone(&tokens));
+        if self.set.follow_configuration(&tokens) {
+            let set = Arc::clone(&self.set);
+            // The task runs without being awaited, and logs its own failure.
+            drop(spawn_blocking(move || set.save_or_log()));
+        }
         self.notify_token_watchers();
     }
 
@@ -438,7 +438,7 @@ mod tests {
 
     use super::*;
 
-    fn access_control(settings: AccessSettings, set: AgentTokens) -> AccessControl {
+    fn access_control(settings: AccessSettings, set: TokenOverrides) -> AccessControl {
         let settings = AccessSettings { enabled: true, ..settings };
         AccessControl::new(settings, set, Env::real(), ("dc1", "n1"), 64 << 10)
     }
@@ -455,7 +455,7 @@ mod tests {
     fn a_policy_change_takes_effect_immediately_for_a_cached_token() {
         let store = Store::new(State::default());
         let settings = AccessSettings { default: ByDefault::Deny, ..AccessSettings::default() };
-        let control = access_control(settings, AgentTokens::default());
+        let control = access_control(settings, TokenOverrides::default());
         let mut policy = Record::new(Collection::AclPolicy, "p", "p");
         store_record(&store, &policy);
         let mut token = Record::new(Collection::AclToken, "t", "secret");
@@ -478,10 +478,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let settings = AccessSettings { data_dir: Some(folder.path().to_owned()), ..AccessSettings::default() };
         let issued = serde_json::json!({"Secrets": {"agent": "a", "dns": "d"}, "Fingerprint": "1"});
-        let before = access_control(settings.clone(), AgentTokens::default());
+        let before = access_control(settings.clone(), TokenOverrides::default());
         assert!(before.set_node_tokens(serde_json::from_value(issued).unwrap()).await);
 
-        let control = access_control(settings, AgentTokens::default());
+        let control = access_control(settings, TokenOverrides::default());
         control.load_node_tokens().await;
         let tokens =
             || [TokenPurpose::Default, TokenPurpose::Agent, TokenPurpose::Dns].map(|wanted| control.token(wanted));
@@ -498,11 +498,13 @@ mod tests {
         let start = || {
             let mut settings = AccessSettings::default();
             settings.tokens.set(TokenPurpose::Default, "from a file");
-            access_control(settings, AgentTokens::load_from(folder.path()))
+            let set = TokenOverrides::load_from(folder.path(), &settings.tokens);
+            access_control(settings, set)
         };
         let control = start();
         assert_eq!(control.token(TokenPurpose::Agent), "from a file");
-        control.set_token(TokenPurpose::Agent, "new").save_to(folder.path()).unwrap();
+        control.set_token(TokenPurpose::Agent, "new");
+        control.set.save().unwrap();
         assert_eq!(
             [TokenPurpose::Agent, TokenPurpose::Dns].map(|wanted| start().token(wanted)),
             ["new", "from a file"]

@@ -279,7 +279,7 @@ async fn start_agent(
         Some(repair) => Some(repair.prepare_start().await.map_err(StartFailure::of_data)?),
         None => None,
     };
-    let StoredIdentity { node_id, expects_import, is_from_init } =
+    let StoredIdentity { node_id, expects_import } =
         data_directory::prepare(config, env).map_err(StartFailure::of_data)?;
     if let Some(name) = banner.take() {
         log.print(&banner::banner_text(name, config, &node_id));
@@ -288,9 +288,6 @@ async fn start_agent(
     let (disks, mut settings) =
         (system_disks(config), Settings::from_config(config, node_id, definitions.clone(), env.random.u64()));
     (settings.expects_import, settings.crashes) = (expects_import, crash_guard::crash_series());
-    // A saved token would override the configured one.
-    let has_dns_token = config.access.tokens.get(agent_cluster::acl::TokenPurpose::Dns).is_some();
-    settings.access.keeps_dns_token = config.access.keeps_dns_token && is_from_init && !has_dns_token;
     settings.config.limits.memory_bytes_max = prepared.memory_limit;
     settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
     let unreadable = |error| StartFailure::of_data(format!("could not read the CA of the new cluster: {error}"));

@@ -10,7 +10,6 @@ use agent_runtime::env::Env;
 use agent_runtime::task::spawn_blocking;
 use agent_runtime::unit_sandbox::{REMEDY, obstacle_to_writing};
 
-use crate::INIT_RECORD_FILE;
 use crate::config::Config;
 
 /// What the data directory says about this agent.
@@ -18,8 +17,6 @@ pub(super) struct StoredIdentity {
     /// The configured node ID, or else the stored one, or else a new one.
     pub node_id: String,
     pub expects_import: bool,
-    /// Whether `lictor init` has set up this host.
-    pub is_from_init: bool,
 }
 
 /// Performs blocking I/O. An error names the file.
@@ -46,8 +43,7 @@ pub(super) fn prepare(config: &Config, env: &Env) -> io::Result<StoredIdentity> 
         (None, Some(store)) => store.load_or_create_node_id(|| env.uuid())?,
         (None, None) => env.uuid(),
     };
-    let is_from_init = config.data_dir.as_ref().is_some_and(|directory| directory.join(INIT_RECORD_FILE).exists());
-    Ok(StoredIdentity { node_id, expects_import, is_from_init })
+    Ok(StoredIdentity { node_id, expects_import })
 }
 
 /// Records that a former Consul client has found servers with data.

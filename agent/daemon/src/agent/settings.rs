@@ -151,11 +151,7 @@ impl Settings {
         Settings {
             config: config.clone(),
             limits: api_limits(config),
-            access: AccessSettings {
-                data_dir: config.data_dir.clone(),
-                keeps_dns_token: false,
-                ..config.access.clone()
-            },
+            access: AccessSettings { data_dir: config.data_dir.clone(), ..config.access.clone() },
             adjustable: ReloadableSettings {
                 metric_prefixes: [config.telemetry.allow.clone(), config.telemetry.block.clone()],
                 ..reloadable_settings(&config.identity.node_meta, config.limits.http_conns_per_client_max)

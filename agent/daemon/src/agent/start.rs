@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use agent_cluster::acl::{AccessControl, AgentTokens, TokenPurpose};
+use agent_cluster::acl::{AccessControl, TokenOverrides, TokenPurpose};
 use agent_cluster::catalog::Catalog;
 use agent_cluster::gossip::{self, GossipHandle};
 use agent_cluster::last_known::LastKnownResults;
@@ -217,11 +217,13 @@ fn start_hub_tasks(
 
 /// Creates the ACL state, including the node tokens and the agent tokens that were set through the API.
 async fn load_access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
+    let configured = settings.access.tokens.clone();
     let kept = match settings.access.tokens_directory() {
-        Some(folder) => spawn_blocking(move || AgentTokens::load_from(&folder)).await.unwrap_or_default(),
-        None => AgentTokens::default(),
+        Some(folder) => {
+            spawn_blocking(move || TokenOverrides::load_from(&folder, &configured)).await.unwrap_or_default()
+        }
+        None => TokenOverrides::default(),
     };
-    let kept = settings.access.persistent_tokens(&kept);
     let place = (settings.identity.datacenter.as_str(), settings.identity.node_name.as_str());
     let bytes_max = settings.config.resources.rights_bytes_max;
     let access = AccessControl::new(settings.access.clone(), kept, env.clone(), place, bytes_max);

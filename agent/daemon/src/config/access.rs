@@ -73,9 +73,7 @@ pub(super) fn read_acl_settings(reader: &mut SettingsReader<'_>, warnings: &mut 
             token_ttl.min(reader.duration("acl.policy_ttl", i64::MAX)).min(reader.duration("acl.role_ttl", i64::MAX))
         },
         key_list_policy: bool(&["acl_enable_key_list_policy", "acl.enable_key_list_policy"]).unwrap_or(false),
-        keeps_tokens: bool(&["acl.enable_token_persistence"]).unwrap_or(false),
-        // The agent also requires that `lictor init` has set up the host. That of 0.9 did not enable persistence.
-        keeps_dns_token: bool(&["acl.enable_token_persistence"]).is_none(),
+        keeps_tokens: bool(&["acl.enable_token_persistence"]).unwrap_or(true),
         creates_dns_token: bool(&["acl.enable_dns_token"]).unwrap_or(false),
         primary: if primary.eq_ignore_ascii_case(datacenter) { String::new() } else { primary.to_ascii_lowercase() },
         copies: bool(&["enable_acl_replication", "acl.enable_token_replication"]).unwrap_or(false),
@@ -88,8 +86,10 @@ pub(super) fn read_acl_settings(reader: &mut SettingsReader<'_>, warnings: &mut 
         warnings
             .push("acl.enable_dns_token has no effect here: set it on a server of the primary datacenter".to_owned());
     }
-    if !settings.enabled && default == ByDefault::Deny {
-        warnings.push("acl.default_policy = \"deny\" is NOT enforced: set acl.enabled = true".to_owned());
+    if !settings.enabled && document.bool("acl.enabled").is_none() {
+        reader.mistakes.extend(unenforced_restrictions_error(&settings));
+    } else if !settings.enabled && default == ByDefault::Deny {
+        warnings.push("acl.default_policy = \"deny\" is NOT enforced, because acl.enabled = false".to_owned());
     }
     if let Some(primary) = settings.token_lookup_datacenter().filter(|_| document.bool("server") == Some(true)) {
         warnings.push(format!(
@@ -98,4 +98,21 @@ pub(super) fn read_acl_settings(reader: &mut SettingsReader<'_>, warnings: &mut 
         ));
     }
     settings
+}
+
+/// Returns the error for restrictions in a configuration that does not say whether ACLs are enabled.
+fn unenforced_restrictions_error(settings: &AccessSettings) -> Option<String> {
+    let restrictions = [
+        ("acl.default_policy = \"deny\"", settings.default == ByDefault::Deny),
+        ("acl.down_policy = \"deny\"", settings.down_policy == DownPolicy::Deny),
+        ("acl.enable_key_list_policy = true", settings.key_list_policy),
+    ];
+    let names: Vec<&str> = restrictions.into_iter().filter_map(|(name, is_set)| is_set.then_some(name)).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "{} would not be enforced, because acl.enabled is not set: set acl.enabled = true, or set it to false to \
+             run without ACLs",
+            names.join(" and ")
+        )
+    })
 }

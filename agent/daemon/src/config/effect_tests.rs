@@ -15,7 +15,7 @@ fn load_config_with_setting(
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
     let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
         "enable_syslog": true, "connect": {"enabled": true, "gateways": true}, "plugin": {"base": {}},
-        "audit": {"enabled": true}, "remote_write": {"url": "https://base"}});
+        "acl": {"enabled": false}, "audit": {"enabled": true}, "remote_write": {"url": "https://base"}});
     // The base configuration may already set the key under test. Clear that value, so that a caller can pass null to
     // get the key's real default.
     if let Some(preset) = key.and_then(|(path, _)| base.pointer_mut(&format!("/{}", path.replace('.', "/")))) {

@@ -4,7 +4,6 @@ use agent_cluster::acl::TokenPurpose;
 use agent_core::local::Input;
 use agent_http::message::decode::{parse_json_body, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
-use agent_runtime::task::spawn_blocking;
 use hyper::StatusCode;
 
 use super::require_acls_enabled;
@@ -15,19 +14,14 @@ pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiErr
     let body = parse_json_body(&request.body)?;
     let word = request.path_after_route();
     let unknown = || ApiError::not_found(format!("Token {word:?} is unknown"));
-    let (purpose, settings) = (TokenPurpose::parse(word).ok_or_else(unknown)?, &api.access.settings);
-    let tokens = settings.persistent_tokens(&api.access.set_token(purpose, string_field_or_empty(&body, "Token")));
+    api.access.set_token(TokenPurpose::parse(word).ok_or_else(unknown)?, string_field_or_empty(&body, "Token"));
     // Trigger a sync, because registrations that were denied by ACLs may succeed with the new token.
     api.local.send(Input::ServersChanged).await?;
-    if let Some(folder) = settings.tokens_directory().filter(|_| tokens.get(purpose).is_some()) {
-        let kept = spawn_blocking(move || tokens.save_to(&folder)).await;
-        let kept = kept.map_err(|panic| panic.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));
-        kept.map_err(|why| {
-            ApiError::internal(format!(
-                "the token is active, but could not be persisted and will be lost on restart: {why}"
-            ))
-        })?;
-    }
+    api.access.save_tokens().await.map_err(|why| {
+        ApiError::internal(format!(
+            "the token is active, but could not be persisted and will be lost on restart: {why}"
+        ))
+    })?;
     tracing::info!(token = word, "Updated agent's ACL token");
     Ok(Response::empty(StatusCode::OK))
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
+use agent_cluster::acl::{AccessControl, AccessSettings, TokenOverrides};
 use agent_core::acl::DefaultPolicy as ByDefault;
 use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_http::message::authorize::Authorizer;
@@ -27,7 +27,7 @@ struct AclTestAgent {
 
 async fn start_agent_with_acls(data_dir: Option<PathBuf>) -> Arc<Api> {
     let settings = AccessSettings { enabled: true, default: ByDefault::Deny, data_dir, ..AccessSettings::default() };
-    let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
+    let access = AccessControl::new(settings, TokenOverrides::default(), Env::real(), ("dc1", "n1"), 1 << 20);
     let api = api_with_acls(Arc::new(access)).await;
     let Api::Server(server) = &*api else { unreachable!("it is a server") };
     let level = raise_level_command(&server.store.snapshot(), HIGHEST_SUPPORTED_LEVEL);

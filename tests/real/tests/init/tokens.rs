@@ -107,21 +107,6 @@ fn one_flag_gives_dns_a_token_on_every_agent_of_a_federation() {
 }
 
 #[test]
-fn a_host_that_0_9_has_set_up_keeps_only_its_dns_token() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
-    let server = internet.add(Machine::boot("server", Some(&image)), 2);
-    server.run_ok(
-        "lictor init; sed -i /enable_token_persistence/d /etc/lictor.d/init.hcl; lictor init -start
-         token=$(lictor acl token create -templated-policy=builtin/dns | awk '/^SecretID/ { print $2 }')
-         lictor acl set-agent-token default $token; lictor acl set-agent-token dns $token",
-    );
-    kill_agent(&server);
-    server.run_ok("lictor init -start");
-    retry_script_until_success(&server, "dig @127.0.0.1 -p 8600 +short server.node.consul | grep 10.88.0.2");
-    assert_eq!(server.run_ok("curl -s localhost:8500/v1/catalog/nodes").trim(), "[]");
-}
-
-#[test]
 fn only_the_local_agent_gets_the_token_files_and_starting_over_keeps_them() {
     let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
     let [server, other] =

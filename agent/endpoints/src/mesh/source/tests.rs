@@ -1,7 +1,7 @@
 //! Tests that the in-process source returns the same results as the HTTP API does for the same token.
 
 use agent_api::{Call, Rejection};
-use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
+use agent_cluster::acl::{AccessControl, AccessSettings, TokenOverrides};
 use agent_core::acl::DefaultPolicy;
 use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_core::mesh::authority::SpiffeId;
@@ -24,7 +24,7 @@ struct MeshFixture {
 impl MeshFixture {
     async fn new() -> MeshFixture {
         let settings = AccessSettings { enabled: true, default: DefaultPolicy::Deny, ..AccessSettings::default() };
-        let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
+        let access = AccessControl::new(settings, TokenOverrides::default(), Env::real(), ("dc1", "n1"), 1 << 20);
         let api = api_with_acls(Arc::new(access)).await;
         let Api::Server(server) = &*api else { unreachable!("a server") };
         server.consensus.write(raise_level_command(&server.store.snapshot(), HIGHEST_SUPPORTED_LEVEL)).await.unwrap();
