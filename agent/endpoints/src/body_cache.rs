@@ -19,8 +19,16 @@ const BODY_CACHE_BYTES_MAX: usize = 1024 * 1024;
 const BODY_BYTES_MAX: usize = 256 * 1024;
 
 /// Parameters that affect a query's timing and consistency, but not its content.
-const PARAMETERS_NOT_IN_CACHE_KEY: [&str; 6] =
-    ["index", "wait", "stale", "consistent", "cached", agent_cluster::views::wire::NEEDS_LEADER_PARAMETER];
+const PARAMETERS_NOT_IN_CACHE_KEY: [&str; 8] = [
+    "index",
+    "wait",
+    "stale",
+    "max_stale",
+    "leader",
+    "consistent",
+    "cached",
+    agent_cluster::views::wire::NEEDS_LEADER_PARAMETER,
+];
 
 /// A shared cache of encoded bodies. Each call holds a lock only for a lookup or insert.
 #[derive(Debug, Default)]

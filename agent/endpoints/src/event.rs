@@ -96,6 +96,11 @@ fn validate_event_filters(fired: &UserEventContent) -> Result<(), ApiError> {
 
 /// Lists the events that this agent received. The request is never forwarded, whatever datacenter it names.
 async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let is_given = |name: &&str| request.parameter(name).is_some_and(|value| !value.is_empty());
+    if let Some(name) = ["node", "service"].into_iter().find(is_given) {
+        let why = format!("Bad request: the ?{name}= parameter applies only when firing an event: select by ?name=");
+        return Err(ApiError::bad_request(why));
+    }
     let (known, wait) = parse_wait(api, request)?;
     let name = request.parameter("name").unwrap_or_default();
     let visible = |heard: &ReceivedEvents| -> Vec<Arc<UserEvent>> {

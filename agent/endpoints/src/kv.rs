@@ -365,7 +365,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     ReadOptions::parse(api, request)?;
     reject_conflicting_parameters(request, &["recurse", "cas"])?;
     let path = request.path_after_route();
-    let op = if request.has_parameter("recurse") {
+    let op = if request.is_parameter_enabled("recurse") {
         KvOp::DeleteTree { prefix: path.to_owned() }
     } else {
         let key = required_key(request)?.to_owned();

@@ -4,8 +4,10 @@
 //! [`Request::path_after_route`]. The pattern `/` matches only itself. The longest pattern wins. An unsupported
 //! method returns 405 with `Allow`, and `OPTIONS` lists the methods.
 
+pub(crate) mod criteria;
 mod dispatch;
 pub(crate) mod failures;
+mod staleness;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -21,6 +21,7 @@ use serde_json::Value;
 
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
+use super::routes::criteria::reject_other_namespace_in;
 use super::routes::{Route, route};
 use super::token_resolution::require_unchanged_permissions;
 use crate::imported_id::imported_or_generated_id;
@@ -123,6 +124,7 @@ fn decode_session(api: &ServerApi, agent: &str, body: &Value) -> Result<Session,
     let body = if body.is_null() { &empty } else { body };
     let go_type = "struct { LockDelay interface {}; *structs.Alias }";
     let fields = Fields::open_any(body, Source::Http, go_type)?;
+    reject_other_namespace_in(body)?;
     let node = fields.get("Node").map_or(Ok(agent.to_owned()), |_| fields.string("Node"));
     let session = Session {
         name: fields.string("Name")?,
@@ -203,7 +205,8 @@ fn decode_service_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
     let items = fields.list("ServiceChecks", "[]structs.ServiceCheck")?;
     let id = |item: &Value| match item {
         Value::String(id) => Ok(id.clone()),
-        Value::Object(_) => Fields::open_any(item, Source::Http, "structs.ServiceCheck")
+        Value::Object(_) => reject_other_namespace_in(item)
+            .and_then(|()| Fields::open_any(item, Source::Http, "structs.ServiceCheck"))
             .and_then(|check| check.string("ID"))
             .map_err(ApiError::from),
         other => Err(fields.mismatch(other, "ServiceChecks", "structs.ServiceCheck").into()),

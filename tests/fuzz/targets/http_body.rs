@@ -19,7 +19,7 @@ fuzz_target!(|body: &[u8]| {
         decode_check(&body, &defaults).err().map(|refused| refused.to_string()),
         decode_register(&body).err().map(|refused| ApiError::from(refused).to_string()),
         decode_deregister(&body).err().map(|refused| ApiError::from(refused).to_string()),
-        decode_ops(&body).err().map(|refused| refused.to_string()),
+        decode_ops(&body, "dc1").err().map(|refused| refused.to_string()),
     ];
     assert!(refusals.into_iter().flatten().all(|refusal| !refusal.is_empty()));
 });

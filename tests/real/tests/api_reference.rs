@@ -4,6 +4,7 @@
 use std::net::Ipv4Addr;
 use std::{fs, thread};
 
+use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::cases;
 use real::http::{Connection, Response, get, request};
@@ -85,6 +86,98 @@ fn every_ignored_api_parameter_is_documented() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn neutral_criteria_are_accepted_where_they_do_not_apply() {
+    let agent = start(&[]);
+    for line in [
+        "GET session/list?filter=&tag=&node-meta=&passing=false&sg=&ns=default&partition=&peer=&stale&max_stale=0s",
+        "GET acl/tokens?authmethod-ns=default&dc=dc1&datacenter=dc1",
+        "GET event/list?node=&service=&tag=",
+        r#"PUT session/create {"Namespace": "default", "Partition": ""}"#,
+        r#"PUT txn [{"KV": {"Verb": "set", "Key": "k", "Namespace": "default", "Partition": ""}}]"#,
+        r#"PUT txn [{"Node": {"Verb": "set", "Node": {"Node": "x", "Address": "192.0.2.3", "Datacenter": "dc1"}}}]"#,
+    ] {
+        send_expecting_ok(agent.address, line);
+    }
+}
+
+#[test]
+fn a_narrowed_delete_keeps_the_other_keys() {
+    let agent = start(&[]);
+    send_expecting_ok(agent.address, "PUT kv/app/color blue");
+    let delete = |header: &str| {
+        let mut connection = Connection::open(agent.address).unwrap();
+        let head = format!("DELETE /v1/kv/app/?recurse HTTP/1.1\r\nHost: localhost\r\n{header}\r\n\r\n");
+        connection.send(head.as_bytes()).unwrap();
+        connection.read_response().unwrap()
+    };
+    for name in ["X-Consul-Namespace", "X-Consul-Partition"] {
+        let response = delete(&format!("{name}: staging"));
+        assert!(response.status == 400 && response.text().contains(name), "{}", response.text());
+    }
+    send_expecting_ok(agent.address, "DELETE kv/app?recurse=false");
+    assert_eq!(send(agent.address, "GET kv/app/color?raw").text(), "blue");
+
+    assert_eq!(delete("X-Consul-Namespace: default\r\nX-Consul-Partition:").status, 200);
+    assert_eq!(send(agent.address, "GET kv/app/color").status, 404);
+}
+
+#[test]
+fn a_filter_selects_tokens_but_not_by_their_secret() {
+    let agent = start(&[]);
+    send_expecting_ok(
+        agent.address,
+        r#"PUT acl/token {"Description": "ci", "ServiceIdentities": [{"ServiceName": "a"}]}"#,
+    );
+    for filter in ["Description==ci", "ServiceIdentities.ServiceName==a"] {
+        let found = get(agent.address, &format!("/v1/acl/tokens?filter={filter}"));
+        assert!(found[0]["Description"] == "ci" && found[1].is_null(), "{found}");
+    }
+    assert!(send(agent.address, "GET acl/tokens?filter=SecretID==x").text().contains("is not valid"));
+}
+
+#[test]
+fn a_blocking_catalog_query_for_passing_instances_returns_when_a_check_fails() {
+    let agent = start(&[]);
+    let register = |status: &str| {
+        let check = json!({"Name": "c", "ServiceID": "web", "Status": status});
+        let body = json!({"Node": "a", "Address": "192.0.2.1", "Service": {"Service": "web"}, "Check": check});
+        send_expecting_ok(agent.address, &format!("PUT catalog/register {body}"));
+    };
+    register("passing");
+    let first = send(agent.address, "GET catalog/service/web?passing");
+    assert!(first.text().contains("192.0.2.1"));
+    let index = first.header("x-consul-index").unwrap();
+    let mut connection = Connection::open(agent.address).unwrap();
+    let head =
+        format!("GET /v1/catalog/service/web?passing&index={index}&wait=20s HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    connection.send(head.as_bytes()).unwrap();
+
+    register("critical");
+
+    let second = connection.read_response().unwrap();
+    assert_eq!(second.text().trim(), "[]");
+    assert_ne!(second.header("x-consul-index").unwrap(), index);
+}
+
+#[test]
+fn a_stale_read_is_not_older_than_max_stale() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Agent::start_member(folder.path(), "s1", unique_address(), &[], &["-server", "-bootstrap"]);
+    let hold = r#"-hcl=performance { rpc_hold_timeout = "100ms" }"#;
+    let mut client = Agent::start_member(folder.path(), "c1", unique_address(), &[server.address], &[hold]);
+    client.wait_for_line("agent running!");
+    let status = |limit: &str| send(client.address, &format!("GET catalog/nodes?stale&{limit}")).status;
+    for limit in ["max_stale=1h", "max_stale=1ms", "leader"] {
+        poll_until(AGENT_TIMEOUT, limit, || (status(limit) == 200).then_some(()));
+    }
+
+    server.kill();
+
+    poll_until(AGENT_TIMEOUT, "an outdated answer", || (status("max_stale=1ms") == 500).then_some(()));
+    assert_eq!(["max_stale=1h", "leader"].map(status), [200, 500]);
 }
 
 #[test]

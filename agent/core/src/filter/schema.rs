@@ -33,6 +33,10 @@ pub enum RecordKind {
     /// `/v1/config/:kind`: [`super::JsonRow`]. The fields depend on the kind, so the caller validates
     /// [`super::Filter::fields`].
     ConfigEntries,
+    /// `/v1/acl/tokens`: [`super::JsonRow`].
+    Tokens,
+    /// The items of `/v1/exported-services`: [`super::JsonRow`].
+    ExportedServices,
 }
 
 impl RecordKind {
@@ -49,6 +53,8 @@ impl RecordKind {
             RecordKind::Sites => &SITE_SHAPE,
             RecordKind::Members => &MEMBER_SHAPE,
             RecordKind::ConfigEntries => &Shape::Untyped,
+            RecordKind::Tokens => &TOKEN_SHAPE,
+            RecordKind::ExportedServices => &EXPORTED_SERVICE_SHAPE,
         }
     }
 }
@@ -224,6 +230,33 @@ const MEMBER_SHAPE: Shape = Shape::Record(&[
     ("DelegateMax", INT),
     ("DelegateCur", INT),
 ]);
+
+const ACL_LINKS_SHAPE: &Shape = &Shape::Records(&Shape::Record(&[("ID", TEXT), ("Name", TEXT)]));
+
+const TOKEN_SHAPE: Shape = Shape::Record(&[
+    ("AccessorID", TEXT),
+    ("Description", TEXT),
+    ("Local", BOOL),
+    ("Legacy", BOOL),
+    ("AuthMethod", TEXT),
+    ("CreateTime", TEXT),
+    ("ExpirationTime", TEXT),
+    ("Policies", ACL_LINKS_SHAPE),
+    ("Roles", ACL_LINKS_SHAPE),
+    ("ServiceIdentities", &Shape::Records(&Shape::Record(&[("ServiceName", TEXT), ("Datacenters", TEXT_LIST)]))),
+    ("NodeIdentities", &Shape::Records(&Shape::Record(&[("NodeName", TEXT), ("Datacenter", TEXT)]))),
+    (
+        "TemplatedPolicies",
+        &Shape::Records(&Shape::Record(&[
+            ("TemplateName", TEXT),
+            ("TemplateVariables", &Shape::Record(&[("Name", TEXT)])),
+            ("Datacenters", TEXT_LIST),
+        ])),
+    ),
+]);
+
+const EXPORTED_SERVICE_SHAPE: Shape =
+    Shape::Record(&[("Service", TEXT), ("Consumers", &Shape::Record(&[("Peers", TEXT_LIST)]))]);
 
 const LOGIN_SHAPE: Shape = Shape::Record(&[("value", TEXT_MAP), ("list", &Shape::Map(TEXT_LIST))]);
 

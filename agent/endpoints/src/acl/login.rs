@@ -13,12 +13,14 @@ use hyper::StatusCode;
 
 use super::{bad_request, delete_document_op, require_acls_enabled, token, write_documents};
 use crate::ServerApi;
+use crate::routes::criteria::reject_other_namespace_in;
 use crate::view::format_consul_time;
 
 pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let body = parse_first_json_value(&request.body);
     let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;
+    reject_other_namespace_in(&body)?;
     let name = string_field_or_empty(&body, "AuthMethod");
     let find = |state: &State| Record::by_id(state, Collection::AuthMethod, name);
     let method = api.store.read(find).ok_or(UnknownToken)?;

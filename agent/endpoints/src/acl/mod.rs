@@ -42,6 +42,7 @@ pub(super) use secondary::forwarding_target;
 
 use super::imported_id::imported_or_generated_id;
 use super::read::{Consistency, ReadOptions, barrier, read};
+use super::routes::criteria::reject_other_namespace_in;
 use super::routes::{Route, RouteKind, ServingLocation, route};
 use super::{AgentApi, ServerApi};
 use agent_api::definition::{DecodeError, Fields, Source};
@@ -170,6 +171,7 @@ impl AclRecordKind {
     }
 
     fn decode_body_fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
+        reject_other_namespace_in(body).map_err(|error| self.decoding_error(error))?;
         // A client that edits a replicated record sends its source back.
         let source = [agent_core::replication::records::SOURCE_DATACENTER_FIELD];
         let known = [api_field_names(self.collection), self.extra_request_fields, &source].concat();

@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::{bad_request, require_acls_enabled};
 use crate::AgentApi;
+use crate::routes::criteria::reject_other_namespace_in;
 
 /// The JSON schema for the variables of a template that takes a name.
 const VARIABLES_SCHEMA: &str =
@@ -60,6 +61,7 @@ pub(super) async fn preview(api: &AgentApi, request: &Request) -> Result<Respons
     let template = requested_template(request)?;
     let body = if request.body.is_empty() { Ok(json!({})) } else { parse_first_json_value(&request.body) };
     let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;
+    reject_other_namespace_in(&body)?;
     let name = string_field_or_empty(&body, "Name");
     if let Some(why) = validation_error(template.name, name) {
         return Err(bad_request(why));

@@ -9,6 +9,7 @@ use agent_compat::go::try_parse_time;
 use agent_core::acl::record::Record;
 use agent_core::acl::token::{self, TokenError, TokenRequest};
 use agent_core::acl::token_cache::DownPolicy;
+use agent_core::filter::{JsonRow, RecordKind};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::authorize::{Access, Resource};
@@ -55,6 +56,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let wanted = |name: &str| request.parameter(name).unwrap_or_default();
     let (policy, role, method) = (wanted("policy"), wanted("role"), wanted("authmethod"));
     let service = wanted("servicename");
+    let filter = crate::agent::service::compile_filter_parameter(request, RecordKind::Tokens)?;
     // An older agent does not tell whether it forwards for a web UI session.
     let sees_secrets = request.authorizer.allows(Access::Write, Resource::Acl)
         && !request.has_parameter(HIDE_SECRETS_PARAMETER)
@@ -65,11 +67,10 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
             && (role.is_empty() || token.string_list_field("Roles").any(|id| id == role))
             && (method.is_empty() || token.string_field("AuthMethod") == method)
             && (service.is_empty() || has_service_identity(token, service));
-        is_listed.then(|| {
-            let mut view = token_json(state, token, None);
-            view["SecretID"] = if sees_secrets { token.name.as_str() } else { HIDDEN_SECRET }.into();
-            view
-        })
+        let mut view =
+            is_listed.then(|| token_json(state, token, None)).filter(|view| filter.matches(&JsonRow(view)))?;
+        view["SecretID"] = if sees_secrets { token.name.as_str() } else { HIDDEN_SECRET }.into();
+        Some(view)
     })
     .await
 }

@@ -53,13 +53,19 @@ impl CatalogList<'_> {
         let nodes = (!self.listing.node_meta.is_empty()).then_some(Topic::Nodes);
         match &self.subject {
             ListKind::Nodes => vec![Topic::Nodes],
-            ListKind::Services if !self.listing.filter.is_empty() => vec![Topic::INSTANCES, Topic::Nodes],
+            ListKind::Services if self.selects_by_instance() => vec![Topic::INSTANCES, Topic::Nodes],
             ListKind::Services => [Topic::Services].into_iter().chain(nodes).collect(),
+            ListKind::Instances(name) if self.listing.passing => vec![Topic::Service(name.clone())],
             ListKind::Instances(name) => vec![Topic::ServiceInstances(name.clone())],
             ListKind::Health(name) | ListKind::ServiceChecks(name) => vec![Topic::Service(name.clone())],
             ListKind::MeshInstances(name) | ListKind::MeshHealth(name) => state.mesh_topics(name),
             ListKind::ChecksInState(_) => [Topic::Checks].into_iter().chain(nodes).collect(),
         }
+    }
+
+    /// Whether any change of an instance can change the list of service names.
+    fn selects_by_instance(&self) -> bool {
+        !self.listing.filter.is_empty() || !self.listing.tags.is_empty()
     }
 
     /// Selects the whole list before encoding it in batches, because sorting needs all records.
@@ -83,7 +89,7 @@ impl CatalogList<'_> {
     }
 
     fn batches_of_service_names<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
-        if !self.listing.node_meta.is_empty() || !self.listing.filter.is_empty() {
+        if !self.listing.node_meta.is_empty() || self.selects_by_instance() {
             return Batches::of_records(state.service_tags.values(), move |batch| {
                 let selected = batch.iter().filter_map(|service| self.tags_of_matching_instances(state, &service.name));
                 json::encode(&BTreeMap::from_iter(selected), pretty)
@@ -96,8 +102,8 @@ impl CatalogList<'_> {
         })
     }
 
-    /// Returns a service name with the tags of the instances that match `node-meta` and `filter`; `None` if no instance
-    /// matches.
+    /// Returns a service name with the tags of the instances that match `node-meta`, `tag` and `filter`; `None` if no
+    /// instance matches.
     fn tags_of_matching_instances<'a>(
         &self,
         state: &'a State,
@@ -105,11 +111,11 @@ impl CatalogList<'_> {
     ) -> Option<(&'a str, BTreeSet<&'a String>)> {
         let instances = state.instances(&name.to_ascii_lowercase())?;
         let mut tags: Option<BTreeSet<&String>> = None;
-        for HealthInstance { node, service, .. } in instances.iter().map(Arc::as_ref) {
+        for instance in instances.iter() {
             // Consider only instances on nodes that the token may read. Otherwise the caller could learn the fields of
             // a hidden node or instance by testing whether `filter` matches.
-            if service.name == name && self.listing.includes_instance(node, service) {
-                tags.get_or_insert_default().extend(service.tags.iter());
+            if instance.service.name == name && self.listing.includes_instance(instance) {
+                tags.get_or_insert_default().extend(instance.service.tags.iter());
             }
         }
         Some((name, tags?))
@@ -124,11 +130,9 @@ impl ListQuery for CatalogList<'_> {
     fn index(&self, state: &State) -> Index {
         match &self.subject {
             ListKind::Nodes => state.node_list_index(),
-            ListKind::Services if !self.listing.filter.is_empty() => {
-                state.indexes.services.max(state.node_list_index())
-            }
+            ListKind::Services if self.selects_by_instance() => state.indexes.services.max(state.node_list_index()),
             ListKind::Services => state.service_list_index(&self.listing.node_meta),
-            ListKind::Instances(name) => state.service_instances_index(name),
+            ListKind::Instances(name) => self.listing.index_for_instances(state, name),
             ListKind::Health(name) | ListKind::ServiceChecks(name) => state.service_index(name),
             ListKind::MeshInstances(name) | ListKind::MeshHealth(name) => state.mesh_index(name),
             ListKind::ChecksInState(_) => self.listing.index_for_checks_in_state(state),
@@ -148,7 +152,7 @@ impl ListQuery for CatalogList<'_> {
             }),
             ListKind::Instances(name) => {
                 Batches::of_cacheable_records(table_records(state.instances(name)), move |batch| {
-                    let listed = batch.iter().filter(|one| listing.includes_instance(&one.node, &one.service));
+                    let listed = batch.iter().filter(|one| listing.includes_instance(one));
                     let instances = listed.map(|one| Instance { node: one.node.clone(), service: one.service.clone() });
                     format.encode_instances(&instances.collect::<Vec<_>>())
                 })

@@ -38,7 +38,7 @@ pub(crate) fn parse_unsorted_listing<'a>(
     family: RecordKind,
 ) -> Result<CatalogListing<'a>, ApiError> {
     let filter = Filter::compile(family, &options.filter).map_err(ApiError::internal)?;
-    let passing = match request.parameter("passing").filter(|_| family == RecordKind::Health) {
+    let passing = match request.parameter("passing") {
         None => false,
         Some("") => true,
         Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing"))?,

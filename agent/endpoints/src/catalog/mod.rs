@@ -7,7 +7,6 @@ pub(super) mod summary;
 pub(super) mod write;
 
 use agent_core::filter::RecordKind;
-use agent_core::state::catalog::CatalogListing;
 use agent_core::state::tables::fold_case;
 use agent_core::watch::Topic;
 use agent_http::message::response::names;
@@ -60,7 +59,7 @@ pub(super) fn catalog_response<T, V: Serialize>(
     response
 }
 
-/// Answers a list query. `family` is the kind of record that the query's `filter` and `passing` parameters apply to.
+/// Answers a list query. `family` is the kind of record that the query's `filter` applies to.
 ///
 /// # Errors
 /// A parameter is invalid, or there is no leader.
@@ -111,11 +110,11 @@ async fn list_nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiE
     serve_list_query(api, request, &ReadOptions::parse(api, request)?, RecordKind::Nodes, ListKind::Nodes).await
 }
 
-/// Lists the service names with their tags. `filter` selects the instances whose names and tags are listed.
+/// Lists the service names with their tags. `filter` and `tag` select the instances whose names and tags are listed.
 async fn list_service_names(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let listing = listing::parse_unsorted_listing(api, request, &options, RecordKind::Instances)?;
-    let list = CatalogList { subject: ListKind::Services, listing: CatalogListing { tags: Vec::new(), ..listing } };
+    let list = CatalogList { subject: ListKind::Services, listing };
     Ok(add_cache_miss_headers(request, answer_list(api, request, &options, &list).await?))
 }
 

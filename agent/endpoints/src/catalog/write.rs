@@ -5,7 +5,6 @@ use agent_http::message::{ApiError, Request, Response};
 
 use super::body::{BodyError, CatalogWrite, CheckWarning, decode_deregister, decode_register};
 use crate::ServerApi;
-use crate::read::check_namespace;
 use crate::routes::{Route, ServingLocation, no_path_to_datacenter, route};
 
 /// The routes for catalog writes. They accept any token, because the body may name another datacenter, whose tokens are
@@ -35,13 +34,14 @@ async fn deregister(api: &ServerApi, request: &Request) -> Result<Response, ApiE
 }
 
 async fn write(api: &ServerApi, request: &Request, write: CatalogWrite) -> Result<Response, ApiError> {
-    check_namespace(request)?;
     let CatalogWrite { command, datacenter, mut warnings } = write;
+    // Some clients send `?dc=` with every request, so the body takes precedence.
+    let datacenter = if datacenter.is_empty() { request.parameter("dc").unwrap_or_default() } else { &datacenter };
     if !datacenter.is_empty() && !datacenter.eq_ignore_ascii_case(&api.identity.datacenter) {
         if request.is_remote_origin {
             return Err(no_path_to_datacenter());
         }
-        return api.forward_to_datacenter(&datacenter, request).await;
+        return api.forward_to_datacenter(datacenter, request).await;
     }
     warnings.retain(|warning| api.store.read(|state| warning.is_new(state)));
     api.authorize_and_write(request, command).await?;

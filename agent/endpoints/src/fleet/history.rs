@@ -27,9 +27,6 @@ fn number_parameter<T: FromStr>(request: &Request, name: &str) -> Result<Option<
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    if !options.filter.is_empty() {
-        return Err(ApiError::bad_request("?filter= is not supported for the history: use ?site= or ?revision="));
-    }
     let filter = Filter { site: request.parameter("site"), revision: number_parameter(request, "revision")? };
     let limit = match number_parameter(request, "limit")? {
         None => LIMIT_DEFAULT,

@@ -55,9 +55,6 @@ const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    if !options.filter.is_empty() {
-        return Err(ApiError::bad_request("?filter= is not supported for revisions"));
-    }
     let query = |state: &State| QueryResult {
         index: state.last_document_change_index(Collection::Revision),
         value: state.revision_headers().into_iter().rev().collect::<Vec<_>>(),

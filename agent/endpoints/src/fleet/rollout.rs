@@ -51,9 +51,6 @@ pub(super) fn api_error(error: RolloutError) -> ApiError {
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    if !options.filter.is_empty() {
-        return Err(ApiError::bad_request("?filter= is not supported for rollouts"));
-    }
     // Blocking queries must also wake if a site reports a failure after the rollout's last change. Such a report has no
     // Raft index, but it adds an event to the fleet's history. So return that event's index if it is newer than the
     // rollout's.

@@ -2,7 +2,6 @@
 
 use agent_cluster::acl::is_delegated_token;
 use agent_cluster::wan::RemoteError;
-use agent_compat::go::encode_query;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::Method;
@@ -39,8 +38,7 @@ impl ServerApi {
     /// Forwards a request that names this datacenter, or none, to the primary datacenter.
     pub(crate) async fn forward_to_primary(&self, primary: &str, request: &mut Request) -> Result<Response, ApiError> {
         if request.has_parameter("dc") {
-            request.query.retain(|(name, _)| name != "dc");
-            request.raw_query = Some(encode_query(&request.query));
+            request.remove_parameter("dc");
         }
         self.forward_to_datacenter(primary, request).await
     }

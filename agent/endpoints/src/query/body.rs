@@ -4,6 +4,8 @@ use agent_api::definition::{DecodeError, Fields, Source};
 use agent_core::query::{Failover, Query, QueryDnsSettings, QueryTemplate, ServiceQuery};
 use serde_json::Value;
 
+use crate::routes::criteria::reject_other_namespace_in;
+
 /// A section of a query definition: its Go type, the prefix of its fields in errors, and its field names.
 struct SectionSchema(&'static str, &'static str, &'static [&'static str]);
 
@@ -63,6 +65,7 @@ const DNS_SCHEMA: SectionSchema = SectionSchema("structs.QueryDNSOptions", "Quer
 impl SectionSchema {
     fn fields<'a>(&self, value: &'a Value) -> Result<Fields<'a>, DecodeError> {
         let SectionSchema(go_type, owner, members) = self;
+        reject_other_namespace_in(value)?;
         Ok(Fields::open(value, members, Source::Http, go_type)?.of(owner))
     }
 

@@ -1,5 +1,7 @@
 //! Dispatches a request: finds its route, checks access, and runs the handler or forwards the request.
 
+use std::time::Duration;
+
 use agent_cluster::acl::{TokenPurpose, is_delegated_token};
 use agent_http::message::authorize::{Resource, permission_denied_error};
 use agent_http::message::response::names;
@@ -11,7 +13,8 @@ use tokio::time::Instant;
 
 use super::{
     AnyAgentHandler, BLOCKED_REQUEST_METRIC_INDEX, Endpoint, Handler, NOT_FOUND_METRIC_INDEX, REDIRECT_METRIC_INDEX,
-    Route, RouteKind, RoutePermission, ServerHandler, ServingLocation, TABLE, UI_METRIC_INDEX, failures, find_endpoint,
+    Route, RouteKind, RoutePermission, ServerHandler, ServingLocation, TABLE, UI_METRIC_INDEX, criteria, failures,
+    find_endpoint, staleness,
 };
 use crate::agent::top;
 use crate::migration;
@@ -47,18 +50,49 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
             ApiError::new(StatusCode::FORBIDDEN, "Access is restricted").response()
         }
         Some(route) => {
-            if let Err(error) = crate::admission::admit_direct_request(api, request, route) {
-                return (finalize_response(api, request, route, Err(error)), endpoint.place);
-            }
+            let age_limit = match admit(api, request, route) {
+                Ok(age_limit) => age_limit,
+                Err(error) => return (finalize_response(api, request, route, Err(error)), endpoint.place),
+            };
             if let Api::Client(client) = api {
                 crate::attach_default_intention_policy(client, request);
             }
-            let answered = serve_or_forward(api, request, route).await;
+            let answered = match age_limit {
+                None => serve_or_forward(api, request, route).await,
+                Some(limit) => Box::pin(serve_within_age_limit(api, request, route, limit)).await,
+            };
             finalize_response(api, request, route, answered)
         }
         None => respond_with_allowed_methods(&request.method, endpoint),
     };
     (response, endpoint.place)
+}
+
+/// Checks the rate limits and the parameters of a client's request. Returns the age limit of a stale read.
+fn admit(api: &Api, request: &Request, route: &Route) -> Result<Option<Duration>, ApiError> {
+    crate::admission::admit_direct_request(api, request, route)?;
+    criteria::reject_ignored_parameters(request, route)?;
+    criteria::reject_datacenter_alias(request, route, &api.identity.datacenter)?;
+    if route.method == Method::GET { staleness::age_limit(request) } else { Ok(None) }
+}
+
+/// Serves a stale read, and repeats it as a current read if the answer is older than `limit`.
+async fn serve_within_age_limit(
+    api: &Api,
+    request: &mut Request,
+    route: &Route,
+    limit: Duration,
+) -> Result<Response, ApiError> {
+    if !limit.is_zero() {
+        let started = Instant::now();
+        let response = serve_or_forward(api, request, route).await?;
+        if !staleness::is_too_old(&response, limit) {
+            return Ok(response);
+        }
+        shorten_wait(request, started);
+    }
+    staleness::require_current_state(request);
+    serve_or_forward(api, request, route).await
 }
 
 /// Whether `allow_write_http_from` permits the request. Reads are always permitted.
@@ -82,6 +116,9 @@ pub(crate) async fn dispatch_forwarded_request(api: &ServerApi, request: &mut Re
         return error.response();
     }
     if let Err(error) = crate::admission::admit_forwarded_request(api, request, route) {
+        return finalize_response(api, request, route, Err(error));
+    }
+    if let Err(error) = criteria::reject_ignored_parameters(request, route) {
         return finalize_response(api, request, route, Err(error));
     }
     if let Some(peer) = request.of_peer.clone() {

@@ -13,6 +13,7 @@ use agent_core::state::txn::validate_ops;
 use serde_json::Value;
 
 use crate::catalog::body::{CheckWarning, decode_txn_check, decode_txn_service};
+use crate::routes::criteria::reject_other_namespace_in;
 
 /// A decoded transaction.
 #[derive(Debug, Default)]
@@ -30,11 +31,11 @@ pub struct Body {
 /// A decoded operation or its error message, and whether the operation writes.
 type DecodedOp = (Result<TxnOp, String>, bool);
 
-/// Decodes the operations of a body.
+/// Decodes the operations of a body, for a transaction in `datacenter`.
 ///
 /// # Errors
-/// The body is malformed. The messages match those of Go's decoder.
-pub fn decode_ops(body: &Value) -> Result<Body, DecodeError> {
+/// The body is malformed, or names another datacenter. The messages match those of Go's decoder.
+pub fn decode_ops(body: &Value, datacenter: &str) -> Result<Body, DecodeError> {
     let items = match body {
         Value::Null => &[],
         Value::Array(items) => items.as_slice(),
@@ -42,7 +43,7 @@ pub fn decode_ops(body: &Value) -> Result<Body, DecodeError> {
     };
     let mut decoded = Body::default();
     for item in items.iter().filter(|item| !item.is_null()) {
-        let Some((op, writes)) = decode_op(item, &mut decoded.warnings)? else { continue };
+        let Some((op, writes)) = decode_op(item, datacenter, &mut decoded.warnings)? else { continue };
         decoded.writes |= writes;
         let op_index = u32::try_from(decoded.ops.len() + decoded.failures.len()).unwrap_or(u32::MAX);
         match op {
@@ -62,14 +63,18 @@ fn type_mismatch_error(value: &Value, go_type: &str) -> DecodeError {
 }
 
 /// Decodes one operation. Returns `None` for an empty operation.
-fn decode_op(item: &Value, warnings: &mut Vec<CheckWarning>) -> Result<Option<DecodedOp>, DecodeError> {
+fn decode_op(
+    item: &Value,
+    datacenter: &str,
+    warnings: &mut Vec<CheckWarning>,
+) -> Result<Option<DecodedOp>, DecodeError> {
     let known = ["KV", "Node", "Service", "Check", "Session"];
     let fields = Fields::open(item, &known, Source::Http, "api.TxnOp")?.of("TxnOp");
     if let Some(value) = fields.get("KV") {
         return decode_kv(value).map(Some);
     }
     if let Some(value) = fields.get("Node") {
-        return decode_node(value).map(Some);
+        return decode_node(value, datacenter).map(Some);
     }
     if let Some(value) = fields.get("Service") {
         let op = Fields::open(value, &["Verb", "Node", "Service"], Source::Http, "api.ServiceTxnOp")?;
@@ -90,6 +95,7 @@ fn decode_op(item: &Value, warnings: &mut Vec<CheckWarning>) -> Result<Option<De
 }
 
 fn decode_kv(value: &Value) -> Result<DecodedOp, DecodeError> {
+    reject_other_namespace_in(value)?;
     let known = ["Verb", "Key", "Value", "Flags", "Index", "Session", "Namespace"];
     let fields = Fields::open(value, &known, Source::Http, "api.KVTxnOp")?.of("KVTxnOp.KV");
     let (key, session, index) = (fields.string("Key")?, fields.string("Session")?, fields.index("Index")?);
@@ -125,12 +131,21 @@ fn decode_base64_value(fields: &Fields<'_>) -> Result<Arc<[u8]>, DecodeError> {
     base64::decode(text.as_bytes()).map(Arc::from).map_err(DecodeError::Shape)
 }
 
-fn decode_node(value: &Value) -> Result<DecodedOp, DecodeError> {
+fn decode_node(value: &Value, datacenter: &str) -> Result<DecodedOp, DecodeError> {
     let op = Fields::open(value, &["Verb", "Node"], Source::Http, "api.NodeTxnOp")?;
     let known =
         ["ID", "Node", "Address", "Datacenter", "TaggedAddresses", "Meta", "CreateIndex", "ModifyIndex", "Partition"];
     let empty = Value::Object(serde_json::Map::new());
-    let fields = Fields::open(op.get("Node").unwrap_or(&empty), &known, Source::Http, "api.Node")?.of("Node");
+    let written = op.get("Node").unwrap_or(&empty);
+    reject_other_namespace_in(written)?;
+    let fields = Fields::open(written, &known, Source::Http, "api.Node")?.of("Node");
+    let named = fields.string("Datacenter")?;
+    if !named.is_empty() && !named.eq_ignore_ascii_case(datacenter) {
+        return Err(DecodeError::Shape(format!(
+            "a node's Datacenter is {named:?}, but the transaction runs in {datacenter:?}: select the datacenter with \
+             ?dc=, or remove the field"
+        )));
+    }
     let node = Node {
         id: fields.string("ID")?,
         name: fields.string("Node")?,
@@ -158,7 +173,9 @@ fn catalog_op(op: &Fields<'_>, what: &str, make: impl FnOnce(CatalogVerb) -> Txn
 fn decode_session(value: &Value) -> Result<DecodedOp, DecodeError> {
     let op = Fields::open(value, &["Verb", "Session"], Source::Http, "api.SessionTxnOp")?;
     let empty = Value::Object(serde_json::Map::new());
-    let session = Fields::open_any(op.get("Session").unwrap_or(&empty), Source::Http, "api.SessionEntry")?;
+    let written = op.get("Session").unwrap_or(&empty);
+    reject_other_namespace_in(written)?;
+    let session = Fields::open_any(written, Source::Http, "api.SessionEntry")?;
     let id = session.string("ID")?;
     Ok(match op.string("Verb")?.as_str() {
         "delete" => (Ok(TxnOp::SessionDelete { id }), true),

@@ -45,7 +45,7 @@ async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Respon
     let parse_failed = |reason: String| ApiError::bad_request(format!("Failed to parse body: {reason}"));
     let value = decode::parse_first_json_value(&request.body).map_err(parse_failed)?;
     let Body { ops, failures, writes, mut warnings } =
-        decode_ops(&value).map_err(|error| parse_failed(error.to_string()))?;
+        decode_ops(&value, &api.identity.datacenter).map_err(|error| parse_failed(error.to_string()))?;
     check_size_limits(api, &value, &ops)?;
     ops.iter().try_for_each(|op| check_plugin_version_write(api, request, op))?;
     // Read options do not apply to a transaction that writes.

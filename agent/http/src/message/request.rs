@@ -95,7 +95,8 @@ impl Request {
     /// buffer. A reference would keep that whole buffer allocated during a blocking query.
     ///
     /// # Errors
-    /// 400 if the path is badly encoded or contains a control character; 500 if the query is badly encoded.
+    /// 400 if the path is badly encoded or contains a control character, or if a header names a namespace or partition
+    /// that does not exist; 500 if the query is badly encoded.
     pub fn new(
         method: Method,
         uri: &Uri,
@@ -113,6 +114,7 @@ impl Request {
             _ => path::normalized_path(&path).unwrap_or(path),
         };
         let query = go::parse_query(uri.query().unwrap_or_default()).ok_or_else(|| ApiError::internal(""))?;
+        reject_other_namespaces(&method, headers)?;
         let token = extract_token(headers, &query);
         let cache_control = parse_cache_control(headers, &query)?;
         Ok(Request {
@@ -147,6 +149,12 @@ impl Request {
         let wait = format_wait(wait);
         self.raw_query = Some(format!("wait={wait}&{}", self.raw_query.as_deref().unwrap_or_default()));
         self.query.insert(0, ("wait".to_owned(), wait));
+    }
+
+    /// Removes a query parameter, also from the query that is forwarded.
+    pub fn remove_parameter(&mut self, name: &str) {
+        self.query.retain(|(key, _)| key != name);
+        self.raw_query = Some(go::encode_query(&self.query));
     }
 
     /// What is left of the `wait` of a blocking query that starts over after `spent`. Its client gives up soon after that
@@ -234,6 +242,21 @@ fn accepts_prometheus(headers: &HeaderMap) -> bool {
         media_type.eq_ignore_ascii_case("application/openmetrics-text")
             || media_type.eq_ignore_ascii_case("text/plain") && parts.any(|part| part.starts_with("version="))
     })
+}
+
+/// Rejects a header that selects a namespace or partition other than `default`. A read may also select all of them.
+fn reject_other_namespaces(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
+    static HEADERS: [(HeaderName, &str); 2] = [
+        (HeaderName::from_static("x-consul-namespace"), "X-Consul-Namespace"),
+        (HeaderName::from_static("x-consul-partition"), "X-Consul-Partition"),
+    ];
+    let exists = |name: &[u8]| matches!(name, b"" | b"default") || name == b"*" && method == Method::GET;
+    match HEADERS.iter().find(|(header, _)| !headers.get_all(header).iter().all(|value| exists(value.as_bytes()))) {
+        Some((_, header)) => Err(ApiError::bad_request(format!(
+            "Bad request: the {header} header supports only \"default\": remove the header"
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn parse_cache_control(headers: &HeaderMap, query: &[(String, String)]) -> Result<Option<Box<CacheControl>>, ApiError> {

@@ -13,7 +13,7 @@ use super::{CheckState, HealthInstance, Instance, has_all_tags};
 use crate::acl::{Access, Authorize, Resource};
 use crate::filter::{Filter, HealthRow, InstanceRow, NodeRow};
 use crate::state::QueryResult;
-use crate::state::tables::{Check, Index, Node, Service, State, Status};
+use crate::state::tables::{Check, Index, Node, Service, State, Status, fold_case};
 use agent_gossip::coordinate::Coordinate;
 
 /// The selection criteria and permissions of one request.
@@ -28,7 +28,7 @@ pub struct CatalogListing<'a> {
     pub node_meta: BTreeMap<String, String>,
     /// The tags that an instance must have.
     pub tags: Vec<String>,
-    /// Whether all checks of an instance must pass. Applies only to health queries.
+    /// Whether a listed check, or all checks of a listed instance, must pass.
     pub passing: bool,
     /// The caller's permissions.
     pub authorizer: &'a (dyn Authorize + Sync),
@@ -53,13 +53,17 @@ impl CatalogListing<'_> {
     }
 
     /// Whether [`CatalogListing::instances`] includes an instance of the service.
-    pub fn includes_instance(&self, node: &Node, service: &Service) -> bool {
-        self.matches_instance(node, service, &self.tags)
+    pub fn includes_instance(&self, instance: &HealthInstance) -> bool {
+        let HealthInstance { node, service, .. } = instance;
+        self.selects_instance(instance)
+            && self.filter.matches(&InstanceRow { node, service, datacenter: &self.datacenter })
     }
 
     /// Whether [`CatalogListing::health_instances`] includes an instance of the service.
     pub fn includes_health_instance(&self, instance: &HealthInstance) -> bool {
-        self.matches_health_instance(instance, &self.tags)
+        let HealthInstance { node, service, checks } = instance;
+        self.selects_instance(instance)
+            && self.filter.matches(&HealthRow { node, service, checks, datacenter: &self.datacenter })
     }
 
     /// Whether `check` passes this listing's ACLs, node metadata criteria and filter expression.
@@ -68,27 +72,19 @@ impl CatalogListing<'_> {
     /// status. This method does not, so the caller must do that.
     pub fn includes_check(&self, state: &State, check: &Check) -> bool {
         let has_meta = || state.node(&check.node).value.is_some_and(|node| self.is_node_readable_and_matching(&node));
-        self.can_read_check(check) && (self.node_meta.is_empty() || has_meta()) && self.filter.matches(check)
+        self.can_read_check(check) && (self.node_meta.is_empty() || has_meta()) && self.selects_check(check)
     }
 
-    fn matches_instance(&self, node: &Node, service: &Service, tags: &[String]) -> bool {
-        let selected = self.can_read_service(&service.name)
-            && self.is_node_readable_and_matching(node)
-            && has_all_tags(service, tags);
-        selected && self.filter.matches(&InstanceRow { node, service, datacenter: &self.datacenter })
+    fn selects_check(&self, check: &Check) -> bool {
+        (!self.passing || check.status == Status::Passing) && self.filter.matches(check)
     }
 
-    fn matches_health_instance(
-        &self,
-        HealthInstance { node, service, checks }: &HealthInstance,
-        tags: &[String],
-    ) -> bool {
-        let passes = !self.passing || checks.iter().all(|check| check.status == Status::Passing);
-        let row = HealthRow { node, service, checks, datacenter: &self.datacenter };
-        let selected = self.can_read_service(&service.name)
+    /// Applies the ACLs and all criteria except the filter, whose selectors depend on the query.
+    fn selects_instance(&self, HealthInstance { node, service, checks }: &HealthInstance) -> bool {
+        self.can_read_service(&service.name)
             && self.is_node_readable_and_matching(node)
-            && has_all_tags(service, tags);
-        passes && selected && self.filter.matches(&row)
+            && has_all_tags(service, &self.tags)
+            && (!self.passing || checks.iter().all(|check| check.status == Status::Passing))
     }
 
     /// All nodes. Blocking queries watch `Topic::Nodes`.
@@ -99,36 +95,44 @@ impl CatalogListing<'_> {
         QueryResult { index, value }
     }
 
-    /// The instances of a service. Blocking queries watch `Topic::ServiceInstances`.
+    /// The instances of a service. Blocking queries watch `Topic::ServiceInstances`, or `Topic::Service` if they use
+    /// `passing`.
     pub fn instances(&self, state: &State, service: &str) -> QueryResult<Vec<Instance>> {
-        let QueryResult { index, value } = state.service_instances(service, &[]);
-        QueryResult { index, value: self.select_instances(value, &self.tags) }
+        let value = self.select_instances(state.health_instances(service, &[]).value);
+        QueryResult { index: self.index_for_instances(state, service), value }
     }
 
-    /// The mesh-capable instances of a service: native instances and proxies. The tag filter is ignored. Blocking
-    /// queries watch the topics from [`State::mesh_topics`].
+    /// Returns the blocking query index that [`CatalogListing::instances`] reports, without running the query.
+    pub fn index_for_instances(&self, state: &State, service: &str) -> Index {
+        let name = fold_case(service);
+        if self.passing { state.service_index(&name) } else { state.service_instances_index(&name) }
+    }
+
+    /// The mesh-capable instances of a service: native instances and proxies. Blocking queries watch the topics from
+    /// [`State::mesh_topics`].
     pub fn mesh_instances(&self, state: &State, service: &str) -> QueryResult<Vec<Instance>> {
-        let found = self.readable_mesh_instances(state, service).into_iter();
-        let value = found.map(|HealthInstance { node, service, .. }| Instance { node, service }).collect();
-        QueryResult { index: state.mesh_index(service), value: self.select_instances(value, &[]) }
+        let value = self.select_instances(self.readable_mesh_instances(state, service));
+        QueryResult { index: state.mesh_index(service), value }
     }
 
-    fn select_instances(&self, mut found: Vec<Instance>, tags: &[String]) -> Vec<Instance> {
-        found.retain(|Instance { node, service }| self.matches_instance(node, service, tags));
-        self.near.sort_nearest_first(&mut found, |instance| &instance.node.name);
-        found
+    fn select_instances(&self, found: Vec<HealthInstance>) -> Vec<Instance> {
+        let selected = found.into_iter().filter(|instance| self.includes_instance(instance));
+        let mut instances: Vec<Instance> =
+            selected.map(|HealthInstance { node, service, .. }| Instance { node, service }).collect();
+        self.near.sort_nearest_first(&mut instances, |instance| &instance.node.name);
+        instances
     }
 
     /// The instances of a service with their health. Blocking queries watch `Topic::Service`.
     pub fn health_instances(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
         let QueryResult { index, value } = state.health_instances(service, &[]);
-        QueryResult { index, value: self.select_health_instances(value, &self.tags) }
+        QueryResult { index, value: self.select_health_instances(value) }
     }
 
-    /// The mesh-capable instances of a service, with their health. The tag filter is ignored. Blocking queries watch
-    /// the topics from [`State::mesh_topics`].
+    /// The mesh-capable instances of a service, with their health. Blocking queries watch the topics from
+    /// [`State::mesh_topics`].
     pub fn mesh_health_instances(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
-        let value = self.select_health_instances(self.readable_mesh_instances(state, service), &[]);
+        let value = self.select_health_instances(self.readable_mesh_instances(state, service));
         QueryResult { index: state.mesh_index(service), value }
     }
 
@@ -136,7 +140,7 @@ impl CatalogListing<'_> {
     /// the index for this query.
     pub fn ingress_gateways_with_health(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         let found = if self.can_read_service(service) { state.ingress_instances(service) } else { Vec::new() };
-        self.select_health_instances(found, &[])
+        self.select_health_instances(found)
     }
 
     /// Returns the mesh-capable instances of `service`, or none if the token may not read `service`.
@@ -146,8 +150,8 @@ impl CatalogListing<'_> {
         if self.can_read_service(service) { state.mesh_instances(service) } else { Vec::new() }
     }
 
-    fn select_health_instances(&self, mut found: Vec<HealthInstance>, tags: &[String]) -> Vec<HealthInstance> {
-        found.retain(|instance| self.matches_health_instance(instance, tags));
+    fn select_health_instances(&self, mut found: Vec<HealthInstance>) -> Vec<HealthInstance> {
+        found.retain(|instance| self.includes_health_instance(instance));
         self.near.sort_nearest_first(&mut found, |instance| &instance.node.name);
         found
     }
@@ -186,7 +190,7 @@ impl CatalogListing<'_> {
     }
 
     fn visible_checks(&self, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
-        found.retain(|check| self.can_read_check(check) && self.filter.matches(&**check));
+        found.retain(|check| self.can_read_check(check) && self.selects_check(check));
         self.near.sort_nearest_first(&mut found, |check| &check.node);
         found
     }

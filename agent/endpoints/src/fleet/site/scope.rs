@@ -59,7 +59,7 @@ pub(crate) fn require_route_open_to_site(api: &ServerApi, request: &Request, rou
             ("PUT" | "DELETE", "/v1/plugin/name/") => {
                 authorize_plugin_version_change(api, request, &plugin::plugin_version_key(request.path_after_route()))?
             }
-            ("DELETE", "/v1/kv/") if request.has_parameter("recurse") => {
+            ("DELETE", "/v1/kv/") if request.is_parameter_enabled("recurse") => {
                 check_recursive_kv_delete(api, request, request.path_after_route())?
             }
             ("PUT" | "DELETE", "/v1/kv/") => authorize_plugin_version_change(api, request, request.path_after_route())?,
