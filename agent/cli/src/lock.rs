@@ -32,7 +32,10 @@ pub const COMMANDS: &[Command] = &[Command {
     examples: &["lock jobs/backup ./backup.sh", "lock -n=3 -timeout=10s jobs/import ./import.sh"],
     http: RequestScope::Servers,
     flags: &[
-        FlagSpec::bool("child-exit-code", "Exit with 2 if the command fails. The default is false."),
+        FlagSpec::bool(
+            "child-exit-code",
+            "Exit with 2 if the command fails or is stopped, or if the lock is lost. The default is true.",
+        ),
         FlagSpec::int(
             "monitor-retry",
             "Number of times to retry when the lock cannot be read. Retries are 1 second apart. (default 15)",
@@ -78,7 +81,7 @@ fn lock(run: &mut Invocation) -> Result<(), Failure> {
     let wish = parse_lock_options(run)?;
     let client = run.client()?;
     let has_failed = client.block_on(run_child_under_lock(run, &client, &wish))?;
-    match has_failed && run.flags.bool("child-exit-code") {
+    match has_failed && run.flags.last("child-exit-code") != Some("false") {
         true => Err(Failure { message: String::new(), code: 2 }),
         false => Ok(()),
     }
@@ -119,8 +122,7 @@ fn missing_arguments_error() -> Failure {
     Failure::new("Key prefix and child command must be specified")
 }
 
-/// Acquires the lock, runs the child, and releases the lock. Returns whether the child failed. A child that this
-/// command terminated does not count as failed.
+/// Acquires the lock, runs the child, and releases the lock. Returns whether the child failed or the lock was lost.
 async fn run_child_under_lock(run: &mut Invocation<'_>, client: &Client, wish: &LockOptions) -> Result<bool, Failure> {
     let mut signals = Signals::listen()?;
     let opened = signals.run_until_shutdown(Lock::open(client.api(), &wish.prefix, wish.limit, &wish.name)).await;
@@ -181,8 +183,8 @@ async fn acquire(keys: &Lock, signals: &mut Signals, timeout: Option<Duration>) 
     }
 }
 
-/// Runs the child until it exits, the lock is lost, or a shutdown signal arrives. Returns whether the child failed. A
-/// child that this command terminated does not count as failed.
+/// Runs the child until it exits, the lock is lost, or a shutdown signal arrives. Returns whether the child failed or
+/// the lock was lost.
 async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals, wish: &LockOptions) -> bool {
     print_verbose(run, wish, "Starting handler");
     let mut command = wish.script.command();
@@ -209,7 +211,7 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
         () = keys.lost(wish.retries) => WaitOutcome::Lost,
         () = keys.keep_alive() => WaitOutcome::Lost,
     };
-    let has_ended = matches!(event, WaitOutcome::Ended(_));
+    let is_lost = matches!(event, WaitOutcome::Lost);
     let status = match event {
         WaitOutcome::Ended(status) => {
             print_verbose(run, wish, "Child terminated, releasing lock");
@@ -234,7 +236,10 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     if let Some(error) = &error {
         run.eprint_line(&format!("Error running handler: {error}"));
     }
-    has_ended && error.is_some()
+    if is_lost {
+        run.eprint_line("Lock lost before the command finished");
+    }
+    is_lost || error.is_some()
 }
 
 /// Sends `signal` to the child and its descendants. Kills them after the grace period, so that they cannot run at the

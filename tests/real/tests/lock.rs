@@ -124,14 +124,19 @@ fn the_child_is_terminated_when_the_lock_is_lost() {
     let holder = command.stderr(Stdio::piped()).spawn().expect("the binary can be started");
     revoke_lock(agent.address, "jobs/backup");
     let ended = holder.wait_with_output().expect("our own child can be waited for");
-    assert_eq!(ended.status.code(), Some(0), "it did not fail by itself");
-    assert_eq!(String::from_utf8_lossy(&ended.stderr), "Error running handler: signal: terminated\n");
+    assert_eq!(ended.status.code(), Some(2));
+    let expected = "Error running handler: signal: terminated\nLock lost before the command finished\n";
+    assert_eq!(String::from_utf8_lossy(&ended.stderr), expected);
 }
 
 #[test]
-fn the_lock_command_propagates_a_child_failure_only_with_the_child_exit_code_flag() {
+fn the_lock_command_fails_if_its_child_fails() {
     let agent = start_agent();
-    for (words, code) in [(&["jobs", "exit 3"][..], 0), (&["-child-exit-code", "jobs", "exit 3"], 2)] {
+    for (words, code) in [
+        (&["jobs", "exit 3"][..], 2),
+        (&["-child-exit-code", "jobs", "exit 3"], 2),
+        (&["-child-exit-code=false", "jobs", "exit 3"], 0),
+    ] {
         let failed = run_lock_command(agent.address, words);
         assert_eq!(failed.status.code(), Some(code), "{words:?}");
         assert_eq!(String::from_utf8_lossy(&failed.stderr), "Error running handler: exit status 3\n");
@@ -174,7 +179,7 @@ fn termination_signals_are_forwarded_and_the_lock_is_released() {
         let ended = holder.wait_with_output().expect("our own child can be waited for");
         assert_eq!(String::from_utf8_lossy(&ended.stdout), heard);
         assert_eq!(String::from_utf8_lossy(&ended.stderr), "Error running handler: exit status 3\n");
-        assert_eq!(ended.status.code(), Some(0), "it did not fail by itself");
+        assert_eq!(ended.status.code(), Some(2), "the job did not finish");
         assert_eq!(request(agent.address, "GET", "/v1/session/list").trim(), "[]");
         assert_eq!(request(agent.address, "GET", "/v1/kv/?keys").trim(), "[]", "no key is left");
     }
@@ -213,7 +218,7 @@ fn the_whole_process_tree_exits_before_the_lock_command_does() {
     for (program, end) in cases {
         let (mut holder, pids) = start_with_children(&mut lock_command(agent.address, &["jobs", program]));
         end(&holder);
-        assert!(holder.wait().expect("our own child can be waited for").success(), "it did not fail by itself");
+        assert_eq!(holder.wait().expect("our own child can be waited for").code(), Some(2));
         for pid in pids {
             assert!(has_process_exited(&pid), "{program}");
         }
@@ -258,7 +263,7 @@ fn losing_the_lock_terminates_a_foreground_process_tree() {
     let mut command = lock_command_in_terminal(agent.address, &format!("jobs '{PROCESS_TREE_SCRIPT}'"));
     let (mut terminal, pids) = start_with_children(command.stdin(Stdio::piped()));
     revoke_lock(agent.address, "jobs");
-    assert!(terminal.wait().expect("our own child can be waited for").success(), "it did not fail by itself");
+    assert_eq!(terminal.wait().expect("our own child can be waited for").code(), Some(2));
     for pid in pids {
         assert!(has_process_exited(&pid));
     }

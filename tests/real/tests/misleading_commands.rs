@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::pool::poll_until;
 
 const ACLS: &str =
@@ -45,7 +45,8 @@ fn deregistering_fails_for_a_name_warns_at_the_wrong_agent_and_can_be_repeated()
     assert_fails(&client, "operator raft transfer-leader s1", "-id=SERVER_ID");
     client.run_cli_ok(&["maint", "-disable", "c1"]);
     client.run_cli_ok(&["kv", "put", "options", "-token-file=/x -v"]);
-    assert!(run(&client, "kv put options --release").2.contains("stored as the value"));
+    assert_fails(&client, "kv put options --release", "put -- before the first argument");
+    client.run_cli_ok(&["kv", "put", "--", "options", "--release"]);
     assert_eq!(run(&client, "kv get options").1, "--release\n");
     for id in ["web", "web-1"] {
         let (code, _, warning) = run(&server, &format!("services deregister -id={id}"));
@@ -102,7 +103,6 @@ fn hidden_results_and_denials_are_explained_on_standard_error() {
     wait_for_output(&agent, "catalog services -token=root", "consul");
     for (command, argument, code, out) in [
         ("members", "", 2, ""),
-        ("kv export", "", 0, "[]\n"),
         ("kv get -keys", " app/", 0, ""),
         // The warning does not reveal whether a hidden key exists.
         ("kv get -recurse", " absent/", 0, ""),
@@ -115,6 +115,7 @@ fn hidden_results_and_denials_are_explained_on_standard_error() {
     }
     assert_fails(&agent, "kv put app/a 2", r#"anonymous token lacks permission 'key:write' on "app/a""#);
     agent.run_cli_ok(&["services", "register", "-token=root", "-name=api", "-id=api-1"]);
+    assert_fails(&agent, "services deregister -datacenter=dc2 -id=api-1", "the agent is in datacenter dc1");
     assert_fails(&agent, "services deregister -id=api", "Set CONSUL_HTTP_TOKEN");
     assert!(run(&agent, "keyring -list").2.contains("lacks permission 'keyring:read'"));
     let replicated = br#"{"Name": "copy", "SourceDatacenter": "dc2"}"#;
@@ -122,6 +123,134 @@ fn hidden_results_and_denials_are_explained_on_standard_error() {
     assert!(stored.status == 200 && !stored.text().contains("dc2"), "{}", stored.text());
     assert_fails(&agent, "acl token list", "lacks permission 'acl:read')\nHint: no ACL token");
     assert_fails(&agent, "config read -kind=service-defaults -name=web", r#"'service:read' on "web""#);
+}
+
+#[test]
+fn an_unset_variable_or_a_misplaced_flag_destroys_no_key() {
+    let agent = Agent::start(Binary::Lictor, &["-dev"]);
+    wait_for_output(&agent, "kv put app/color blue", "Success");
+    for (line, error) in [
+        ("kv delete -recurse", "pass / as the prefix"),
+        ("kv delete -recurse ", "pass / as the prefix"),
+        ("kv put app/color", "DATA is missing"),
+        ("kv put -flags=1 app/color", "DATA is missing"),
+        ("kv put -modify-index=1 app/color red", "without -cas"),
+        ("kv put app/color -token=secret", "Flag -token follows"),
+        (r#"kv import -prefix= [{"key":"app/color"}]"#, "Flag -prefix is empty"),
+    ] {
+        assert_fails(&agent, line, error);
+        assert_eq!(run(&agent, "kv get app/color").1, "blue\n", "{line}");
+    }
+    for words in [&["marker"][..], &["marker"], &["app/color", ""]] {
+        agent.run_cli_ok(&[&["kv", "put"], words].concat());
+    }
+    assert_eq!(run(&agent, "kv get -recurse").1, "app/color:\nmarker:\n");
+    agent.run_cli_ok(&["kv", "delete", "-recurse", "/"]);
+    assert_eq!(run(&agent, "kv get -recurse").1, "");
+}
+
+#[test]
+fn locking_and_unlocking_a_key_without_data_keeps_its_value() {
+    let agent = Agent::start(Binary::Lictor, &["-dev"]);
+    wait_for_output(&agent, "kv put -flags=7 job settings", "Success");
+    wait_for_output(&agent, "catalog services", "consul");
+    let [holder, rival] = [(); 2].map(|()| {
+        let created = real::http::request(agent.address, "PUT", "/v1/session/create", br#"{"Checks": []}"#);
+        serde_json::from_slice::<serde_json::Value>(&created.body).unwrap()["ID"].as_str().unwrap().to_owned()
+    });
+    for key in ["job", "new"] {
+        for (flag, refusal) in [("-acquire", "Did not acquire lock"), ("-release", "Did not release lock")] {
+            agent.run_cli_ok(&["kv", "put", flag, "-session", &holder, key]);
+            assert_fails(&agent, &format!("kv put {flag} -session={rival} {key}"), refusal);
+        }
+    }
+    assert_eq!(run(&agent, "kv get -recurse").1, "job:settings\nnew:\n");
+    assert_eq!(real::http::get(agent.address, "/v1/kv/job")[0]["Flags"], 7);
+}
+
+#[test]
+fn an_empty_flag_does_not_widen_a_change() {
+    let agent = Agent::start(Binary::Lictor, &["-dev", ACLS]);
+    wait_for_output(&agent, "acl policy create -token=root -name=p", "ID");
+    agent.run_cli_ok(&["acl", "policy", "delete", "-token=root", "-name=p"]);
+    for (line, error) in [
+        ("maint -token=root -enable -service=", "Flag -service is empty"),
+        ("event -token=root -name=reboot -node=", "Flag -node is empty"),
+        ("acl token create -token=root -service-identity=a -expires-ttl=", "Flag -expires-ttl is empty"),
+        ("acl token create -token=root -service-identity=a local", "write -local"),
+        // The only candidate for an empty prefix is the management policy.
+        ("acl token create -token=root -policy-id=", "the policy ID is empty"),
+    ] {
+        assert_fails(&agent, line, error);
+    }
+}
+
+#[test]
+fn an_export_fails_if_acls_hide_a_key() {
+    let agent = Agent::start(Binary::Lictor, &["-dev", ACLS]);
+    wait_for_output(&agent, "kv put -token=root app/a 1", "Success");
+    agent.run_cli_ok(&["kv", "put", "-token=root", "db/a", "1"]);
+    assert_fails(&agent, "kv export", "ACLs hide keys");
+
+    let rules = r#"-rules=key_prefix "app/" { policy = "read" }"#;
+    agent.run_cli_ok(&["acl", "policy", "create", "-token=root", "-name=app", rules]);
+    agent.run_cli_ok(&["acl", "token", "update", "-token=root", "-id=anonymous", "-policy-name=app"]);
+
+    wait_for_output(&agent, "kv export app/", "app/a");
+    assert_fails(&agent, "kv export", "ACLs hide keys");
+    assert_eq!(run(&agent, "kv export app/none/"), (0, "[]\n".to_owned(), String::new()));
+}
+
+#[test]
+fn acl_restrictions_without_the_enabled_setting_are_an_error() {
+    let folder = tempfile::tempdir().unwrap();
+    let write = |acl: &str| {
+        let text = format!(r#"data_dir = {:?} bind_addr = "127.0.0.1" {acl}"#, folder.path().join("data"));
+        write_config_file(folder.path(), "agent.hcl", &text)
+    };
+    let file = format!("-config-file={}", write(""));
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", &file]);
+    agent.wait_for_leadership();
+    for setting in [r#"default_policy = "deny""#, r#"down_policy = "deny""#, "enable_key_list_policy = true"] {
+        let path = write(&format!("acl {{ {setting} }}"));
+        for words in [&["validate", &path][..], &["reload"], &["agent", "-dev", &file]] {
+            let (is_accepted, error) = agent.run_cli(words);
+            assert!(!is_accepted && error.contains("set acl.enabled = true"), "{setting}: {error}");
+        }
+        agent.run_cli_ok(&["validate", &write(&format!("acl {{ enabled = false {setting} }}"))]);
+    }
+}
+
+#[test]
+fn an_agent_token_from_the_api_lasts_until_the_configuration_has_a_new_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let address = unique_address();
+    let configure = |token: &str| {
+        write_config_file(folder.path(), "token.hcl", &format!("acl {{ tokens {{ default = {token:?} }} }}"))
+    };
+    let start = |token: &str| {
+        let file = format!("-config-file={}", configure(token));
+        let agent = Agent::start_member(folder.path(), "s1", address, &[], &["-server", "-bootstrap", ACLS, &file]);
+        wait_for_output(&agent, "kv put -token=root a 1", "Success");
+        agent
+    };
+    let set_root = |agent: &Agent| agent.run_cli_ok(&["acl", "set-agent-token", "-token=root", "default", "root"]);
+    let is_root = |agent: &Agent| agent.run_cli(&["kv", "get", "a"]).0;
+    let agent = start("first");
+    set_root(&agent);
+    agent.kill();
+
+    let agent = start("first");
+    agent.run_cli_ok(&["reload", "-token=root"]);
+    assert!(is_root(&agent), "an unchanged configuration keeps the token");
+
+    configure("second");
+    agent.run_cli_ok(&["reload", "-token=root"]);
+    assert!(!is_root(&agent), "a reload applies a new token");
+
+    set_root(&agent);
+    agent.kill();
+    assert!(!is_root(&start("third")), "a start applies a new token");
 }
 
 #[test]

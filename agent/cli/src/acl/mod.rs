@@ -157,6 +157,9 @@ fn copy_flags_to_body(run: &Invocation, body: &mut Value, flags: &[(&str, &str)]
 impl RecordKind {
     /// Resolves an ID prefix to the full ID.
     fn resolve_id_prefix(&self, client: &Client, prefix: &str) -> Result<String, String> {
+        if prefix.is_empty() {
+            return Err(format!("the {} ID is empty", self.name));
+        }
         if prefix.len() == 36 {
             return Ok(prefix.to_owned());
         }

@@ -72,8 +72,7 @@ pub(super) const COMMANDS: &[Command] = &[
         synopsis: "Update a token",
         about: "Updates a token. The specified policies, roles and identities replace the existing ones\n\
             unless the matching -merge flag is set. The -append flags add to the existing ones.\n\n\
-            With -accessor-id or any -append flag, the kinds of links that you do not specify are\n\
-            kept. Otherwise they are removed, as in Consul before 1.15.",
+            The kinds of links that you do not specify are kept, unless -no-merge is set.",
         examples: &["acl token update -accessor-id=986193 -append-policy-name=db"],
         flags: &[
             ACCESSOR_ID,
@@ -94,6 +93,7 @@ pub(super) const COMMANDS: &[Command] = &[
             FlagSpec::bool("merge-service-identities", "Keep the token's existing service identities."),
             FlagSpec::bool("merge-templated-policies", "Keep the token's existing templated policies."),
             META,
+            FlagSpec::bool("no-merge", "Remove the policies, roles and identities that you do not specify."),
             NODE_IDENTITY,
             POLICY_ID,
             POLICY_NAME,
@@ -257,17 +257,15 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         "merge-templated-policies",
     ];
     let appended = parse_permission_flags_with_prefix(run, &client, "append-")?;
-    // Earlier Consul versions remove any policies, roles and identities that the flags do not mention. Newer versions
-    // keep them. Only the newer versions have the `-accessor-id` and `-append-*` flags, so using one of these flags
-    // selects the newer behavior.
-    let keeps_unspecified = run.flags.is_set("accessor-id") || !appended.is_empty();
+    let keeps_unspecified = !run.flags.bool("no-merge");
     for (member, merge) in LINK_FIELDS.into_iter().zip(merges) {
         if links.contains_key(member) && appended.contains_key(member) {
             return Err(Failure::new(format!(
                 "Cannot both replace and append to the token's {member}: use one kind of flag"
             )));
         }
-        if run.flags.bool(merge) || (keeps_unspecified && !links.contains_key(member)) {
+        if run.flags.bool(merge) || appended.contains_key(member) || (keeps_unspecified && !links.contains_key(member))
+        {
             body[member] = known[member].clone();
         }
         append_unique_links(&mut body, member, links.get(member).or(appended.get(member)));

@@ -13,6 +13,9 @@ pub fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let (cas, recurse, index) = (run.flags.bool("cas"), run.flags.bool("recurse"), run.flags.uint("modify-index"));
     let refusal = match (cas, recurse) {
         (_, false) if key.is_empty() => Some("Error! Missing KEY argument"),
+        (_, true) if key.is_empty() => {
+            Some("Error! Missing PREFIX argument. To delete all keys, pass / as the prefix.")
+        }
         (true, _) if index == 0 => Some("Must specify -modify-index with -cas!"),
         (true, true) => Some("Cannot specify both -cas and -recurse!"),
         (false, _) if index != 0 => Some("Cannot specify -modify-index without -cas!"),

@@ -39,7 +39,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Delete keys",
         arguments: "[options] KEY_OR_PREFIX",
         about: "Deletes a key, or with -recurse every key with the given prefix. Deleting a key that does\n\
-            not exist succeeds.",
+            not exist succeeds. To delete all keys, use -recurse with the prefix /.",
         examples: &["kv delete app/color", "kv delete -recurse app/"],
         http: RequestScope::Servers,
         namespaced: true,
@@ -55,7 +55,8 @@ pub const COMMANDS: &[Command] = &[
         name: "kv export",
         synopsis: "Print keys as JSON",
         arguments: "[KEY_OR_PREFIX]",
-        about: "Prints every key with the given prefix as JSON, in the format that `kv import` reads.",
+        about: "Prints every key with the given prefix as JSON, in the format that `kv import` reads.\n\
+            Fails if ACLs hide any of these keys.",
         examples: &["kv export app/ > app.json"],
         http: RequestScope::Servers,
         namespaced: true,
@@ -108,9 +109,11 @@ pub const COMMANDS: &[Command] = &[
         name: "kv put",
         synopsis: "Write a key",
         arguments: "[options] KEY [DATA]",
-        about: "Writes a value to a key. DATA is the value itself, @file, or - for standard input.\n\n\
+        about: "Writes a value to a key. DATA is the value itself, @file, or - for standard input.\n\
+            Without DATA, it creates an empty key, and fails if the key has a value. To empty a key,\n\
+            pass \"\" as DATA.\n\n\
             With -cas, the write fails if the key has changed. Use -acquire or -release with -session\n\
-            to lock or unlock the key.",
+            to lock or unlock the key. Without DATA, these keep the value.",
         examples: &[
             "kv put app/color blue",
             "kv put app/config @config.json",

@@ -22,6 +22,12 @@ pub fn export(run: &mut Invocation) -> Result<(), Failure> {
     };
     let prefix = prefix.strip_prefix('/').unwrap_or(&prefix).to_owned();
     let entries = read(run, |kv| kv.list(&prefix))?;
+    if run.observations.take_filtered() {
+        return Err(Failure::new(format!(
+            "Error! The export would be incomplete, because ACLs hide keys with the prefix {prefix:?}. Export a \
+             longer prefix, or set CONSUL_HTTP_TOKEN to a token that can read all of these keys."
+        )));
+    }
     let exported: Vec<String> = entries
         .iter()
         .map(|entry| {

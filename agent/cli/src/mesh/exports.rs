@@ -1,6 +1,7 @@
 //! `services export` and `services exported-services`: the services that cluster peers may use.
 
 use agent_compat::goflag::FlagSpec;
+use agent_core::filter::{Filter, JsonRow, RecordKind};
 use agent_http::message::json::encode;
 use serde_json::{Value, json};
 
@@ -88,12 +89,13 @@ fn add_service_export(mut services: Vec<Value>, name: &str, peers: &[&str]) -> V
 fn list_exported_services(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let is_json = run.wants_json()?;
-    let mut call = Call::get("/v1/exported-services");
-    if let Some(filter) = run.flags.last("filter") {
-        call = call.with("filter", filter);
+    let filter = run.flags.last("filter").unwrap_or_default();
+    let filter = Filter::compile(RecordKind::ExportedServices, filter).map_err(Failure::new)?;
+    let services = run.client()?.fetch_json(Call::get("/v1/exported-services"));
+    let mut services = services.map_err(|error| Failure::new(format!("Error reading exported services: {error}")))?;
+    if let Some(services) = services.as_array_mut() {
+        services.retain(|service| filter.matches(&JsonRow(service)));
     }
-    let services = run.client()?.fetch_json(call);
-    let services = services.map_err(|error| Failure::new(format!("Error reading exported services: {error}")))?;
     if is_json {
         run.print_escaped(&encode(&services, true));
         return Ok(());

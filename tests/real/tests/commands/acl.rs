@@ -41,6 +41,8 @@ fn appending_a_policy_to_a_token_preserves_the_existing_policies_and_roles() {
     );
     let token = shell.run_and_parse_json(&format!("acl token update -accessor-id={id} -policy-name=q -format=json"));
     assert_eq!((sorted_link_names(&token["Policies"]), sorted_link_names(&token["Roles"])), (vec!["q"], vec!["r"]));
+    let token = shell.run_and_parse_json(&format!("acl token update -id={id} -description=new -format=json"));
+    assert_eq!((sorted_link_names(&token["Policies"]), sorted_link_names(&token["Roles"])), (vec!["q"], vec!["r"]));
     shell.assert_fails(
         &format!("acl token update -id={id} -policy-name=p -append-policy-name=q"),
         "Cannot both replace",

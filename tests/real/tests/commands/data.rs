@@ -38,6 +38,10 @@ fn exporting_a_service_adds_it_to_the_exported_services_config_entry() {
         shell.run_ok("services exported-services"),
         "Service  Consumer Peers\ndb       east\nweb      east, west\n"
     );
+    assert_eq!(
+        shell.run_ok("services exported-services -filter=Service==db"),
+        "Service  Consumer Peers\ndb       east\n"
+    );
 }
 
 #[test]

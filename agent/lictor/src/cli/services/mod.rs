@@ -158,19 +158,23 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// Returns the client, unless `-datacenter` names another datacenter: an agent changes only its own services.
-fn client_of_requested_datacenter(run: &mut Invocation) -> Result<Client, Failure> {
+fn client_of_requested_datacenter(run: &Invocation) -> Result<Client, Failure> {
     let client = run.client()?;
     let Some(wanted) = run.flags.last("datacenter").filter(|name| !name.is_empty()) else { return Ok(client) };
-    match client.fetch_json(Call::get("/v1/agent/self")).map(|own| json_field_text(&own["Config"], "Datacenter")) {
-        Ok(own) if own.eq_ignore_ascii_case(wanted) => {}
-        Ok(own) => {
-            return Err(Failure::new(format!(
-                "Error: the agent is in datacenter {own}. Select an agent of {wanted} with -http-addr."
-            )));
-        }
-        Err(_) => run.eprint_line("Warning: -datacenter is ignored, because an agent changes only its own services."),
+    let own = client.fetch_json(Call::get("/v1/agent/self")).map(|own| own["Config"]["Datacenter"].clone());
+    // This list starts with the agent's datacenter. It needs a server, but no permission.
+    let own = own.or_else(|_| client.fetch_json(Call::get("/v1/catalog/datacenters")).map(|all| all[0].clone()));
+    let own = own.map_err(|error| {
+        Failure::new(format!(
+            "Error: could not check that the agent is in datacenter {wanted}: {error}. Omit -datacenter."
+        ))
+    })?;
+    match own.as_str().unwrap_or_default() {
+        own if own.eq_ignore_ascii_case(wanted) => Ok(client),
+        own => Err(Failure::new(format!(
+            "Error: the agent is in datacenter {own}. Select an agent of {wanted} with -http-addr."
+        ))),
     }
-    Ok(client)
 }
 
 fn id_of(service: &Value) -> String {
