@@ -104,8 +104,10 @@ fn encode_directly(CatalogList { subject, listing }: &CatalogList<'_>, state: &S
             let can_read = |resource: Resource<'_>| listing.authorizer.allows(Access::Read, resource);
             let mut found: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
             for service in state.services.values().filter(|service| can_read(Resource::Service(&service.name))) {
-                let has_meta = || state.nodes[&service.node].meta == listing.node_meta;
-                if listing.node_meta.is_empty() || can_read(Resource::Node(&service.node)) && has_meta() {
+                let has_meta = listing.node_meta.is_empty() || state.nodes[&service.node].meta == listing.node_meta;
+                let has_tags = listing.tags.is_empty() || service.tags.iter().any(|tag| tag == "<t1>");
+                let selects_all = listing.node_meta.is_empty() && listing.tags.is_empty();
+                if selects_all || can_read(Resource::Node(&service.node)) && has_meta && has_tags {
                     found.entry(&service.name).or_default().extend(service.tags.iter());
                 }
             }
@@ -117,7 +119,11 @@ fn encode_directly(CatalogList { subject, listing }: &CatalogList<'_>, state: &S
 fn catalog_list<'a>(request: &'a Request, subject: &ListKind, variant: usize) -> CatalogList<'a> {
     let mut listing = unfiltered_listing(&request.authorizer);
     match variant {
-        1 => (listing.passing, listing.tags) = (true, vec!["<T1>".into()]),
+        1 => {
+            listing.tags = vec!["<T1>".into()];
+            // The list of service names rejects `passing`.
+            listing.passing = !matches!(subject, ListKind::Services);
+        }
         2 => listing.node_meta = [("rack".to_owned(), "1".to_owned())].into(),
         3 if matches!(subject, ListKind::Health(_)) => {
             listing.filter =
