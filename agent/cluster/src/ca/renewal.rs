@@ -85,16 +85,26 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
     }
     let (mut backoff, mut announced) = (BACKOFF, BTreeSet::new());
     let mut is_unchecked = !deps.tls.settings().asks_for_certificate;
+    let mut may_be_reinvited = true;
     loop {
+        let mut inviters = None;
         tokio::select! {
             biased;
             () = timer.wait(wait) => {}
             () = wait_for_new_ca(&deps, held.as_ref(), &announced) => {}
             () = wait_for_certificate_rejection(&deps, held.as_ref()), if is_unchecked => {}
+            servers = wait_for_rejection_by_inviters(&deps, held.as_ref()), if may_be_reinvited => inviters = Some(servers),
             () = wait_for_server_clock_correction(&deps, held.as_ref()) => {}
         }
         (timer, announced, is_unchecked) = (RenewalTimer::start(env), announced_cas(&deps.gossip.roster()), false);
-        match request_certificate(&deps, held.as_ref()).await.and_then(|issued| check_dates(issued, env)) {
+        let servers = tokio::select! {
+            biased;
+            servers = wait_for_live_servers(&deps, held.as_ref()), if inviters.is_none() => servers,
+            servers = wait_for_rejection_by_inviters(&deps, held.as_ref()), if inviters.is_none() && may_be_reinvited => servers,
+            else => inviters.unwrap_or_default(),
+        };
+        may_be_reinvited = false;
+        match request_certificate(&deps, servers, held.as_ref()).await.and_then(|issued| check_dates(issued, env)) {
             Ok(issued) => {
                 install_certificates(&deps, &issued).await;
                 let periods = issued.https.iter().chain([&issued.agent]).map(validity_period);
@@ -163,6 +173,28 @@ async fn wait_for_certificate_rejection(deps: &Deps, held: Option<&IssuedCertifi
     std::future::pending().await
 }
 
+/// Returns the servers of the configured invitation if they reject `held` while gossip shows no server. A revoked agent
+/// that is invited again has a former gossip key, so it finds no server until it has redeemed the invitation.
+async fn wait_for_rejection_by_inviters(deps: &Deps, held: Option<&IssuedCertificate>) -> Vec<SocketAddr> {
+    let endpoints =
+        deps.invitation.iter().filter(|invitation| !invitation.is_site).flat_map(|invitation| &invitation.servers);
+    let servers: Vec<_> = endpoints.map(|server| SocketAddr::new(server.address, server.server_port)).collect();
+    let mut backoff = BACKOFF;
+    while let Some(held) = held.filter(|_| !servers.is_empty()) {
+        tokio::select! {
+            biased;
+            _ = wait_for_live_servers(deps, Some(held)) => break,
+            () = sleep(backoff.next_delay()) => {}
+        }
+        match Box::pin(renew_certificate(&deps.env, &deps.applicant, servers.clone(), held)).await {
+            Ok(_) => break,
+            Err(EnrollError::Rejected(reason)) if is_certificate_rejection(&reason) => return servers,
+            Err(error) => tracing::debug!(%error, "could not test this agent's certificate; retrying"),
+        }
+    }
+    std::future::pending().await
+}
+
 /// Resolves when the servers' clock has been set back to before the start of `held`.
 ///
 /// A certificate that is not valid yet usually shows that this host's clock is slow. But the issuer's clock may have
@@ -198,9 +230,12 @@ enum RenewalError {
 
 /// Requests a certificate with each credential that this agent has, in turn. Returns the first error if no credential
 /// is accepted.
-async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Credentials, RenewalError> {
+async fn request_certificate(
+    deps: &Deps,
+    servers: Vec<SocketAddr>,
+    held: Option<&IssuedCertificate>,
+) -> Result<Credentials, RenewalError> {
     let Deps { env, applicant, tls, .. } = deps;
-    let servers = wait_for_live_servers(deps, held).await;
     let (settings, mut errors) = (tls.settings(), Vec::new());
     if settings.asks_for_certificate {
         let https = deps.https.is_some().then_some(settings.alternative_names);
