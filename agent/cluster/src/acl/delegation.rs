@@ -95,7 +95,7 @@ impl AccessControl {
     }
 
     /// Resolves a token from this datacenter's state, with the policies that are valid in `datacenter`. Returns `None`
-    /// if ACLs are not enforced here.
+    /// if ACLs are disabled here.
     ///
     /// # Errors
     /// The token is unknown, or may not be used over a site connection.

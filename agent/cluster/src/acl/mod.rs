@@ -12,11 +12,9 @@ mod tokens;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use agent_core::acl::enforcement::{are_acls_unenforced_since_upgrade, is_bootstrapped};
 use agent_core::acl::node_token::NodeTokenPurpose;
 use agent_core::acl::resolve::{TokenResolutionContext, acl_state_index, resolve};
 use agent_core::acl::rules::{Grant, ResourceKind, Rule};
@@ -43,10 +41,6 @@ pub use delegation::{is_delegated_token, is_site_request_token};
 pub use node_tokens::NodeTokenRequestParams;
 pub use remote::PrimaryDatacenterClient;
 pub use tokens::{AgentTokens, TokenOverrides, TokenPurpose};
-
-/// How long a request waits while a newly upgraded server determines whether the previous version enforced ACLs in this
-/// datacenter.
-const ENFORCEMENT_DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The ACL settings of an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,15 +106,6 @@ impl AccessSettings {
         Some(self.primary.as_str()).filter(|primary| self.enabled && !self.copies && !primary.is_empty())
     }
 
-    /// Whether these settings permit a datacenter to keep running without ACL enforcement. Version 0.6 could run with
-    /// ACLs enabled but not enforced, and such a datacenter may stay that way after an upgrade.
-    ///
-    /// This is not permitted if a management token is configured or replicated from another datacenter. Without
-    /// enforcement, any caller could read that token.
-    pub fn may_leave_acls_unenforced(&self) -> bool {
-        self.enabled && self.first_secret.0.is_empty() && self.replication_source_datacenter().is_none()
-    }
-
     /// Whether cached responses may be served when the request's token cannot be checked.
     pub fn may_serve_cached_responses(&self) -> bool {
         !self.enabled || self.down_policy != DownPolicy::Deny
@@ -153,10 +138,6 @@ pub struct AccessControl {
     /// The temporary tokens of requests that came over site connections.
     delegations: Mutex<BTreeMap<String, Arc<ResolvedToken>>>,
     primary: OnceLock<Box<dyn PrimaryDatacenterClient>>,
-    /// Whether this server was just upgraded and is still determining whether the previous version enforced ACLs.
-    upgrading: watch::Sender<bool>,
-    /// Whether ACLs are known to be bootstrapped. Once bootstrapped, ACLs are always enforced.
-    is_known_bootstrapped: AtomicBool,
 }
 
 impl AccessControl {
@@ -186,8 +167,6 @@ impl AccessControl {
             remote: Mutex::new(TokenCache::new(settings.token_ttl, settings.down_policy, kept_bytes_max)),
             delegations: Mutex::default(),
             primary: OnceLock::new(),
-            upgrading: watch::Sender::new(false),
-            is_known_bootstrapped: AtomicBool::new(false),
             settings,
         }
     }
@@ -323,46 +302,15 @@ impl AccessControl {
         self.kept.lock()
     }
 
-    /// Whether this server enforces ACLs.
-    pub fn enforces_acls(&self, store: &Store) -> bool {
-        self.settings.enabled
-            && (self.is_known_bootstrapped.load(Ordering::Relaxed) || {
-                self.is_known_bootstrapped.store(store.read(is_bootstrapped), Ordering::Relaxed);
-                !(self.settings.may_leave_acls_unenforced() && store.read(are_acls_unenforced_since_upgrade))
-            })
-    }
-
-    /// Marks the start or the end of the enforcement check after an upgrade.
-    ///
-    /// A newly upgraded server must find out whether its previous version enforced ACLs. Pass true when it starts to do
-    /// so, and false when it is done. In between, requests wait for the result.
-    pub fn set_detecting_acl_enforcement(&self, upgrading: bool) {
-        self.upgrading.send_replace(upgrading);
-    }
-
     /// The permissions of a token, on a server. An empty secret is the anonymous token.
     ///
     /// # Errors
     /// [`UnknownToken`].
     pub async fn resolve(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
-        if self.is_detecting_acl_enforcement(store) {
-            let mut upgrading = self.upgrading.subscribe();
-            // This server is still detecting whether its previous version enforced ACLs, so wait for the result. After
-            // a timeout, ACLs are enforced.
-            let _ = Box::pin(tokio::time::timeout(
-                ENFORCEMENT_DETECTION_TIMEOUT,
-                upgrading.wait_for(|upgrading| !upgrading),
-            ))
-            .await;
-        }
         match self.is_resolved_by_primary(store, secret) {
             true => Box::pin(self.resolve_at_primary(store, secret)).await,
             false => self.resolve_locally(store, secret),
         }
-    }
-
-    fn is_detecting_acl_enforcement(&self, store: &Store) -> bool {
-        !self.is_known_bootstrapped.load(Ordering::Relaxed) && *self.upgrading.borrow() && !store.read(is_bootstrapped)
     }
 
     /// Resolves a token as [`AccessControl::resolve`] does, but without waiting. A token of the primary datacenter is
@@ -385,12 +333,12 @@ impl AccessControl {
         if is_delegated_token(secret) {
             return self.resolve_delegated_token(secret);
         }
-        if self.settings.enabled && store.is_behind_leader() {
+        if !self.settings.enabled {
+            return Ok(None);
+        }
+        if store.is_behind_leader() {
             // This server's state is outdated and may still contain deleted tokens, so reject every token.
             return Err(UnknownToken);
-        }
-        if !self.enforces_acls(store) {
-            return Ok(None);
         }
         let version = store.read(acl_state_index);
         if let Some(resolved) = self.resolved_tokens().find(secret, version)
@@ -416,8 +364,7 @@ impl AccessControl {
         };
         let falls_back =
             || self.settings.token_lookup_datacenter().is_some() && self.resolve_cached(store, token).is_err();
-        self.settings.enabled
-            && (self.is_detecting_acl_enforcement(store) || is_stale(token) || falls_back() && is_stale(""))
+        self.settings.enabled && (is_stale(token) || falls_back() && is_stale(""))
     }
 
     /// Resolves the tokens that [`AccessControl::dns_permissions`] uses.

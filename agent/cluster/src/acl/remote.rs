@@ -43,7 +43,6 @@ impl AccessControl {
     /// resolves its own tokens locally, including the anonymous token.
     pub fn is_resolved_by_primary(&self, store: &Store, secret: &str) -> bool {
         self.settings.token_lookup_datacenter().is_some()
-            && self.enforces_acls(store)
             && if is_anonymous(secret) {
                 !store.read(is_bootstrapped)
             } else {

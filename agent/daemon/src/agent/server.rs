@@ -27,7 +27,7 @@ use agent_tls::AgentTls;
 
 use rustix::process::{Resource, getrlimit};
 
-use super::acl::AclInitializer;
+use super::acl::initialize_acls;
 use super::disks::Disks;
 use super::{AgentError, BackgroundTasks, Settings};
 
@@ -55,7 +55,6 @@ pub(super) struct ServerComponents {
     prepared: ServerResources,
     consensus: Consensus,
     catalog: Arc<RaftCatalog>,
-    acl: AclInitializer,
 }
 
 impl ServerResources {
@@ -173,8 +172,7 @@ impl ServerResources {
         let catalog =
             RaftCatalog { consensus: consensus.clone(), levels, store, metrics, access, node, pool: self.pool.clone() };
         let catalog = Arc::new(catalog);
-        let acl = AclInitializer::prepare(&self.access, consensus.cluster_id().is_some()).await;
-        Ok(ServerComponents { prepared: self, consensus, catalog, acl })
+        Ok(ServerComponents { prepared: self, consensus, catalog })
     }
 }
 
@@ -201,7 +199,7 @@ impl ServerComponents {
         sender: Option<Arc<dyn NotificationSender>>,
         running: &mut BackgroundTasks,
     ) -> Arc<ServerApi> {
-        let ServerComponents { prepared, consensus, catalog, acl } = self;
+        let ServerComponents { prepared, consensus, catalog } = self;
         let ServerResources { store, levels, listener, identity, pool, book, cluster, started: _, wan, access, policy } =
             prepared;
         let known_cluster = Arc::clone(&cluster);
@@ -255,7 +253,7 @@ impl ServerComponents {
             notifiers: Arc::new(Notifiers::new(settings.config.notifiers.clone(), sender)),
             mesh_authority: settings.config.mesh_authority.clone(),
         });
-        running.spawn_until_stopped(acl.run(Arc::clone(&api)));
+        running.spawn_until_stopped(initialize_acls(Arc::clone(&api)));
         running.spawn_until_stopped(maintain_certificates(Arc::clone(&api), settings.first_server.clone(), policy));
         running.spawn_until_stopped(agent_endpoints::acl::node_tokens::keep_issued_tokens_updated(Arc::clone(&api)));
         if settings.expects_import {

@@ -118,7 +118,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         create_initial_management_token(api).await?;
     }
     let primary = &api.access.settings.primary;
-    if !primary.is_empty() && api.access.enforces_acls(&api.store) && !api.store.read(is_bootstrapped) {
+    if !primary.is_empty() && !api.store.read(is_bootstrapped) {
         let why = format!(
             "Permission denied: a secondary datacenter cannot be bootstrapped; use a token from datacenter {primary}"
         );
@@ -144,7 +144,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     };
     barrier(api, Consistency::Default).await?;
     let (closed_at, has_marker) = api.store.read(|state| (bootstrap_disabled_at_index(state), is_bootstrapped(state)));
-    let made = match closed_at.filter(|_| api.access.enforces_acls(&api.store)) {
+    let made = match closed_at {
         Some(index) if index != reset => Err(index),
         Some(index) if has_marker => create_bootstrap_token(api, wanted, BOOTSTRAP_DESCRIPTION, index).await?,
         _ => create_bootstrap_token(api, wanted, BOOTSTRAP_DESCRIPTION, 0).await?,

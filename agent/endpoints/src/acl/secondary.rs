@@ -87,9 +87,7 @@ pub(super) async fn resolve_token_for_secondary(api: &ServerApi, request: &Reque
     let place = TokenResolutionContext { datacenter: datacenter.to_owned(), default: api.access.settings.default };
     let (state, secret) = (api.store.snapshot(), request.authorizer.token());
     let is_local = Record::by_name(&state, Collection::AclToken, secret).is_some_and(|token| is_local_token(&token));
-    // While this datacenter does not enforce ACLs, anyone can create tokens here. A secondary must not trust such
-    // tokens, so report every token as unknown.
-    let is_valid = !is_local && api.access.enforces_acls(&api.store);
+    let is_valid = !is_local && api.access.settings.enabled;
     let token = resolve(&state, secret, api.env.clock.wall_ms(), &place).filter(|_| is_valid).ok_or(UnknownToken)?;
     let body = postcard::to_vec(&token).map_err(ApiError::internal)?;
     Ok(Response::text(StatusCode::OK, body))
@@ -116,11 +114,11 @@ pub fn forwarding_target<'a>(
         _ => return Ok(None),
     };
     // Serve the request locally in these cases:
-    // - ACLs were bootstrapped in this datacenter, or are not enforced here.
+    // - ACLs were bootstrapped in this datacenter.
     // - The requested token, policy or role is stored here.
     // - The query has `?authmethod=`, because tokens from a login are always stored here.
     let is_own = api.store.read(|state| is_bootstrapped(state) || state.document(collection, id).value.is_some());
-    if is_own || request.has_parameter("authmethod") || !api.access.enforces_acls(&api.store) {
+    if is_own || request.has_parameter("authmethod") {
         return Ok(None);
     }
     if collection == Collection::AclToken && wants_local_token(request) {

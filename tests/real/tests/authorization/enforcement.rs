@@ -1,4 +1,4 @@
-//! Enabling ACLs on a server that has data, and upgrading a server on which version 0.6 left ACLs unenforced.
+//! Enabling ACLs on a server that has data.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -9,7 +9,7 @@ use real::agent::Agent;
 use real::http::request;
 use tempfile::TempDir;
 
-use super::api::{Api, ROOT_TOKEN, default_deny_acl_flag, eventually, json_str_or_empty, root_token_flag};
+use super::api::{Api, ROOT_TOKEN, default_deny_acl_flag, eventually, root_token_flag};
 
 /// The data directory and address of a stopped server. Its KV store contains the key `a`.
 struct StoppedServer(TempDir, Ipv4Addr);
@@ -22,22 +22,19 @@ impl StoppedServer {
         stopped
     }
 
-    /// Returns a stopped server that looks as if version 0.6 had left its ACLs unenforced. That happened when ACLs were
-    /// enabled on a server that already had data.
-    ///
-    /// The server has a raised feature level, no token and no `acl-upgrade-done` file.
-    fn with_unenforced_acls() -> StoppedServer {
-        StoppedServer::with_data().with_raised_feature_level().remove_acl_upgrade_marker()
-    }
-
     fn with_raised_feature_level(self) -> StoppedServer {
         let (_agent, anonymous) = self.start(&[]);
         anonymous.call_ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
         self
     }
 
-    fn remove_acl_upgrade_marker(self) -> StoppedServer {
-        fs::remove_file(self.0.path().join("s1/acl-upgrade-done")).expect("every start writes it");
+    /// Removes the empty files, as some tools do when they copy a directory.
+    fn without_empty_files(self) -> StoppedServer {
+        for entry in fs::read_dir(self.0.path().join("s1")).unwrap().flatten() {
+            if entry.metadata().is_ok_and(|found| found.is_file() && found.len() == 0) {
+                fs::remove_file(entry.path()).unwrap();
+            }
+        }
         self
     }
 
@@ -52,9 +49,8 @@ impl StoppedServer {
 
 #[test]
 fn acls_are_enforced_as_soon_as_they_are_enabled() {
-    for stopped in
-        [StoppedServer::with_data().with_raised_feature_level(), StoppedServer::with_data().remove_acl_upgrade_marker()]
-    {
+    for stopped in [StoppedServer::with_data(), StoppedServer::with_data().with_raised_feature_level()] {
+        let stopped = stopped.without_empty_files();
         for _ in 0..2 {
             let (_agent, anonymous) = stopped.start(&[&default_deny_acl_flag("")]);
             assert_eq!(["GET kv/a", "PUT kv/b", "GET snapshot"].map(|line| anonymous.call_for_status(line)), [403; 3]);
@@ -63,28 +59,13 @@ fn acls_are_enforced_as_soon_as_they_are_enabled() {
 }
 
 #[test]
-fn acls_become_enforced_once_a_management_token_is_configured() {
-    let stopped = StoppedServer::with_unenforced_acls();
+fn a_configured_management_token_closes_the_bootstrap() {
+    let stopped = StoppedServer::with_data();
     let (agent, anonymous) = stopped.start(&[&default_deny_acl_flag(""), &root_token_flag()]);
     assert_eq!(anonymous.call_for_status("GET kv/a"), 403);
     let response = anonymous.call("PUT acl/bootstrap");
     assert!(response.status == 403 && !response.text().contains(ROOT_TOKEN), "{}", response.text());
     Api::of(&agent, ROOT_TOKEN).call_ok("GET kv/a");
-}
-
-#[test]
-fn a_server_logs_an_error_while_its_acls_are_unenforced() {
-    let stopped = StoppedServer::with_unenforced_acls();
-    for _ in 0..2 {
-        let (mut agent, anonymous) = stopped.start(&[&default_deny_acl_flag("")]);
-        anonymous.call_ok("GET kv/a");
-        eventually("error", || {
-            agent.output_lines().iter().any(|line| line.contains("ERROR") && line.contains("NOT enforced"))
-        });
-    }
-    let (agent, anonymous) = stopped.start(&[&default_deny_acl_flag("")]);
-    let root = Api::of(&agent, json_str_or_empty(&anonymous.call_ok("PUT acl/bootstrap")["SecretID"]));
-    assert_eq!([anonymous.call_for_status("GET kv/a"), root.call_for_status("GET kv/a")], [403, 200]);
 }
 
 #[test]

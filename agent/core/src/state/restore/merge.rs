@@ -65,7 +65,7 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     merge_acls(saved, live);
     merge_alerts(saved, live);
     // Drop the settings that apply only to the cluster that wrote the backup. In particular,
-    // `PRE_UPGRADE_SETTING_ID` would disable ACL enforcement in this cluster.
+    // `PRE_UPGRADE_SETTING_ID` would open `acl bootstrap` in this cluster.
     for id in [PRE_UPGRADE_SETTING_ID, ADOPTED_BACKUP_SETTING_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
     }

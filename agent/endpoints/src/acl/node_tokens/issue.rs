@@ -91,8 +91,7 @@ pub(super) async fn wait_for_changed_tokens(
 }
 
 async fn issue_tokens(api: &ServerApi, needs: &NodeTokenRequest) -> Result<NodeTokens, ServerError> {
-    // Issue no tokens while ACLs are not enforced, because any caller could read their secrets.
-    if !api.access.enforces_acls(&api.store) {
+    if !api.access.settings.enabled {
         return Ok(NodeTokens::default());
     }
     for _ in 0..=CONFLICT_RETRIES_MAX {

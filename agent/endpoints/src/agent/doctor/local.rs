@@ -150,8 +150,8 @@ fn acl_state(api: &Api) -> AclState {
     // bootstrap record yet.
     if let Api::Server(server) = api
         && server.consensus.known_leader().is_some()
-        && (!api.access.enforces_acls(&server.store)
-            || settings.primary.is_empty() && server.store.read(bootstrap_disabled_at_index).is_none())
+        && settings.primary.is_empty()
+        && server.store.read(bootstrap_disabled_at_index).is_none()
     {
         return AclState::NotBootstrapped;
     }

@@ -1,7 +1,7 @@
 //! Tests of which records survive a restore, in the same cluster and in a replacement cluster.
 
 use super::*;
-use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, are_acls_unenforced_since_upgrade};
+use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, bootstrap_disabled_at_index};
 use crate::ca::enrollment::{lift_revocation_op, revoke_node_op, store_initial_ca_op, trust_datacenter_ca_op};
 use crate::ca::rotation::{remove_former_ca, rotate};
 use crate::level::raise_level_command;
@@ -101,11 +101,14 @@ fn existing_tokens_survive_a_restore_only_if_the_backup_predates_the_acl_bootstr
 }
 
 #[test]
-fn restoring_a_backup_with_unenforced_acls_does_not_disable_acl_enforcement() {
-    let open = cluster_with_documents(vec![put_op(Collection::Setting, PRE_UPGRADE_SETTING_ID, r#"{"Open":true}"#)]);
+fn restoring_a_backup_of_an_open_datacenter_does_not_open_the_bootstrap() {
+    let open = cluster_with_documents(vec![
+        put_op(Collection::Setting, PRE_UPGRADE_SETTING_ID, r#"{"Open":true}"#),
+        put_op(Collection::AclToken, "t", "{}"),
+    ]);
     let mut new = cluster_with_documents(Vec::new());
     restore(&mut new, &open.state);
-    assert!(are_acls_unenforced_since_upgrade(&open.state) && !are_acls_unenforced_since_upgrade(&new.state));
+    assert!(bootstrap_disabled_at_index(&open.state).is_none() && bootstrap_disabled_at_index(&new.state).is_some());
 }
 
 fn put_op(collection: Collection, id: &str, text: &str) -> DocumentOp {
