@@ -5,6 +5,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use agent_compat::sort::CompactSort;
+use agent_gossip::admission::is_private;
 
 /// An address of the local host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,18 +54,6 @@ pub fn choose_advertise_address(host: &[HostAddress], ipv4: bool) -> AdvertiseAd
 #[must_use]
 pub fn is_host_offline(host: &[HostAddress]) -> bool {
     choose_advertise_address(host, true).is_fallback && choose_advertise_address(host, false).is_fallback
-}
-
-/// Whether Consul considers an address private when choosing the advertise address.
-#[must_use]
-pub fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => {
-            let shared = u32::from(v4) & 0xffc0_0000 == u32::from(Ipv4Addr::new(100, 64, 0, 0));
-            v4.is_private() || v4.is_documentation() || shared
-        }
-        IpAddr::V6(v6) => v6.is_unique_local(),
-    }
 }
 
 fn is_global(address: IpAddr) -> bool {

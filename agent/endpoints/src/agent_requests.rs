@@ -2,6 +2,7 @@
 //!
 //! The calling agents send these RPCs through the RPC connection pool.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::enrollment;
@@ -85,6 +86,14 @@ impl ServerRpcHandlers {
 impl RpcHandlers for ServerRpcHandlers {
     fn counted(&self, counter: Counter) {
         self.api.agent.metrics.increment(counter);
+    }
+
+    fn trusts_public_address(&self, address: IpAddr) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            // After a restart, Raft's messages can arrive before gossip has found the other servers.
+            self.consensus.servers().iter().any(|server| server.address.ip() == address.to_canonical())
+                || self.api.gossip.inspect(move |gossip| gossip.trusts_address(address)).await.unwrap_or(false)
+        })
     }
 
     fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>> {

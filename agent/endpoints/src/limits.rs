@@ -47,6 +47,10 @@ pub struct ApiLimits {
     pub blocked: Vec<String>,
     /// The networks that may send write requests (`http_config.allow_write_http_from`); empty allows all.
     pub writers: Vec<Cidr>,
+    /// The public names under which a request without a token may arrive over loopback (`http_config.allowed_hosts`).
+    pub allowed_hosts: Vec<String>,
+    /// Whether every caller on another host needs a client certificate.
+    pub verifies_callers: bool,
     /// The lifetime of the certificates that the built-in CA issues.
     pub certificate_lifetime: Duration,
     /// The keys that may sign published plugins (`plugin_trust`); empty requires no signature.
@@ -75,6 +79,8 @@ impl Default for ApiLimits {
             wan_addresses: false,
             blocked: Vec::new(),
             writers: Vec::new(),
+            verifies_callers: false,
+            allowed_hosts: Vec::new(),
             certificate_lifetime: Duration::from_secs(72 * 3600),
             plugin_trust: Vec::new(),
             memory_bytes_max: 0,

@@ -46,8 +46,10 @@ pub struct Config {
     pub label: String,
     /// The protocol intervals and timeouts.
     pub timing: Timing,
-    /// The networks that members may come from; empty allows all.
+    /// The networks that members may come from. If it is empty, [`crate::admission`] decides.
     pub allowed: Vec<Cidr>,
+    /// Whether an empty `allowed` admits the whole internet, even without a key.
+    pub accepts_any_address: bool,
     /// The gossip keys. If there are none, packets are sent and accepted unencrypted.
     pub keys: KeyRing,
     /// Whether to reject unencrypted packets if there are keys. Off only while encryption is rolled out.
@@ -63,7 +65,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the configuration for an unencrypted, unrestricted LAN pool with Consul's defaults.
+    /// Returns the configuration for an unencrypted LAN pool with Consul's defaults.
     pub fn lan(name: &str, id: NodeId, address: SocketAddr, label: &str) -> Config {
         Config {
             name: name.into(),
@@ -74,6 +76,7 @@ impl Config {
             label: label.to_owned(),
             timing: Timing::LAN,
             allowed: Vec::new(),
+            accepts_any_address: false,
             keys: KeyRing::default(),
             verify_incoming: true,
             verify_outgoing: true,

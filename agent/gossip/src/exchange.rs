@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
+use super::admission::public_address_refusal;
 use super::input::{CommandTicket, Diagnostic, Event, RequestId, StreamId};
 use super::machine::Gossip;
 use super::membership::AdmissionConflict;
@@ -63,6 +64,7 @@ impl Gossip {
     }
 
     pub(super) fn join(&mut self, now: Instant, ticket: CommandTicket, addresses: Vec<SocketAddr>) {
+        self.trust_join_addresses(&addresses);
         let mut join = PendingJoin::default();
         let mut opened = Vec::new();
         for (number, address) in addresses.into_iter().enumerate() {
@@ -173,7 +175,8 @@ impl Gossip {
     /// is no response.
     fn read_request(&mut self, from: SocketAddr, bytes: &[u8]) -> Result<Request, Option<StreamResponse>> {
         if !self.accepts_packets_from(from) {
-            return Err(None);
+            let refusal = || StreamResponse::Refused(public_address_refusal(from.ip()));
+            return Err(self.config.allowed.is_empty().then(refusal));
         }
         let body = match self.envelope.open(bytes) {
             Ok(body) => body.into_owned(),

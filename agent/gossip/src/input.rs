@@ -267,6 +267,11 @@ pub enum Diagnostic {
         /// The sender's host; its port changes with every stream.
         from: IpAddr,
     },
+    /// A packet from an unknown public address was refused, because this member has no key.
+    PublicAddress {
+        /// The sender.
+        address: IpAddr,
+    },
     /// A packet or member from outside the allowed networks was refused.
     NotAllowed {
         /// The IP address of the refused sender or member.
@@ -335,6 +340,7 @@ impl Diagnostic {
             | Diagnostic::NotAuthentic { .. }
             | Diagnostic::NotEncrypted { .. }
             | Diagnostic::Malformed { .. }
+            | Diagnostic::PublicAddress { .. }
             | Diagnostic::NotAllowed { .. } => true,
             Diagnostic::NameConflict { .. }
             | Diagnostic::IdConflict { .. }

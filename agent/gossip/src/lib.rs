@@ -36,6 +36,7 @@
 //! confirmations. Its probes have no nacks, so a member cannot detect its own slowness. foca also scans the whole
 //! member list for every packet.
 
+pub mod admission;
 pub mod config;
 pub mod coordinate;
 pub mod counters;

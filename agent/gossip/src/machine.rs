@@ -4,8 +4,8 @@
 //! `identity_claim` (name conflicts), `exchange` (joins and full syncs), `join_leave_intent` (leaving and reaping) and
 //! `keys` (keyring operations).
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,6 +66,8 @@ pub struct Gossip {
     pub(super) streams: BTreeMap<StreamId, StreamPurpose>,
     next_stream: u64,
     pub(super) joins: BTreeMap<CommandTicket, PendingJoin>,
+    /// The public addresses that this member was asked to join, the latest first.
+    pub(super) join_addresses: VecDeque<IpAddr>,
     pub(super) claims: IdentityClaims,
     pub(super) clock: LamportClock,
     pub(super) intents: NonMemberRecords,
@@ -138,6 +140,7 @@ impl Gossip {
             streams: BTreeMap::new(),
             next_stream: 0,
             joins: BTreeMap::new(),
+            join_addresses: VecDeque::new(),
             claims: IdentityClaims::new(),
             clock: LamportClock::default(),
             intents: NonMemberRecords::default(),
@@ -351,10 +354,14 @@ impl Gossip {
 
     /// Whether packets from this address are accepted.
     pub(super) fn accepts_packets_from(&mut self, from: SocketAddr) -> bool {
-        let is_allowed = self.config.allows_address(from.ip());
+        let address = from.ip();
+        let is_allowed = self.admits_sender(address);
         if !is_allowed {
             self.counters.refused_network += 1;
-            self.emit_diagnostic_once(Diagnostic::NotAllowed { address: from.ip() });
+            self.emit_diagnostic_once(match self.config.allowed.is_empty() {
+                true => Diagnostic::PublicAddress { address },
+                false => Diagnostic::NotAllowed { address },
+            });
         }
         is_allowed
     }

@@ -61,6 +61,11 @@ pub trait Listener: Send + Sync {
     /// The bound address. If port 0 was requested, the address has the port that the system chose.
     fn local_address(&self) -> ListenAddress;
 
+    /// Whether the accepted streams use TLS.
+    fn is_tls(&self) -> bool {
+        false
+    }
+
     /// Enables keepalive probes on connections that are accepted after this call. Probing starts after 30 idle seconds,
     /// and a connection fails after 2 minutes without a response. Do not call this method on a metered uplink, because
     /// the probes cause too much traffic.

@@ -182,6 +182,10 @@ impl Listener for TlsListener {
         self.listener.local_address()
     }
 
+    fn is_tls(&self) -> bool {
+        true
+    }
+
     fn limit_unsent_bytes(&self, bytes: u32) -> std::io::Result<()> {
         self.listener.limit_unsent_bytes(bytes)
     }

@@ -89,6 +89,11 @@ fn each_new_leader_receives_the_plugin_status_reports() {
 }
 
 #[test]
+fn a_new_server_gets_the_tokens_only_with_a_credential() {
+    Seeds { ci: 2, all: 20 }.assert_all_pass(access::simulate_server_admission);
+}
+
+#[test]
 fn acl_bootstrap_waits_until_the_last_server_is_upgraded() {
     Seeds { ci: 1, all: 3 }.assert_all_pass(access::simulate_acl_upgrade);
 }

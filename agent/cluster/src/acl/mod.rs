@@ -8,6 +8,7 @@ mod cache;
 mod delegation;
 mod node_tokens;
 mod remote;
+mod server_admission;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -40,6 +41,7 @@ pub use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, TokenPermiss
 pub use delegation::{is_delegated_token, is_site_request_token};
 pub use node_tokens::NodeTokenRequestParams;
 pub use remote::PrimaryDatacenterClient;
+pub use server_admission::ServerAdmission;
 pub use tokens::{AgentTokens, TokenOverrides, TokenPurpose};
 
 /// The ACL settings of an agent.

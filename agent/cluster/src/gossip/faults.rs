@@ -1,19 +1,21 @@
 //! Counts the gossip events that become findings if they recur.
 
 use agent_core::doctor::JoinRejection;
+use agent_gossip::admission::PUBLIC_ADDRESS_REFUSED;
 use agent_gossip::{Diagnostic, Event};
 use agent_runtime::faults::{FaultKind, Faults};
 
 use super::consul_peer::CONSUL_PEER_MESSAGE;
 
 /// The gossip protocol carries the reason of a rejection as text.
-const JOIN_REJECTIONS: [(&str, JoinRejection); 7] = [
+const JOIN_REJECTIONS: [(&str, JoinRejection); 8] = [
     (CONSUL_PEER_MESSAGE, JoinRejection::Consul),
     ("has conflicting name", JoinRejection::Name),
     ("has conflicting node ID", JoinRejection::NodeId),
     ("No installed keys", JoinRejection::GossipKey),
     ("remote state is not encrypted", JoinRejection::GossipKey),
     ("encryption is not configured", JoinRejection::GossipKey),
+    (PUBLIC_ADDRESS_REFUSED, JoinRejection::PublicAddress),
     ("belongs to another gossip pool", JoinRejection::Datacenter),
 ];
 

@@ -30,11 +30,13 @@ pub struct Roster {
     pub version: u64,
     /// All members, including this agent, sorted by name.
     pub members: Vec<Member>,
+    /// Whether a member needs the gossip key.
+    pub requires_key: bool,
 }
 
 impl Roster {
     pub(super) fn of(machine: &Gossip, version: u64) -> Roster {
-        Roster { version, members: machine.members().collect() }
+        Roster { version, members: machine.members().collect(), requires_key: machine.requires_key() }
     }
 }
 

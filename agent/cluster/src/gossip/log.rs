@@ -2,6 +2,7 @@
 //!
 //! Membership changes use Consul's wording, which operators search for. Rejected input is logged as a warning.
 
+use agent_gossip::admission::public_address_refusal;
 use agent_gossip::{Diagnostic, Event, Member};
 
 /// Logs an event.
@@ -47,6 +48,7 @@ pub(super) fn log_diagnostic(note: &Diagnostic) {
             tracing::warn!(%from, "refused unencrypted gossip packets: Encryption is configured but remote state is not encrypted");
         }
         Diagnostic::Malformed { from } => tracing::warn!(%from, "refused malformed gossip packets"),
+        Diagnostic::PublicAddress { address } => tracing::warn!("{}", public_address_refusal(*address)),
         Diagnostic::NotAllowed { address } => {
             tracing::warn!(%address, "refused a gossip packet or member because its address is not allowed by \
                 serf_lan_allowed_cidrs");

@@ -223,7 +223,7 @@ mod tests {
             ("a server with a peer", true, vec![server(alive)], false),
         ] {
             let me = test_member(0, is_server, alive);
-            let roster = Roster { version: 1, members: [vec![me.clone()], others].concat() };
+            let roster = Roster { version: 1, members: [vec![me.clone()], others].concat(), ..Roster::default() };
             assert_eq!(has_lost_contact_with_cluster(&me, &roster), expected, "{who}");
         }
     }

@@ -175,7 +175,7 @@ mod tests {
             test_member("elsewhere", &[("dc", "dc2"), ("role", "consul"), ("port", "8300")], Status::Alive),
             test_member("odd", &[("dc", "dc1"), ("role", "consul"), ("port", "none")], Status::Left),
         ];
-        let roster = Roster { version: 1, members };
+        let roster = Roster { version: 1, members, ..Roster::default() };
 
         let agents = agents_in_datacenter(&roster, "dc1");
         let seen: Vec<_> = agents.iter().map(|agent| (&*agent.name, agent.presence, agent.server.is_some())).collect();
@@ -196,7 +196,7 @@ mod tests {
         let server = [("dc", "dc1"), ("role", "consul"), ("port", "8300")];
         let members = vec![test_member("new", &server, Status::Alive), test_member("old", &server, Status::Left)];
         for members in [members.clone(), members.into_iter().rev().collect()] {
-            let servers = servers_in_datacenter(&Roster { version: 1, members }, "dc1");
+            let servers = servers_in_datacenter(&Roster { version: 1, members, ..Roster::default() }, "dc1");
             assert_eq!(servers.iter().map(|found| &*found.server.name).collect::<Vec<_>>(), ["new"]);
         }
     }

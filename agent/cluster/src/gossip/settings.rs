@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
 use agent_core::API_VERSION;
+use agent_core::acl::server_credential::CREDENTIAL_TAG;
 use agent_core::ca::rotation::CA_GOSSIP_TAG;
 use agent_core::fleet::forward::NON_DEFAULT_AGENT_PORTS_TAG;
 use agent_core::leader::autopilot::CLUSTER_TAG;
@@ -66,6 +67,8 @@ pub struct MemberIdentity {
     pub reconnect_timeout: Option<Duration>,
     /// Whether this server has `limits.request_limits`. Client agents then do not prefer it as the leader.
     pub has_request_limits: bool,
+    /// The credential of a server that the leader may have to add. See [`crate::acl::ServerAdmission`].
+    pub credential: Option<String>,
 }
 
 /// The tag of a server with `limits.request_limits`.
@@ -110,6 +113,9 @@ impl MemberIdentity {
         if self.has_request_limits {
             set(REQUEST_LIMITS_TAG, "1".to_owned());
         }
+        if let Some(credential) = &self.credential {
+            set(CREDENTIAL_TAG, credential.clone());
+        }
         if self.is_unregistered {
             set("unregistered", "1".to_owned());
         }
@@ -145,8 +151,10 @@ pub struct PoolSettings {
     pub advertise: SocketAddr,
     /// The gossip intervals and timeouts.
     pub timing: Timing,
-    /// The networks that members may connect from; empty allows all.
+    /// The networks that members may connect from. If it is empty, [`agent_gossip::admission`] decides.
     pub allowed: Vec<Cidr>,
+    /// Whether an empty `allowed` admits the whole internet, even without a key.
+    pub accepts_any_address: bool,
     /// The key from `encrypt`, used until a keyring file exists.
     pub key: Option<Key>,
     /// Whether to reject unencrypted packets while the keyring has keys.
@@ -176,6 +184,7 @@ impl PoolSettings {
             advertise: address,
             timing: Timing::LAN,
             allowed: Vec::new(),
+            accepts_any_address: false,
             key: None,
             verify_incoming: true,
             verify_outgoing: true,
@@ -210,6 +219,7 @@ impl PoolSettings {
             incarnation: wall_ms,
             timing: self.timing,
             allowed: self.allowed.clone(),
+            accepts_any_address: self.accepts_any_address,
             keys,
             verify_incoming: self.verify_incoming,
             verify_outgoing: self.verify_outgoing,

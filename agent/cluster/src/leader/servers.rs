@@ -4,6 +4,7 @@
 //! leader stores the autopilot configuration. In a single-server cluster, the loop sleeps until another server is
 //! discovered.
 
+mod admission;
 mod health;
 mod level;
 
@@ -23,6 +24,7 @@ use agent_runtime::telemetry::{Counter, Metrics, Timer};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::acl::ServerAdmission;
 use crate::gossip::{self, GossipHandle, roster};
 use crate::leader::levels::FeatureLevels;
 use crate::leader::{Leader, LeaderScope};
@@ -53,6 +55,8 @@ pub struct Deps {
     pub expect: usize,
     /// The autopilot settings and the servers' health.
     pub server_health: Arc<ServerHealth>,
+    /// Decides which servers may be added.
+    pub admission: Arc<ServerAdmission>,
     /// The replicated state.
     pub store: Arc<Store>,
     /// The metrics registry.
@@ -118,6 +122,7 @@ async fn announce_and_bootstrap(deps: &Deps) {
 
 async fn run_autopilot(deps: &Deps, leader: Leader) {
     let (mut autopilot, mut warned_of_old) = (Autopilot::default(), BTreeSet::new());
+    let mut warned_of_strangers = BTreeSet::new();
     let removals_start = deps.env.now() + REMOVAL_GRACE_PERIOD;
     loop {
         let known = deps.gossip.roster();
@@ -126,6 +131,7 @@ async fn run_autopilot(deps: &Deps, leader: Leader) {
         let mut ours =
             autopilot::servers_managed_by_leader(deps.consensus.cluster_id(), deps.levels.current_level(), &candidates);
         ours.retain(|server| !deps.store.read(|state| state.is_expelled(&server.name)));
+        admission::retain_admitted_servers(deps, &known, &mut ours, &mut warned_of_strangers);
         ours.extend(pruned_raft_servers(deps, &candidates).await);
         level::warn_about_outdated_servers(deps, &candidates, &mut warned_of_old);
         init_autopilot_config(deps, &leader).await;
@@ -183,8 +189,8 @@ fn record_metrics(deps: &Deps, counted_term: &mut u64) {
     }
 }
 
-/// Publishes this server's cluster ID, feature levels, WAN port and CA in its gossip tags. `told` holds the
-/// values last published.
+/// Publishes this server's cluster ID, feature levels, WAN port, CA and credential in its gossip tags. `told` holds
+/// the values last published.
 async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
     if let Some(cluster) = deps.consensus.cluster_id() {
         // Ignore the error if the ID is already set, because the cluster ID never changes.
@@ -198,9 +204,15 @@ async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
     );
     let ca = deps.store.read(State::ca_gossip_tag);
     let level = told.level.max(deps.levels.advertised_level());
-    if now == (told.cluster, told.wants, told.wan_port, told.is_unregistered) && ca == told.ca && level == told.level {
+    let credential = admission::credential_to_publish(deps);
+    if now == (told.cluster, told.wants, told.wan_port, told.is_unregistered)
+        && ca == told.ca
+        && level == told.level
+        && credential == told.credential
+    {
         return;
     }
+    told.credential = credential;
     (told.cluster, told.wants, told.wan_port, told.is_unregistered) = now;
     (told.ca, told.level) = (ca, level);
     match Tags::new(told.tags()) {

@@ -18,6 +18,7 @@ use agent_core::fleet::forward::ForwardRequest;
 use agent_core::forwarding::timeouts::IDLE_CONNECTION_INTERVAL;
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::pressure::RpcConnectionLimits;
+use agent_gossip::admission::{is_public, public_address_refusal};
 use agent_http::message::{ApiError, Response};
 use agent_raft::{Rpc, RpcRejection};
 use agent_runtime::accept::{self, ConnectionSlot, ConnectionsPerAddress};
@@ -73,6 +74,11 @@ const LOGGED_REASON_BYTES_MAX: usize = 256;
 pub trait RpcHandlers: Send + Sync + 'static {
     /// Increments a metrics counter. Called for each dispatched request and each rejection.
     fn counted(&self, _: Counter) {}
+
+    /// Whether a caller without a certificate is accepted from this public address.
+    fn trusts_public_address(&self, _address: IpAddr) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
 
     /// Handles a Raft message.
     fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>>;
@@ -241,6 +247,8 @@ pub(super) struct Caller {
     was_active: AtomicBool,
     /// The verified names in the caller's certificate.
     proof: VerifiedNames,
+    /// The caller's address, if that is public and unknown.
+    untrusted_address: Option<IpAddr>,
     /// The identity from the caller's certificate, if the TLS settings require an identity.
     who: OnceLock<Principal>,
 }
@@ -390,10 +398,12 @@ async fn serve_connection(
     let mut certificates = tls.subscribe_to_changes();
     let (stream, proof) = tls.accept(Box::new(stream));
     let handshake = tokio::time::sleep(limit.saturating_sub(accepted_at.elapsed()));
+    let untrusted_address = handler.untrusted_address(peer).await;
     let Some((stream, slot)) = Box::pin(super::tunnel::serve_if_tunnel(
         &handler,
         (stream, slot),
         &proof,
+        untrusted_address,
         peer,
         handshake.deadline(),
         closing.clone(),
@@ -409,6 +419,7 @@ async fn serve_connection(
         server_name: OnceLock::new(),
         was_active: true.into(),
         proof,
+        untrusted_address,
         who: OnceLock::new(),
     });
     let link = Arc::new(Link::new(RunningRequests::default()));
@@ -554,7 +565,7 @@ impl RequestHandler {
             return refused(unauthorized_caller_error(who));
         }
         match head {
-            RequestHead::Hello(hello) => match self.check_handshake(&hello, &caller.proof) {
+            RequestHead::Hello(hello) => match self.check_handshake(&hello, &caller.proof, caller.untrusted_address) {
                 Ok(who) => {
                     if self.is_from_server(&hello, who.as_ref()) {
                         caller.server_name.get_or_init(|| hello.node.clone());
@@ -606,11 +617,22 @@ impl RequestHandler {
             && who.is_none_or(|who| is_rpc_authorized(who, RpcOperation::Raft, &self.identity.datacenter))
     }
 
+    /// Returns the address of a caller that needs a certificate, because it comes from the internet.
+    async fn untrusted_address(&self, peer: Option<SocketAddr>) -> Option<IpAddr> {
+        let address = peer.map(|peer| peer.ip()).filter(|address| is_public(*address))?;
+        (!self.serve.trusts_public_address(address).await).then_some(address)
+    }
+
     /// Validates a caller's handshake.
     ///
     /// Returns the caller's identity if the TLS settings limit what this caller may do, and `None` if the caller is
     /// unrestricted. A restricted caller is rejected unless it is authorized to send queries.
-    pub(super) fn check_handshake(&self, hello: &Hello, proof: &VerifiedNames) -> Result<Option<Principal>, String> {
+    pub(super) fn check_handshake(
+        &self,
+        hello: &Hello,
+        proof: &VerifiedNames,
+        untrusted_address: Option<IpAddr>,
+    ) -> Result<Option<Principal>, String> {
         let Hello { datacenter, node, cluster } = hello;
         let who = self.identity.tls.principal(proof);
         if who.is_some() && proof.names().is_none() {
@@ -618,6 +640,9 @@ impl RequestHandler {
                 "agent {node} presented no certificate, but verify_incoming requires one: configure a TLS \
                  certificate on that agent"
             ));
+        }
+        if let Some(address) = untrusted_address.filter(|_| proof.names().is_none()) {
+            return Err(public_address_refusal(address));
         }
         self.identity
             .tls

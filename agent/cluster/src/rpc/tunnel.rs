@@ -3,7 +3,7 @@
 //! Only servers have WAN connections, so proxies on client agents use tunnels to reach remote datacenters and peers.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -129,6 +129,7 @@ pub(super) async fn serve_if_tunnel(
     handler: &Arc<RequestHandler>,
     (mut stream, slot): (Box<dyn Stream>, ConnectionSlot),
     proof: &VerifiedNames,
+    untrusted_address: Option<IpAddr>,
     peer: Option<SocketAddr>,
     deadline: Instant,
     mut closing: watch::Receiver<bool>,
@@ -146,7 +147,7 @@ pub(super) async fn serve_if_tunnel(
     };
     match read {
         Ok(Ok(_)) if first == TUNNEL_PREAMBLE => {
-            if let Err(error) = serve_tunnel(handler, (stream, slot), proof, deadline).await {
+            if let Err(error) = serve_tunnel(handler, (stream, slot), proof, untrusted_address, deadline).await {
                 tracing::debug!(%error, "could not open a mesh tunnel for a client agent's proxy");
             }
             None
@@ -165,11 +166,12 @@ async fn serve_tunnel(
     handler: &Arc<RequestHandler>,
     (mut stream, slot): (Box<dyn Stream>, ConnectionSlot),
     proof: &VerifiedNames,
+    untrusted_address: Option<IpAddr>,
     deadline: Instant,
 ) -> io::Result<()> {
     let question = timeout_at(deadline, read_message(&mut *stream)).await??;
     let TunnelRequest { hello, place, proxy } = encoding::from_bytes(&question).map_err(io::Error::other)?;
-    let opened = match handler.check_handshake(&hello, proof) {
+    let opened = match handler.check_handshake(&hello, proof, untrusted_address) {
         Ok(_) => handler.serve.tunnel(place, proxy).await,
         Err(why) => Err(why),
     };

@@ -58,7 +58,8 @@ mod tests {
 
     fn store(state: &mut State, record: &Record) {
         let command = Command::Documents(vec![record.conditional_put_op()]);
-        apply(state, state.index + 1, &Proposal { id: 1, now_ms: 1, command });
+        let index = state.index + 1;
+        apply(state, index, &Proposal { id: 1, now_ms: 1, command });
     }
 
     #[test]

@@ -21,6 +21,7 @@ mod rule_runs;
 mod rule_table;
 pub mod rules;
 pub mod secondary_tokens;
+pub mod server_credential;
 pub mod templated;
 pub mod token;
 pub mod token_cache;

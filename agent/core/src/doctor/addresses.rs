@@ -51,6 +51,14 @@ pub(super) fn check_addresses(facts: &Facts, findings: &mut Findings<'_>) {
              directory and join again.",
         );
     }
+    for Fault { subject, .. } in facts.faults_of(FaultKind::ServerCredential) {
+        findings.about(subject).add(
+            Warning,
+            format!("Server {subject} is not added to the cluster, because it has no credential."),
+            "If that server is yours, set its acl.tokens.agent to a token from `lictor acl token create \
+             -node-identity`. Otherwise, set a gossip key (encrypt) on every agent.",
+        );
+    }
     let strangers = [
         (
             FaultKind::GossipKey,

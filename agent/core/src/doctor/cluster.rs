@@ -83,6 +83,10 @@ fn explain_join_rejection(rejection: JoinRejection) -> (&'static str, &'static s
             "Set encrypt to the key that `lictor keyring -list` shows there, delete serf/local.keyring in this \
              agent's data directory, and restart the agent.",
         ),
+        JoinRejection::PublicAddress => (
+            "This agent cannot join, because the other agents have no gossip key and refuse its public address.",
+            "Set the same gossip key (encrypt) on every agent, or list the agents' networks in serf_lan_allowed_cidrs.",
+        ),
         JoinRejection::Datacenter => (
             "This agent cannot join, because its join address belongs to another datacenter.",
             "Correct datacenter or retry_join. Datacenters are joined with retry_join_wan.",

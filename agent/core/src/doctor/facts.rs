@@ -122,8 +122,6 @@ pub struct ConfigSummary {
     pub is_networked: bool,
     /// Whether unencrypted gossip is accepted or sent even if there is a gossip key.
     pub allows_plain_gossip: bool,
-    /// Whether API callers can register script checks.
-    pub has_remote_scripts: bool,
     /// Whether HTTPS or encrypted DNS is enabled.
     pub has_tls_port: bool,
     /// Whether the certificate for HTTPS and encrypted DNS comes from a file.
@@ -239,6 +237,8 @@ pub enum JoinRejection {
     GossipKey,
     /// It belongs to another datacenter.
     Datacenter,
+    /// It has no gossip key, and does not know this agent's public address.
+    PublicAddress,
 }
 
 /// The state of WAN federation. Empty on a client agent.

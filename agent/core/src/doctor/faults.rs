@@ -42,6 +42,8 @@ pub enum FaultKind {
     GossipPool,
     /// Two agents claim this node name, or its node ID.
     IdentityConflict,
+    /// The leader does not add the server with this name, because that server has no credential.
+    ServerCredential,
 }
 
 /// When failures of one kind count as lasting.
@@ -64,6 +66,8 @@ impl FaultKind {
                 (5, 30, 45)
             }
             FaultKind::ConnectionLimit => (1, 0, 45),
+            // A server publishes its credential just after it has joined.
+            FaultKind::ServerCredential => (3, 3, 10),
             FaultKind::CheckChange => (6, 0, 150),
             FaultKind::MemberFailure => (3, 0, 600),
             FaultKind::GossipKey | FaultKind::GossipPool | FaultKind::IdentityConflict => (2, 30, 150),

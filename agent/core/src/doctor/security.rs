@@ -119,13 +119,9 @@ fn check_api_protection(facts: &Facts, findings: &mut Findings<'_>) {
     };
     let config = &facts.config;
     if !config.exposed_api.is_empty() {
-        let scripts = match config.has_remote_scripts {
-            true => " Because enable_script_checks is set, callers can run commands on this host.",
-            false => "",
-        };
         findings.add(
             Critical,
-            format!("The HTTP API is exposed on {} {gap}.{scripts}", format_truncated_list(&config.exposed_api)),
+            format!("The HTTP API is exposed on {} {gap}.", format_truncated_list(&config.exposed_api)),
             "Set acl.enabled = true and acl.default_policy = \"deny\", or bind the API to 127.0.0.1 with client_addr.",
         );
     }

@@ -17,6 +17,7 @@ mod config_source;
 mod data_directory;
 pub mod disks;
 mod error;
+mod exposure;
 pub(crate) mod fleet;
 mod gateways;
 mod gossip_keys;

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use agent_cluster::acl::AccessControl;
+use agent_cluster::acl::{AccessControl, ServerAdmission};
 use agent_cluster::ca::first_server::FirstServerCa;
 use agent_cluster::ca::policy::CertificatePolicy;
 use agent_cluster::ca::{expulsion, server_certificate, wan_port};
@@ -203,7 +203,9 @@ impl ServerComponents {
         let ServerResources { store, levels, listener, identity, pool, book, cluster, started: _, wan, access, policy } =
             prepared;
         let known_cluster = Arc::clone(&cluster);
-        book.set_gossip_source(agent.gossip.clone(), settings.identity.datacenter.clone());
+        let admission = ServerAdmission::new(Arc::clone(&access), Arc::clone(&store), Arc::clone(&identity.tls));
+        let admission = Arc::new(admission);
+        book.set_gossip_source(agent.gossip.clone(), settings.identity.datacenter.clone(), Arc::clone(&admission));
         let sessions = leader::SessionDeadlines::default();
         let duties = leader::Deps {
             env: agent.env.clone(),
@@ -225,6 +227,7 @@ impl ServerComponents {
             identity: who,
             expect: settings.expect,
             server_health: Arc::clone(&server_health),
+            admission,
             store: Arc::clone(&store),
             metrics: Arc::clone(&agent.metrics),
             levels: Arc::clone(&levels),

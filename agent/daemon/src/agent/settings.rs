@@ -263,6 +263,7 @@ fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdent
         is_unregistered: false,
         reconnect_timeout: None,
         has_request_limits: false,
+        credential: None,
         unusual_ports: Default::default(),
     }
 }
@@ -320,6 +321,7 @@ fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolS
         advertise: SocketAddr::new(config.network.advertise, port),
         timing: gossip.timing,
         allowed: gossip.allowed,
+        accepts_any_address: config.network.has_chosen_public_address || config.uses_mutual_tls(),
         key: gossip.key,
         verify_incoming: gossip.verify_incoming,
         verify_outgoing: gossip.verify_outgoing,
@@ -379,6 +381,8 @@ fn api_limits(config: &Config) -> ApiLimits {
         wan_addresses: config.http.translate_wan_addrs,
         blocked: config.http.block_endpoints.clone(),
         writers: config.http.allow_write_http_from.clone(),
+        allowed_hosts: allowed_hosts(config),
+        verifies_callers: config.https_tls.verify_incoming && config.exposed_api().is_empty(),
         certificate_lifetime: config.certificate_lifetime,
         plugin_trust: config.plugins.trusted.clone(),
         memory_bytes_max: config.limits.memory_bytes_max.unwrap_or(0),
@@ -386,6 +390,13 @@ fn api_limits(config: &Config) -> ApiLimits {
         mesh: config.mesh_switches,
         rates: Arc::new(RateLimiter::new(config.rates)),
     }
+}
+
+/// Returns the configured names of the API, and those that the agent knows to be its own.
+fn allowed_hosts(config: &Config) -> Vec<String> {
+    let domains = [&config.dns.domain, &config.dns.alt_domain].into_iter().filter(|domain| !domain.is_empty());
+    let own = [hostname(), config.identity.node_name.clone()];
+    config.http.allowed_hosts.iter().cloned().chain(own).chain(domains.map(|domain| format!("*.{domain}"))).collect()
 }
 
 /// Returns the web UI settings; `None` if the UI is disabled.

@@ -30,6 +30,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::background_tasks::{AbortOnDropTask, BackgroundTasks};
+use super::exposure::exposure_warnings;
 use super::fleet::{HubDefinitions, StoredHubDefinitions};
 use super::listeners::{Listeners, listener_addresses, warn_loopback_unavailable};
 use super::role::{ServerOrClientComponents, ServerOrClientResources};
@@ -80,6 +81,9 @@ impl Agent {
             }
         };
 
+        for warning in exposure_warnings(&settings.config, gossip.roster().requires_key) {
+            tracing::warn!("{warning}");
+        }
         let (door, control) = control::channel();
         let subsystems = Subsystems { shared, https_tls, views, last_known, local, gossip, control: door };
         let agent = subsystems.into_api(&settings, env, &parts);

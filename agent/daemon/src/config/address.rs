@@ -140,7 +140,7 @@ pub(super) fn parse_host_and_port(text: &str, default_port: u16) -> Option<Recur
 }
 
 /// Whether `text` is a valid host name. A numeric last label indicates a mistyped IP address.
-fn is_host_name(text: &str) -> bool {
+pub(super) fn is_host_name(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
     let valid = |c: u8| c.is_ascii_alphanumeric() || c == b'-' || c == b'_';
     let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(valid);

@@ -17,7 +17,6 @@ use agent_core::dns::config::{RecursorStrategy, SoaConfig};
 use agent_core::state::tables::AutopilotConfig;
 use agent_local::persist::adoption::own_directory;
 use agent_local::plugin::{PluginDeclarations, settings, trust};
-use agent_runtime::env::ListenAddress;
 use agent_runtime::env::hostname;
 use agent_runtime::interfaces::Interface;
 use agent_runtime::telemetry::{Level, SyslogOptions};
@@ -105,14 +104,6 @@ pub(super) fn build_config(
     reader.duration("telemetry.prometheus_retention_time", 0);
     network.http_extra_loopback = network.http_extra_loopback.filter(|address| allows_writes_from(&http, address));
     reader.finish()?;
-    let is_remote = |address: &ListenAddress| matches!(address, ListenAddress::Tcp(at) if !at.ip().is_loopback());
-    if checks.scripts_from_http
-        && !access.enabled
-        && http.allow_write_http_from.is_empty()
-        && network.http.iter().any(is_remote)
-    {
-        warnings.push("enable_script_checks lets anyone who reaches the API run commands: use enable_local_script_checks, or enable ACLs".to_owned());
-    }
     warnings.extend(shared.warning_for_shared_api_port([network.ports.http, network.ports.https]));
     let data_dir = optional_path_setting(document, "data_dir").map(own_directory);
     if data_dir.is_none() && !dev {
@@ -304,7 +295,16 @@ fn read_http_settings(reader: &mut SettingsReader<'_>) -> HttpSettings {
             None => reader.mistakes.push(format!("allow_write_http_from: invalid cidr: {text}")),
         }
     }
+    let allowed_hosts = reader.document.list("http_config.allowed_hosts");
+    for text in &allowed_hosts {
+        if text != "*" && !address::is_host_name(text.strip_prefix("*.").unwrap_or(text)) {
+            reader.mistakes.push(format!(
+                "http_config.allowed_hosts: {text:?} is not a host name: write NAME or *.DOMAIN, without a scheme or port"
+            ));
+        }
+    }
     HttpSettings {
+        allowed_hosts,
         response_headers: reader.document.map("http_config.response_headers"),
         block_endpoints: reader.document.list("http_config.block_endpoints"),
         allow_write_http_from,

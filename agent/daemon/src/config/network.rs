@@ -7,6 +7,7 @@ use agent_cluster::gossip::known_members;
 use agent_compat::cidr::Cidr;
 use agent_core::host_address::{self, AdvertiseAddressChoice};
 use agent_dns::EncryptedDnsAddresses;
+use agent_gossip::admission::is_public;
 use agent_local::persist::adoption::own_directory;
 use agent_runtime::interfaces::{self, Interface};
 
@@ -81,6 +82,7 @@ pub(super) fn read_network_settings(
     Ok(NetworkConfig {
         bind,
         advertise,
+        has_chosen_public_address: has_chosen_public_address(reader, host, advertise),
         family_addresses,
         is_fallback,
         may_use_dual_stack: bind.is_unspecified()
@@ -93,6 +95,14 @@ pub(super) fn read_network_settings(
         encrypted_dns,
         ports,
     })
+}
+
+/// An address for one family counts only if it is the one that is advertised. Otherwise it serves only DNS.
+fn has_chosen_public_address(reader: &SettingsReader<'_>, host: &[Interface], advertise: IpAddr) -> bool {
+    let written = |key: &str| address::parse_single_ip(key, reader.document.text(key)?, host).ok();
+    let for_one_family = ["advertise_addr_ipv4", "advertise_addr_ipv6"].into_iter().filter_map(written);
+    let for_all = ["bind_addr", "serf_lan", "advertise_addr"].into_iter().filter_map(written);
+    for_all.chain(for_one_family.filter(|address| *address == advertise)).any(is_public)
 }
 
 /// Returns the bind address for traffic between agents.

@@ -201,7 +201,7 @@ static SCHEMA_ROWS: &[SchemaRow] = &[
     SchemaRow("dns_config", Text, Ignored, &["max_stale=87600h", "cache_max_age"]),
     SchemaRow("dns_config.soa", Int, Used, &["refresh", "retry", "expire", "min_ttl"]),
     // HTTP.
-    SchemaRow("http_config", List, Used, &["block_endpoints", "allow_write_http_from"]),
+    SchemaRow("http_config", List, Used, &["block_endpoints", "allow_write_http_from", "allowed_hosts"]),
     SchemaRow("http_config", Map, Used, &["response_headers"]),
     SchemaRow("http_config", Bool, NotApplicable, &["use_cache"]),
     SchemaRow("http_config", Int, Used, &["max_header_bytes"]),

@@ -14,8 +14,11 @@ use super::{Config, ConfigError, schema};
 /// rejoin.
 const DEFAULT_SERVER_REJOIN_AGE_MAX_NS: i64 = 168 * duration::HOUR;
 
+/// Consul's default for `dns_config.max_stale`, which means no limit.
+const DEFAULT_MAX_STALE_NS: i64 = 87_600 * duration::HOUR;
+
 /// The settings that can be rejected, each with the condition for its rejection as worded in the reference manual.
-pub const REJECTED_SETTINGS: [(&str, &str); 9] = [
+pub const REJECTED_SETTINGS: [(&str, &str); 11] = [
     ("partition", "unless it is `default`"),
     ("segment", "unless it is empty"),
     ("segments", "if it names a segment"),
@@ -23,6 +26,8 @@ pub const REJECTED_SETTINGS: [(&str, &str); 9] = [
     ("read_replica", "if true on a server"),
     ("server_rejoin_age_max", "if below 168h on a server"),
     ("auto_config.enabled", "if true"),
+    ("dns_config.allow_stale", "if false while DNS is served"),
+    ("dns_config.max_stale", "if below 87600h while DNS is served"),
     (
         "consul",
         "if it sets `token` or `token_file` on an agent with ACLs and templates, unless `address` names another agent",
@@ -47,7 +52,11 @@ pub(super) fn reject_unenforced_restrictions(
         config.access.enabled && templates.is_some_and(|templates| templates.consul.address.is_none());
     let limits_rejoin =
         duration::parse(text("server_rejoin_age_max")).is_ok_and(|age| age < DEFAULT_SERVER_REJOIN_AGE_MAX_NS);
+    let serves_dns = !config.network.dns.is_empty() || !config.network.encrypted_dns.is_empty();
+    let limits_staleness = duration::parse(text("dns_config.max_stale")).is_ok_and(|age| age < DEFAULT_MAX_STALE_NS);
 
+    let dns_may_be_stale = "DNS answers from the newest data that the agent has, also during an outage; use \
+                            /v1/health/service for reads that must be current";
     let isolate = "run a separate datacenter to isolate these agents";
     let every_server_votes = "lictor has no non-voting servers; run this agent as a client if it must not vote";
     let template_token =
@@ -64,6 +73,12 @@ pub(super) fn reject_unenforced_restrictions(
             "to keep a retired server from rejoining, delete its data directory",
         ),
         ("auto_config.enabled", is_on("auto_config.enabled"), "use `lictor invite` to give this agent its credentials"),
+        (
+            "dns_config.allow_stale",
+            serves_dns && document.bool("dns_config.allow_stale") == Some(false),
+            dns_may_be_stale,
+        ),
+        ("dns_config.max_stale", serves_dns && limits_staleness, dns_may_be_stale),
         ("consul.token", templates_use_token && block_sets("consul", "token"), template_token),
         ("consul.token_file", templates_use_token && block_sets("consul", "token_file"), template_token),
     ];

@@ -153,6 +153,8 @@ pub struct NetworkConfig {
     pub bind: IpAddr,
     /// The advertised address. It is never the wildcard address.
     pub advertise: IpAddr,
+    /// Whether the operator has written a public address for the traffic between agents.
+    pub has_chosen_public_address: bool,
     /// The addresses that are advertised for one family, by tag, such as `lan_ipv6`.
     pub family_addresses: BTreeMap<&'static str, IpAddr>,
     /// Whether `bind` and `advertise` are temporary fallbacks, used until the host has a routable address.
@@ -244,6 +246,8 @@ pub struct HttpSettings {
     pub block_endpoints: Vec<String>,
     /// The networks that may call write endpoints; empty allows all.
     pub allow_write_http_from: Vec<Cidr>,
+    /// The public names under which a request without a token may arrive over loopback.
+    pub allowed_hosts: Vec<String>,
     /// Whether remote nodes and services are returned with their `wan` tagged addresses.
     pub translate_wan_addrs: bool,
 }

@@ -1,9 +1,13 @@
 //! `/v1/agent/check`: local check registration and TTL updates.
 
 use agent_api::definition::{Defaults, Fields, Source, decode_check, warnings_of};
+use agent_core::acl::DefaultPolicy;
+use agent_core::acl::record::ANONYMOUS_SECRET;
 use agent_core::filter::{Filter, FilterError, RecordKind};
+use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::{Input, Refusal};
 use agent_core::state::tables::{Check, Status};
+use agent_http::message::authorize::permission_denied_error;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
@@ -53,6 +57,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let body = parse_json_body(&request.body)?;
     let mut spec = decode_check(&body, &Defaults::http())?;
+    reject_command_from_stranger(api, request, &spec)?;
     (spec.token, spec.origin) = (token_for_catalog_sync(spec.token, request), registration_origin(api, request));
     let source = agent_core::local::DefinitionSource::Api;
     api.local.send(attach_request_permissions(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
@@ -60,6 +65,26 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
         tracing::warn!("{warning}");
     }
     Ok(Response::empty(hyper::StatusCode::OK))
+}
+
+/// Rejects a check that runs a command, if any host of the network could have sent the request.
+pub(super) fn reject_command_from_stranger(
+    api: &AgentApi,
+    request: &Request,
+    spec: &CheckSpec,
+) -> Result<(), ApiError> {
+    let runs_command = matches!(spec.kind, CheckKind::Script { .. } | CheckKind::Docker { .. });
+    let is_remote = request.peer.is_some_and(|peer| !peer.ip().to_canonical().is_loopback());
+    let acls = &api.access.settings;
+    let has_token = !matches!(request.authorizer.explicit_token(), "" | ANONYMOUS_SECRET);
+    let is_identified = acls.enabled && (has_token || acls.default == DefaultPolicy::Deny);
+    if !runs_command || !is_remote || is_identified || !api.limits.writers.is_empty() || api.limits.verifies_callers {
+        return Ok(());
+    }
+    Err(permission_denied_error(
+        "a check that runs a command needs an ACL token if it comes from another host: register it on the agent's \
+         host, enable ACLs, or list the caller's network in http_config.allow_write_http_from",
+    ))
 }
 
 /// Deregisters a check. An unknown check is not an error.

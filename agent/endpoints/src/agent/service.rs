@@ -113,6 +113,9 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let body = parse_json_body(&request.body)?;
     let specs = decode_services(&body, &Defaults::http())?;
+    for check in specs.iter().flat_map(|spec| &spec.checks) {
+        super::check::reject_command_from_stranger(api, request, check)?;
+    }
     let replace_existing_checks = matches!(request.parameter("replace-existing-checks"), Some("" | "true"));
     let (origin, view) = (registration_origin(api, request), api.local.view());
     let permitted = specs.iter().try_for_each(|spec| view.authorize_service(&spec.service, origin));

@@ -4,6 +4,7 @@
 
 mod connection_limit;
 pub(crate) mod health_check_requests;
+mod host;
 mod linger;
 mod origin;
 mod outgoing;
@@ -65,6 +66,7 @@ async fn accept_until_stopped(listener: Box<dyn Listener>, api: Arc<Api>, stop: 
     {
         tracing::warn!(%error, "could not limit the send buffers of HTTP connections");
     }
+    let is_tls = listener.is_tls();
     let peers = ConnectionCounts::default();
     let compressor = Arc::new(Compressor::new());
     let overflow = Arc::new(Overflow::new());
@@ -72,13 +74,20 @@ async fn accept_until_stopped(listener: Box<dyn Listener>, api: Arc<Api>, stop: 
         let (max, api) = (api.adjustable.load().connections_per_client_max, Arc::clone(&api));
         let compressor = Arc::clone(&compressor);
         if let Some(place) = peers.reserve_slot(peer, max) {
-            return drop(open.spawn(serve_connection(stream, peer, api, compressor, Admission::WithinLimit(place))));
+            return drop(open.spawn(serve_connection(
+                stream,
+                peer,
+                is_tls,
+                api,
+                compressor,
+                Admission::WithinLimit(place),
+            )));
         }
         peer.iter().for_each(|peer| _ = api.env.faults.record(FaultKind::ConnectionLimit, &peer.ip(), &max));
         let overflow = Arc::clone(&overflow);
         open.spawn_boxed(async move {
             if let Some((stream, _permit)) = overflow.admit_diagnosis(stream).await {
-                let serving = Box::pin(serve_connection(stream, peer, api, compressor, Admission::OneRequest));
+                let serving = Box::pin(serve_connection(stream, peer, is_tls, api, compressor, Admission::OneRequest));
                 let _ = timeout(DIAGNOSIS_TIMEOUT, serving).await;
             }
         });
@@ -96,6 +105,7 @@ enum Admission {
 async fn serve_connection(
     mut stream: Box<dyn Stream>,
     peer: Option<SocketAddr>,
+    is_tls: bool,
     api: Arc<Api>,
     compressor: Arc<Compressor>,
     admission: Admission,
@@ -119,6 +129,10 @@ async fn serve_connection(
             request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
             health_check_requests::restrict_health_check_request(&mut request, &head.headers)?;
+            // A browser accepts this agent's certificate for no stranger's name.
+            if !is_tls {
+                host::reject_rebound_request(api, &request, &head.headers)?;
+            }
             if head.headers.contains_key(UPGRADE) {
                 let (tx, rx) = mpsc::channel(1);
                 request.upgrade = Some(tx);

@@ -188,3 +188,54 @@ fn failed_state_syncs_are_counted_and_reported_only_once() {
     assert_eq!(pool.notes, [(0, Diagnostic::ExchangeFailed { address: member_address(1), reason })]);
     assert_eq!(pool.status_seen_by(1, 0), Some(Status::Alive));
 }
+
+#[test]
+fn without_a_key_only_private_and_known_addresses_are_admitted() {
+    let address = "[2a00:1:2:3::1]:8301".parse().unwrap();
+    let mut pool = Pool::default();
+    pool.add(Config { address, ..member_config(0) });
+    pool.join_via_addresses(0, &["11.0.0.1:8301".parse().unwrap()]);
+    for (sender, expected) in [
+        ("10.9.8.7", true),
+        ("::ffff:192.168.1.1", true),
+        ("100.64.0.9", true),
+        ("169.254.1.1", true),
+        ("127.0.0.1", true),
+        ("fd00::1", true),
+        ("fe80::1", true),
+        ("2a00:1:2:3::99", true),
+        ("11.0.0.1", true),
+        ("::ffff:11.0.0.1", true),
+        ("11.0.0.2", false),
+        ("::ffff:11.0.0.2", false),
+        ("2a00:1:2:4::1", false),
+    ] {
+        let before = pool.members[0].counters().refused_network;
+        pool.inject(0, (sender.parse::<std::net::IpAddr>().unwrap(), 8301).into(), b"x");
+        assert_eq!(pool.members[0].counters().refused_network == before, expected, "{sender}");
+    }
+}
+
+#[test]
+fn a_key_admits_a_public_address_to_gossip_but_does_not_make_it_trusted() {
+    let keys = || KeyRing::new(Key::new(&[1; 32]).ok());
+    let stranger = "11.0.0.2".parse().unwrap();
+    for (config, expected) in [
+        (Config { keys: keys(), ..member_config(0) }, (true, false)),
+        (Config { keys: keys(), verify_incoming: false, ..member_config(0) }, (false, false)),
+        (Config { accepts_any_address: true, ..member_config(0) }, (true, true)),
+        (Config { allowed: vec![Cidr::parse("11.0.0.0/24").unwrap()], ..member_config(0) }, (true, true)),
+        (
+            Config {
+                allowed: vec![Cidr::parse("12.0.0.0/24").unwrap()],
+                accepts_any_address: true,
+                ..member_config(0)
+            },
+            (false, false),
+        ),
+    ] {
+        let mut pool = Pool::default();
+        pool.add(config);
+        assert_eq!((pool.members[0].admits_sender(stranger), pool.members[0].trusts_address(stranger)), expected);
+    }
+}

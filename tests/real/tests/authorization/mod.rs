@@ -14,4 +14,5 @@ mod login;
 mod policy;
 mod property;
 mod reads;
+mod strangers;
 mod writes;

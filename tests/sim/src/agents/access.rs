@@ -18,6 +18,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the test keeps checking that no second management token appears.
 const DUPLICATE_TOKEN_CHECK_DURATION: Duration = Duration::from_secs(2);
 
+const MANAGEMENT_TOKEN: &str = "5c1f0c1e-7d0b-4f5a-9a57-0d6c2f1b8e11";
+
+/// How long each leader gets to add a server by mistake.
+const STRANGER_WAIT: Duration = Duration::from_secs(15);
+
 fn world_with_acls(seed: u64) -> World {
     agent_raft::runtime::set_random_seed(seed);
     let mut world = World::new(seed, Plan { servers: 3, clients: 0, ..Plan::from_seed(seed) });
@@ -50,6 +55,18 @@ pub fn simulate_acl_upgrade(seed: u64) -> Report {
         let verdict = world.upgrade_and_bootstrap_acls();
         world.scene.record_violation(verdict);
     }
+    world.report()
+}
+
+/// Lets a server join a bootstrapped cluster without a token while leaders crash, and then with one. Call outside a
+/// runtime.
+pub fn simulate_server_admission(seed: u64) -> Report {
+    agent_raft::runtime::set_random_seed(seed);
+    let mut world = World::new(seed, Plan { servers: 3, clients: 1, ..Plan::from_seed(seed) });
+    world.hosts.iter_mut().for_each(Host::enable_acls);
+    world.hosts[0].set_management_token(MANAGEMENT_TOKEN);
+    let verdict = world.admit_additional_server();
+    world.scene.record_violation(verdict);
     world.report()
 }
 
@@ -93,6 +110,32 @@ impl World {
                 scene.pause(5, 200).await;
             }
         })
+    }
+
+    fn admit_additional_server(&mut self) -> Result<(), String> {
+        (0..3).for_each(|place| self.boot(place));
+        if !self.run_until(WAIT_TIMEOUT, |world| world.servers().all(|host| management_token_count(host) == Some(1))) {
+            return Err("access: ACLs are not bootstrapped".to_owned());
+        }
+        self.hosts[3].run_as_additional_server();
+        self.boot(3);
+        for _ in 0..2 {
+            self.run_for(STRANGER_WAIT);
+            let leader = (0..3).find(|place| self.scene.considers_itself_leader(*place)).unwrap_or_default();
+            self.crash(leader, true);
+            self.run_for(STRANGER_WAIT);
+            self.boot(leader);
+        }
+        if management_token_count(&self.hosts[3]) != Some(0) {
+            return Err("access: a server without a credential has the tokens".to_owned());
+        }
+        self.crash(3, false);
+        self.hosts[3].set_management_token(MANAGEMENT_TOKEN);
+        self.boot(3);
+        match self.run_until(WAIT_TIMEOUT, |world| management_token_count(&world.hosts[3]) == Some(1)) {
+            true => Ok(()),
+            false => Err("access: a server with a credential is not added".to_owned()),
+        }
     }
 
     fn bootstrap_while_the_leader_dies(&mut self) -> Result<(), String> {

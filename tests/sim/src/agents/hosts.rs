@@ -114,6 +114,17 @@ impl Host {
         (self.settings.access.enabled, self.settings.access.default) = (true, ByDefault::Deny);
     }
 
+    /// Sets `acl.tokens.initial_management`. This takes effect when the agent next starts.
+    pub fn set_management_token(&mut self, secret: &str) {
+        self.settings.access.first_secret = Secret(secret.to_owned());
+    }
+
+    /// Makes a client agent that has never run ask to be added as a server.
+    pub fn run_as_additional_server(&mut self) {
+        self.settings.identity.server = true;
+        self.settings.gossip.identity.server_port = Some(self.settings.rpc_address.port());
+    }
+
     /// Enables the mesh CA, sidecar proxies and gateways. This takes effect when the agent next starts.
     pub fn enable_mesh(&mut self) {
         self.settings.config.mesh_authority = Some(Secret::default());

@@ -7,7 +7,7 @@ use crate::config::schema::{self, KeySupport};
 use crate::config::{Format, LoadedConfig, build_loaded_config, decode};
 
 /// The restrictive settings that lictor rejects as unsupported, each with an example configuration that enables it.
-const REJECTED_SETTING_EXAMPLES: [(&str, &str); 9] = [
+const REJECTED_SETTING_EXAMPLES: [(&str, &str); 11] = [
     ("partition", r#"partition = "team""#),
     ("segment", r#"segment = "a""#),
     ("segments", r#"segments = [{ name = "a" }]"#),
@@ -15,6 +15,8 @@ const REJECTED_SETTING_EXAMPLES: [(&str, &str); 9] = [
     ("read_replica", "read_replica = true"),
     ("server_rejoin_age_max", r#"server_rejoin_age_max = "6h""#),
     ("auto_config.enabled", "auto_config { enabled = true }"),
+    ("dns_config.allow_stale", "dns_config { allow_stale = false }"),
+    ("dns_config.max_stale", r#"dns_config { max_stale = "5s" }"#),
     ("consul", r#"acl { enabled = true } consul { token = "t" } template { contents = "x" }"#),
     ("connect.ca_provider", r#"connect { enabled = true ca_provider = "vault" }"#),
 ];
@@ -62,9 +64,6 @@ const TUNING_AND_METADATA_SETTINGS: &str = "
     gossip_wan.retransmit_mult gossip_wan.suspicion_mult http_config.read_timeout http_config.read_header_timeout
     http_config.write_timeout http_config.idle_timeout";
 
-/// Settings that limit the staleness of DNS answers. They do not restrict access, so they only cause a warning.
-const DNS_STALENESS_SETTINGS: &str = "dns_config.allow_stale dns_config.max_stale";
-
 /// Settings that take effect only if the configuration has a `template` block.
 const TEMPLATE_ONLY_SETTINGS: &str = "exec template_group vault wait";
 
@@ -72,13 +71,8 @@ const TEMPLATE_ONLY_SETTINGS: &str = "exec template_group vault wait";
 fn every_unsupported_setting_is_listed_as_either_accepted_or_rejected() {
     let keys: BTreeSet<&str> =
         schema::all().filter(|(_, key)| key.tier != KeySupport::Used).map(|(path, _)| path).collect();
-    let accepted = [
-        UNIMPLEMENTED_FEATURE_SETTINGS,
-        ALWAYS_STRICT_SETTINGS,
-        TUNING_AND_METADATA_SETTINGS,
-        DNS_STALENESS_SETTINGS,
-        TEMPLATE_ONLY_SETTINGS,
-    ];
+    let accepted =
+        [UNIMPLEMENTED_FEATURE_SETTINGS, ALWAYS_STRICT_SETTINGS, TUNING_AND_METADATA_SETTINGS, TEMPLATE_ONLY_SETTINGS];
     let classified = accepted
         .into_iter()
         .flat_map(str::split_whitespace)
@@ -105,6 +99,7 @@ fn an_unsupported_or_invalid_restrictive_setting_causes_an_error_that_names_it()
 #[test]
 fn unsupported_settings_are_accepted_with_harmless_values() {
     let hcl = r#"partition = "default" segment = "" segments = [] read_replica = false audit { enabled = false }
+        dns_config { allow_stale = true max_stale = "87600h" }
         server_rejoin_age_max = "8760h" connect { ca_provider = "vault" } tls { grpc { verify_incoming = true } }"#;
     assert_eq!(load_server(hcl).err(), None);
 }
