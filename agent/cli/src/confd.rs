@@ -94,7 +94,6 @@ fn settings_from_flags(flags: &ParsedFlags) -> Map<String, Value> {
 }
 
 fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
-    agent_runtime::arguments::hide_secrets();
     if invocation.flags.bool("version") {
         invocation.print_line(version_text().trim_end());
         return Ok(());

@@ -60,7 +60,6 @@ const LOG_BYTES_MAX: usize = 64 << 20;
 type CapturedFiles = Vec<(String, Vec<u8>)>;
 
 fn run(run: &mut Invocation) -> Result<(), Failure> {
-    agent_runtime::arguments::hide_secrets();
     run.reject_positional_args()?;
     let length = |name: &str, default: &str| {
         let text = run.flags.last(name).unwrap_or(default);

@@ -31,7 +31,6 @@ const STREAM_CLOSED_MESSAGE: &str =
 
 /// Streams the log from the API endpoint `path`.
 pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
-    agent_runtime::arguments::hide_secrets();
     let level = run.flags.last("log-level").unwrap_or("INFO");
     let mut call = Call::new("GET", path);
     if !level.is_empty() {

@@ -57,7 +57,6 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 fn template(run: &mut Invocation) -> Result<(), Failure> {
-    agent_runtime::arguments::hide_secrets();
     if run.flags.bool("v") || run.flags.bool("version") {
         run.print_line(version_text().trim_end());
         return Ok(());

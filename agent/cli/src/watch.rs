@@ -74,7 +74,6 @@ pub const COMMANDS: &[Command] = &[Command {
 const STRING_FLAGS: [&str; 8] = ["type", "key", "prefix", "service", "state", "name", "filter", "token"];
 
 fn watch(run: &mut Invocation) -> Result<(), Failure> {
-    agent_runtime::arguments::hide_secrets();
     let plan = plan_from_flags(run)?;
     let script = Script { args: run.args().to_vec(), shell: run.flags.last("shell") != Some("false") };
     let client = run.client()?;

@@ -31,7 +31,7 @@ pub struct ControlHandle {
 /// The reason that a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
-    /// The agent rejected the request and continues unchanged.
+    /// The request failed, possibly after a part of it was applied.
     #[error("{0}")]
     Failed(String),
     /// The agent is shutting down.
@@ -49,7 +49,7 @@ impl ControlHandle {
     /// Reloads the configuration.
     ///
     /// # Errors
-    /// [`ControlError::Failed`] describes the invalid configuration. The agent keeps the old configuration.
+    /// [`ControlError::Failed`] describes the invalid configuration, or names the restrictions that need a restart.
     pub async fn reload(&self) -> Result<(), ControlError> {
         self.request(|reply| ControlRequest::Reload { reply }).await
     }

@@ -257,10 +257,10 @@ impl MainLoop {
                 error.clone()
             }
             Some(ReloadFailure::Rejected(error)) => {
-                tracing::error!(error = %error, "Reload failed; fix the error and reload again");
                 let source = Arc::clone(&self.source);
                 let error = error.clone();
                 let cause = spawn_blocking(move || last_valid::redact(&source.given, &error)).await.unwrap_or_default();
+                tracing::error!(error = %cause, "Reload failed; fix the error and reload again");
                 let mut settings = ReloadableSettings::clone(&agent.api.adjustable.load());
                 settings.summary.reload_error = Some(cause.clone());
                 agent.api.adjustable.store(Arc::new(settings));

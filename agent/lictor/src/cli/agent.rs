@@ -51,7 +51,6 @@ pub const COMMANDS: &[Command] = &[
 
 /// Runs until the agent leaves or is stopped. The agent prints its own log.
 fn run(invocation: &mut Invocation) -> Result<(), Failure> {
-    agent_runtime::arguments::hide_secrets();
     if invocation.flags.bool("validate") {
         return agent::validate_startup(&invocation.flags)
             .map_err(|error| Failure { code: error.exit_code(), ..Failure::new(error) });

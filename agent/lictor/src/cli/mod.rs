@@ -37,7 +37,8 @@ use container::{ContainerEnvironment, EntrypointPlan};
 
 /// Runs the command that the process arguments name and returns its exit code.
 pub fn main() -> ExitCode {
-    let mut args = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
+    agent_runtime::arguments::hide_secrets();
+    let mut args = agent_runtime::arguments::original().map(|arg| arg.to_string_lossy().into_owned());
     let invoked = args.next().unwrap_or_default();
     let program = Path::new(&invoked).file_name().map_or("lictor".into(), |name| name.to_string_lossy());
     let variable = |name: &str| std::env::var(name).ok();
