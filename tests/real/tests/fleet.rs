@@ -404,7 +404,7 @@ fn invalid_site_settings_and_invitations_are_rejected() {
     let disks = DataDirectories::new();
     let hub = disks.start_server("hub", "hub", &[]);
     for (flag, error) in [
-        ("-names=", "Names must"),
+        ("-names=", "-names is empty"),
         ("-label=a=1,b=2", "commas"),
         ("-uses=0", "Uses must"),
         ("-address=0.0.0.0", "reachable"),

@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn each_suspicious_config_value_causes_exactly_one_warning() {
         type EntryBuilder = fn(Value) -> Value;
-        let cases: [(EntryBuilder, Value, Value, &str); 15] = [
+        let cases: [(EntryBuilder, Value, Value, &str); 14] = [
             (|v| json!({"Config": {"max_inbound_connections": v}}), json!("ten"), json!("10"), "allows no traffic"),
             (
                 |v| json!({"UpstreamConfig": {"Defaults": {"PassiveHealthCheck": {"Interval": v}}}}),

@@ -324,6 +324,7 @@ mod tests {
             tokio::spawn(crate::server::serve_connection(
                 Box::new(stream),
                 peer,
+                false,
                 Arc::clone(&api),
                 compressor,
                 super::super::Admission::WithinLimit(None),

@@ -50,7 +50,7 @@ impl Node {
     /// itself.
     async fn write_files(template: TemplateSettings, paths: &[&str], text: &str) -> Result<(), String> {
         let files = paths.iter().map(|path| File { path: (*path).to_owned(), content: text.into() }).collect();
-        let product = Arc::new(RenderedOutput::from_plugin_files(files, &template.destination));
+        let product = Arc::new(RenderedOutput::from_plugin_files(files, &template, false));
         write_template(template, product).await.map(drop).map_err(|error| error.reason)
     }
 
