@@ -12,6 +12,7 @@ use agent_core::acl::{Access, DefaultPolicy, Permissions, Resource, node_token};
 use agent_core::backoff::Backoff;
 use agent_core::ca::eligibility::EligibilityError;
 use agent_core::ca::node_keys::{expel_node_ops, readmit_node_ops};
+use agent_core::ca::revocation::request_key_rotation_op;
 use agent_core::digest::Digest;
 use agent_core::fleet::clients::application::{
     ApplicationOutcome, Base64, ClientRevocationAck, ClientRevocationReason, ClientRevocations, HubSignature,
@@ -314,7 +315,18 @@ impl Fleet {
                 .read(|state| [node_token::delete_node_tokens_ops(state, node), readmit_node_ops(state, node)]);
             self.context.server().update_documents(ops.concat()).await?;
         }
+        self.replace_shared_secrets().await?;
         tracing::info!(node, ?revocation, "revoked a client agent that the hub has removed");
         Ok(())
+    }
+
+    /// Replaces the secrets that a removed device shares with the other agents: the gossip key and the DNS token.
+    async fn replace_shared_secrets(&self) -> Result<(), ServerError> {
+        let owns_dns_token = self.context.access.settings.primary.is_empty();
+        let ops = self.context.store.read(|state| {
+            let dns_secret = node_token::replace_dns_secret_op(state, || self.context.env.uuid());
+            dns_secret.filter(|_| owns_dns_token).into_iter().chain([request_key_rotation_op(state)]).collect()
+        });
+        self.context.server().update_documents(ops).await
     }
 }

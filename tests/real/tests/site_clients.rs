@@ -97,7 +97,14 @@ fn client_agents_join_with_the_site_invitation_and_move_to_a_replacement_server(
     hub.run(&hub, &["site", "approve", "-node=till", "shop"]);
     spare.run(&new, &["kv", "put", "sale", "3"]);
 
+    let keyring =
+        |machine: &Machine| std::fs::read_to_string(machine.directory.join("data/serf/local.keyring")).unwrap();
+    let keys = |machine: &Machine| serde_json::from_str::<Vec<String>>(&keyring(machine)).unwrap();
+    let known_keys = keys(&new);
     hub.run(&hub, &["site", "remove", "-node=till", "shop"]);
+    poll_until(REJOIN_TIMEOUT, "a gossip key that the removed till lacks", || {
+        keys(&new).iter().all(|key| !known_keys.contains(key) && !keyring(&spare).contains(key)).then_some(())
+    });
     assert!(!hub.run(&hub, &["site", "read", "shop"]).contains("Client agent"));
     let history = hub.run(&hub, &["fleet", "history"]);
     for event in ["client agent joined", "client agent approved", "client agent removed"] {
