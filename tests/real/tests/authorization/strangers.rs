@@ -61,7 +61,6 @@ fn raft_members(api: &Api) -> Vec<String> {
 /// Starts a server with bootstrapped ACLs, and no token in its configuration. Returns a client with the management token.
 fn start_server_with_only_acls(lab: &mut Lab) -> Api {
     let mut root = lab.start("s1", &["-server", "-bootstrap", &default_deny_acl_flag("")]);
-    lab.agent("s1").wait_for_leadership();
     root.secret.clear();
     root.secret = json_str_or_empty(&root.call_ok("PUT acl/bootstrap")["SecretID"]).to_owned();
     root.call_ok("PUT kv/password tulip");
@@ -116,6 +115,43 @@ fn a_member_moves_without_a_token_but_a_stranger_cannot_take_its_node_id() {
 
     let moved = start("s3", unique_address(), &[]);
     eventually("the new address", || raft_members(&root).contains(&format!("s3 \"{}:8300\"", moved.address)));
+}
+
+#[test]
+fn members_return_without_a_token_after_one_has_left_and_after_all_have_moved() {
+    let folder = tempfile::tempdir().unwrap();
+    let start = |place: usize, addresses: &[Ipv4Addr; 3]| {
+        let flags = ["-server", "-bootstrap-expect=3", &default_deny_acl_flag("")];
+        Agent::start_member(folder.path(), &format!("s{place}"), addresses[place], addresses, &flags)
+    };
+    let wait_for_members = |root: &Api, addresses: &[Ipv4Addr; 3]| {
+        eventually("three voters at their addresses", || {
+            let configuration = root.call("GET operator/raft/configuration").text();
+            addresses.iter().all(|address| configuration.contains(&format!("{address}:8300")))
+                && configuration.matches(r#""Voter":true"#).count() == 3
+        });
+    };
+    let addresses = [(); 3].map(|()| unique_address());
+    let [mut first, second, mut third] = [0, 1, 2].map(|place| start(place, &addresses));
+    first.wait_for_line("ACLs are not bootstrapped");
+    let root = Api::of(&first, json_str_or_empty(&Api::of(&first, "").call_ok("PUT acl/bootstrap")["SecretID"]));
+    root.call_ok("PUT kv/password tulip");
+    root.for_agent(&third).call_ok("GET kv/password");
+
+    root.for_agent(&third).call_ok("PUT agent/leave");
+    third.wait_for_line("Exit code");
+    third.kill();
+    let third = start(2, &addresses);
+    wait_for_members(&root, &addresses);
+
+    root.for_agent(&second).call_ok("GET kv/password");
+    [first, second, third].into_iter().for_each(Agent::kill);
+    let addresses = [(); 3].map(|()| unique_address());
+    let mut moved = [0, 1, 2].map(|place| start(place, &addresses));
+    moved[0].wait_for_line("agent running!");
+    let root = root.for_agent(&moved[0]);
+    wait_for_members(&root, &addresses);
+    root.call_ok("PUT kv/password rose");
 }
 
 /// Hosts whose only addresses are public. They reach nothing but each other.

@@ -21,7 +21,7 @@ pub(super) fn retain_admitted_servers(
     let faults = &deps.env.faults;
     servers.retain(|server| {
         let is_admitted = server.presence != GossipPresence::Alive
-            || is_member_at_its_address(deps, server)
+            || is_recorded_at_its_address(deps, server)
             || server.id == deps.identity.id
             || deps.admission.admits(roster, server);
         if is_admitted {
@@ -50,10 +50,12 @@ pub(super) fn credential_to_publish(deps: &Deps) -> Option<String> {
     let mut servers = roster::servers_in_datacenter(&roster, &deps.identity.datacenter).into_iter();
     let is_alone = servers.len() == 1;
     let own = servers.find(|candidate| candidate.server.name == deps.identity.name)?.server;
-    let is_settled = deps.consensus.leadership().leader.is_some() && (is_alone || is_member_at_its_address(deps, &own));
+    // A removed server's log still lists it, so only contact with a leader shows that the log is current.
+    let is_settled = deps.consensus.has_leader() && (is_alone || is_recorded_at_its_address(deps, &own));
     if is_settled { None } else { deps.admission.own_credential(&roster, &own.id, own.address) }
 }
 
-fn is_member_at_its_address(deps: &Deps, server: &GossipServer) -> bool {
-    deps.consensus.servers().iter().any(|member| member.id == server.id && member.address == server.address)
+fn is_recorded_at_its_address(deps: &Deps, server: &GossipServer) -> bool {
+    let members = deps.consensus.servers_as_recorded_in_log();
+    members.iter().any(|member| member.id == server.id && member.address == server.address)
 }
