@@ -1,7 +1,7 @@
 //! Describes dependencies in an agent's status and log, whose readers may have no permission for any key.
 //!
-//! A key's name is configuration if a template spells it out. A template can also compute a name from other keys or
-//! their values. Such parts of a name are hidden.
+//! The name of a key or file is configuration if a template spells it out. A template can also compute a name from other
+//! keys or their values. Such parts of a name are hidden.
 
 use std::collections::BTreeSet;
 
@@ -22,10 +22,12 @@ impl KeyNames {
         self.public_words.get_or_insert_default().extend(words(text).map(str::to_owned));
     }
 
-    /// Formats a dependency without the computed parts of its key.
+    /// Formats a dependency without the computed parts of its key or path.
     pub fn describe(&self, dependency: &Dependency) -> String {
         let mut shown = dependency.query().clone();
-        if let Dependency::Key { path, .. } | Dependency::Keys { prefix: path, .. } = &mut shown {
+        if let Dependency::Key { path, .. } | Dependency::Keys { prefix: path, .. } | Dependency::File { path, .. } =
+            &mut shown
+        {
             *path = path.split('/').map(|segment| self.visible_segment(segment)).collect::<Vec<_>>().join("/");
         }
         shown.to_string()
@@ -34,9 +36,13 @@ impl KeyNames {
     /// Formats a dependency and the reason why it cannot be read, which may quote the key.
     pub fn describe_failure(&self, dependency: &Dependency, reason: &str) -> String {
         let shown = self.describe(dependency);
-        match shown == dependency.to_string() {
-            true => format!("{shown}: {reason}"),
-            false => format!("{shown}: {}", hide_quotations(reason)),
+        if shown == dependency.to_string() {
+            return format!("{shown}: {reason}");
+        }
+        match dependency.query() {
+            // The reason has the path in several forms, and without quotes.
+            Dependency::File { .. } => format!("{shown}: the file cannot be read"),
+            _ => format!("{shown}: {}", hide_quotations(reason)),
         }
     }
 

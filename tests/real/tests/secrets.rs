@@ -26,6 +26,7 @@ fn errors_of_templates_show_no_value_and_no_computed_key_name() {
         format!(r#"contents = "x" for_each = "key `a` | parseInt" destination = "{folder}/3/{{{{ . }}}}""#),
         format!(r#"contents = "x" for_each = "key `a` | split `,`" destination = "{folder}/4/{{{{ . }}}}/../../x""#),
         format!(r#"contents = "x" command = "false --token=tulip" destination = "{folder}/5""#),
+        format!(r#"contents = "{{{{ file (key `a`) }}}}" destination = "{folder}/6""#),
     ];
     let mut agent = start(&[&format!("-hcl={}", blocks.map(|block| format!("template {{ {block} }}\n")).concat())]);
     put(&agent, "/v1/kv/a", "tulip");
@@ -37,6 +38,7 @@ fn errors_of_templates_show_no_value_and_no_computed_key_name() {
         "error calling parseInt",
         "outside the for_each directory",
         "--token=<hidden>",
+        "file(<hidden>): the file cannot be read",
     ];
     let states = wait_for_json(&agent, "/v1/agent/templates", |states| {
         expected.iter().enumerate().all(|(place, text)| states[place].to_string().contains(text))
