@@ -29,9 +29,10 @@ pub(super) fn reject_rebound_request(api: &AgentApi, request: &Request, headers:
     if is_trusted_name(name, &api.limits.allowed_hosts) || api.access.settings.enabled && is_left_to_acls(request) {
         return Ok(());
     }
+    let token = if api.access.settings.enabled { " or an ACL token" } else { "" };
     let refusal = format!(
-        "request for the host {name:?} rejected, because a web page could have sent it: use localhost or an ACL token, \
-         or add the name to http_config.allowed_hosts"
+        "request for the host {name:?} rejected, because a web page could have sent it: use localhost{token}, or add \
+         the name to http_config.allowed_hosts and restart the agent"
     );
     Err(ApiError::new(StatusCode::FORBIDDEN, refusal))
 }
