@@ -189,7 +189,7 @@ fn the_hub_proxies_only_authorized_reads_to_the_agent_api_of_a_site() {
     let head = log.read_response_head().unwrap();
     assert_eq!((head.status, head.header("X-Content-Type-Options")), (200, Some("nosniff")));
     assert_eq!(head.header("Content-Type"), Some("text/plain; charset=utf-8"));
-    get(&shop, "/v1/kv/a-line-in-the-log");
+    get(&shop, "/v1/catalog/service/a-line-in-the-log");
     let mut text = String::new();
     while !text.contains("a-line-in-the-log") {
         let chunk = log.read_chunk().unwrap();

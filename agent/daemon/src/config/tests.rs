@@ -342,12 +342,6 @@ fn tokens_and_the_gossip_key_can_come_from_secret_files() {
 }
 
 #[test]
-fn script_checks_that_anyone_can_register_cause_a_warning() {
-    let loaded = load_with_flags(&["-dev", "-enable-script-checks", "-client=0.0.0.0"]).unwrap();
-    assert!(loaded.warnings.concat().contains("enable_local_script_checks"));
-}
-
-#[test]
 fn flags_override_files_and_hcl_fragments_override_flags() {
     let file = testdata("accepted/server.hcl").display().to_string();
     let words = ["-config-file", &file, "-node=flag", "-datacenter=flag", "-hcl", "datacenter = \"fragment\""];

@@ -122,7 +122,7 @@ fn the_number_of_diagnostics_about_malformed_packets_is_bounded() {
     let mut pool = Pool::with_joined_members(2);
     for number in 0..5000u16 {
         let [high, low] = number.to_be_bytes();
-        pool.inject(0, ([192, 0, high, low], 7).into(), b"x");
+        pool.inject(0, ([10, 9, high, low], 7).into(), b"x");
     }
     assert_eq!(pool.members[0].counters().malformed, 5000);
     assert_eq!(pool.notes.len(), 1024);
