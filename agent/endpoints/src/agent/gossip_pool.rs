@@ -95,15 +95,21 @@ async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError>
         }
         Api::Client(_) => false,
     };
-    if is_wan_member
-        || !is_wan_only
-            && (api.gossip.force_leave(name, prune).await?
-                || force_unmigrated_node_to_leave(api, request).await
-                || prune && prune_reaped_node(api, name).await?)
-    {
+    if is_wan_member || !is_wan_only && force_lan_node_to_leave(api, request).await? {
         return Ok(Response::empty(StatusCode::OK));
     }
     Err(ApiError::internal(format!("agent: No node found with name '{name}'")))
+}
+
+/// Returns whether the node was known. One that gossip has forgotten can be in the catalog, and hold a certificate.
+async fn force_lan_node_to_leave(api: &Api, request: &Request) -> Result<bool, ApiError> {
+    let (name, prune) = (request.path_after_route(), request.has_parameter("prune"));
+    if api.gossip.force_leave(name, prune).await? {
+        return Ok(true);
+    }
+    let was_in_catalog = force_unmigrated_node_to_leave(api, request).await;
+    let had_certificate = prune && prune_reaped_node(api, name).await?;
+    Ok(was_in_catalog || had_certificate)
 }
 
 /// Marks a node that gossip has long forgotten as gone. Returns whether the servers had a certificate on record for it.
