@@ -128,7 +128,7 @@ fn template_failures_on_a_client_agent_reach_the_hub_despite_default_deny_acls()
     let file = directory.path().join("till.conf");
     let template = format!(r#"-hcl=template {{ contents = "a" destination = {file:?} command = "exit 3" }}"#);
     let arguments = ["-datacenter=shop", "-retry-join", &invite(&shop, &[]), &template];
-    let _client = Agent::start_member(directory.path(), "till-1", unique_address(), &[], &arguments);
+    let client = Agent::start_member(directory.path(), "till-1", unique_address(), &[], &arguments);
 
     let report = wait_for_report(&hub, "shop", |report| report["Problems"][0]["Kind"] == "template");
 
@@ -139,7 +139,8 @@ fn template_failures_on_a_client_agent_reach_the_hub_despite_default_deny_acls()
     let address = shop.address;
     shop.kill();
     let arguments = ["-server", "-bootstrap", "-datacenter=shop", &default_deny_acl_flag(), mutual_tls];
-    let mut shop = Agent::start_member(directory.path(), "shop", address, &[], &arguments);
+    // The server may not have saved the address of a client that joined a moment ago.
+    let mut shop = Agent::start_member(directory.path(), "shop", address, &[client.address], &arguments);
     shop.wait_for_leadership();
     set_check_status(&shop, "till", "passing", "");
     wait_for_report(&hub, "shop", |next| {
