@@ -74,7 +74,14 @@ pub(super) fn hide_values_in_render_error(
     if grants.first_setting_beyond_limit(&Grants::default()).is_some() {
         return line + "the renderer reported an error, which is hidden because it may contain a secret";
     }
-    collect_scalars(serde_json::from_str(&request.config).unwrap_or_default(), &mut values);
+    let mut config: Value = serde_json::from_str(&request.config).unwrap_or_default();
+    // The author has chosen the names of the queries for the program, so its errors may use them.
+    let queries = config.as_object_mut().and_then(|config| config.remove("queries")).unwrap_or_default();
+    let mut parameters = BTreeSet::new();
+    collect_scalars(queries.clone(), &mut parameters);
+    let words = parameters.iter().flat_map(|text| text.split(|it: char| !it.is_alphanumeric()));
+    values.extend(words.filter(|word| queries.get(word).is_none()).map(str::to_owned));
+    collect_scalars(config, &mut values);
     line + &hide_values_in_error(cause, &request.template, values.iter().map(String::as_str))
 }
 
