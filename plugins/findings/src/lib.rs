@@ -54,6 +54,13 @@ impl Findings {
     }
 }
 
+/// Multiplies a device's number with the configured scale, without the error of binary fractions: 303 times 0.01 is
+/// 3.03, and so is not above a threshold of 3.03.
+pub fn scaled(number: f64, scale: Option<f64>) -> f64 {
+    // A float holds 15 significant digits exactly.
+    scale.map_or(number, |scale| format!("{:.14e}", number * scale).parse().unwrap_or(f64::NAN))
+}
+
 /// Shortens text from a device and replaces its control characters, so that it stays on one line of the output.
 pub fn to_printable_line(text: &str) -> String {
     let mut characters = text.chars().map(|character| if character.is_control() { ' ' } else { character });
@@ -106,5 +113,12 @@ mod tests {
         for (pattern, text) in [("a", "ab"), ("b*", "ab"), ("*a", "ab"), ("a*a", "a"), ("a*c*c", "abc")] {
             assert!(!matches(pattern, text), "{pattern} {text}");
         }
+    }
+
+    #[test]
+    fn a_scaled_number_equals_its_decimal_form() {
+        assert_eq!(scaled(303.0, Some(0.01)), 3.03);
+        assert_eq!(scaled(3.0, Some(0.1)), 0.3);
+        assert_eq!(scaled(9_007_199_254_740_991.0, None), 9_007_199_254_740_991.0);
     }
 }

@@ -14,7 +14,7 @@ use lictor_plugin::{Context, Outcome, Result, Status, bail, ensure};
 use serde::Deserialize;
 use serde_json::Map;
 
-use crate::request::{DeviceLink, Rejection};
+use crate::request::{DeviceLink, PausingLink, Rejection};
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -23,6 +23,7 @@ struct Config {
     timeout_seconds: Option<f64>,
     wait_seconds: Option<f64>,
     take_turns: Option<bool>,
+    pause_seconds: Option<f64>,
     serial: Option<rtu::SerialLine>,
     unit: Option<u8>,
     values: Option<Vec<Value>>,
@@ -75,7 +76,11 @@ fn check_multiple_values(config: &Config, values: &[Value]) -> Result<Outcome> {
 /// Reads `values` from the device. Returns, for each value, its decoded number or the device's rejection.
 fn read_numbers(config: &Config, values: &[Value]) -> Result<Vec<Result<f64, Rejection>>> {
     let spans = values.iter().map(Value::register_span).collect::<Result<Vec<_>>>()?;
-    let words = request::read_all(&mut *open_link(config)?, &spans)?;
+    let mut link = open_link(config)?;
+    if let Some(seconds) = config.pause_seconds {
+        link = Box::new(PausingLink { link, pause: Duration::try_from_secs_f64(seconds)? });
+    }
+    let words = request::read_all(&mut *link, &spans)?;
     Ok(values.iter().zip(words).map(|(value, words)| Ok(value.decode(&words?))).collect())
 }
 

@@ -67,6 +67,19 @@ pub trait DeviceLink {
     fn exchange(&mut self, span: RegisterSpan) -> Result<Vec<u8>>;
 }
 
+/// Pauses before each request, for a device that ignores one just after it has accepted a connection or responded.
+pub struct PausingLink {
+    pub link: Box<dyn DeviceLink>,
+    pub pause: Duration,
+}
+
+impl DeviceLink for PausingLink {
+    fn exchange(&mut self, span: RegisterSpan) -> Result<Vec<u8>> {
+        std::thread::sleep(self.pause);
+        self.link.exchange(span)
+    }
+}
+
 /// The exception code with which a device has rejected a request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rejection(u8);
@@ -148,9 +161,11 @@ fn read(link: &mut dyn DeviceLink, span: RegisterSpan) -> Result<ReadResult> {
 fn decode_response(span: RegisterSpan, response: &[u8]) -> Result<ReadResult> {
     let (function, count) = (span.table as u8, usize::from(span.count));
     let length = if span.table.holds_bits() { count.div_ceil(8) } else { 2 * count };
+    // Some devices add a spare byte, which they may also count.
+    let has_length = |found: usize| (length..=length + 1).contains(&found);
     match response {
         [code, exception, ..] if *code == function | 0x80 => Ok(Err(Rejection(*exception))),
-        [code, size, bytes @ ..] if *code == function && usize::from(*size) == length && bytes.len() == length => {
+        [code, size, bytes @ ..] if *code == function && has_length(usize::from(*size)) && has_length(bytes.len()) => {
             let entry = |index: usize| match span.table.holds_bits() {
                 true => u16::from(bytes[index / 8] >> (index % 8) & 1),
                 false => u16::from_be_bytes([bytes[2 * index], bytes[2 * index + 1]]),
@@ -254,6 +269,13 @@ mod tests {
     fn malformed_responses_are_rejected() {
         for response in [&[][..], &[3], &[3, 4, 0, 7], &[4, 2, 0, 7], &[3, 2, 0]] {
             assert!(decode_response(holding_register_span(0, 1), response).is_err(), "{response:?}");
+        }
+    }
+
+    #[test]
+    fn a_response_may_have_a_spare_byte() {
+        for response in [[3, 2, 0, 7, 0], [3, 3, 0, 7, 0]] {
+            assert!(matches!(&decode_response(holding_register_span(0, 1), &response), Ok(Ok(words)) if *words == [7]));
         }
     }
 }

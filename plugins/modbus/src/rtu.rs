@@ -111,6 +111,10 @@ fn read_reply(port: &mut impl Read, codec: &ModbusRequest) -> Result<Option<Vec<
             Err(error) if error.kind() == ErrorKind::TimedOut => return Ok(None),
             read => read?,
         }
+        // An RS-485 driver often sends a spare byte when it switches on. No unit has these IDs.
+        if matches!(frame[0], 0x00 | 0xff) && frame[0] != codec.unit_id {
+            continue;
+        }
         port.read_exact(&mut frame[1..]).context(CORRUPT_RESPONSE_MESSAGE)?;
         let length =
             rmodbus::guess_response_frame_len(&frame, ModbusProto::Rtu).ok().context(CORRUPT_RESPONSE_MESSAGE)?;

@@ -59,6 +59,14 @@ fn read_response(stream: &mut impl Read, transaction: u16, unit: u8) -> io::Resu
     for _ in 0..=STRAY_RESPONSES_MAX {
         let mut header = [0; 7];
         stream.read_exact(&mut header)?;
+        // Some devices send a spare byte after a response, which then precedes the next.
+        if header[..2] != transaction.to_be_bytes()
+            && header[1..3] == transaction.to_be_bytes()
+            && header[3..6] == [0; 3]
+        {
+            header.rotate_left(1);
+            stream.read_exact(&mut header[6..])?;
+        }
         let [id_high, id_low, 0, 0, 0, length @ 3..=254, sender] = header else {
             return Err(io::Error::other("the device's response is not Modbus TCP"));
         };
@@ -85,5 +93,11 @@ mod tests {
         let bytes = [response(8, 1, 10), response(9, 2, 20), response(9, 1, 30)].concat();
         assert_eq!(read_response(&mut &bytes[..], 9, 1).unwrap(), [3, 2, 0, 30]);
         assert_eq!(read_response(&mut &response(9, 255, 40)[..], 9, 1).unwrap(), [3, 2, 0, 40]);
+    }
+
+    #[test]
+    fn a_spare_byte_after_the_previous_response_is_skipped() {
+        let stream = [0xff, 0x12, 0x34, 0, 0, 0, 5, 1, 3, 2, 0, 7];
+        assert_eq!(read_response(&mut &stream[..], 0x1234, 1).unwrap(), [3, 2, 0, 7]);
     }
 }

@@ -93,17 +93,17 @@ impl Value {
             (None, ValueType::I16) => f64::from(bits as i16),
             (None, ValueType::I32) => f64::from(bits as i32),
             (None, ValueType::I64) => bits as i64 as f64,
-            (None, ValueType::F32) => f64::from(f32::from_bits(bits as u32)),
+            // A plain conversion would turn 3.03 into 3.0299999713897705.
+            (None, ValueType::F32) => f32::from_bits(bits as u32).to_string().parse().unwrap_or(f64::NAN),
             (None, ValueType::F64) => f64::from_bits(bits),
         };
-        number * self.scale.unwrap_or(1.0)
+        findings::scaled(number, self.scale)
     }
 
     /// Adds an output line and a gauge for the reading `number`. The gauge has the given `labels`.
     pub fn add_to_findings(&self, findings: &mut Findings, number: f64, labels: &[(&str, &str)]) {
         let line = format!("{} is {number}", self.name());
-        // Compare with a tolerance, because scaling causes rounding errors: 3 × 0.1 is not exactly 0.3.
-        match self.equals.filter(|expected| (number - expected).abs() > expected.abs() * 4.0 * f64::EPSILON) {
+        match self.equals.filter(|expected| number != *expected) {
             Some(expected) => findings.add(Status::Critical, format!("{line}, not {expected}")),
             None => findings.add_threshold_result(line, number, &self.thresholds, ""),
         }

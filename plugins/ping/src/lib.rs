@@ -30,7 +30,7 @@ impl Default for Config {
             interval_seconds: 0.2,
             timeout_seconds: 1.0,
             payload_bytes: 56,
-            loss_percent: Thresholds::default(),
+            loss_percent: Thresholds { warning_above: Some(50.0), ..Thresholds::default() },
             rtt_seconds: Thresholds::default(),
         }
     }

@@ -1,5 +1,5 @@
 //! QuickJS has no locale data, and ignores locales and their options. Most of them only select a format. This module
-//! rejects those that change the meaning: a script that asks for the hour in a `timeZone` would get the hour in UTC.
+//! rejects those that change the meaning: a script that asks for the hour in a `timeZone` would get the host's hour.
 
 use lictor_plugin::{Result, ensure};
 use rquickjs::function::{Rest, This};
@@ -33,9 +33,10 @@ pub fn guard_methods<'js>(globals: &Object<'js>) -> Result<()> {
             let options = call.argument(position, "options");
             for (option, supported) in OPTIONS {
                 let Ok(value) = options.field(option).and_then(|value| value.coerce_to_text()) else { continue };
+                let is_other_zone = option == "timeZone" && std::env::var_os("LICTOR_UTC_OFFSETS").is_some();
                 ensure!(
-                    supported.contains(&&*value.to_ascii_lowercase()),
-                    "{method}(): the option {option} is not supported: scripts have no locales, and use only UTC"
+                    supported.contains(&&*value.to_ascii_lowercase()) && !is_other_zone,
+                    "{method}(): the option {option} is not supported: scripts have no locales, and use the host's time zone"
                 );
             }
             Ok(original.call::<_, Value<'js>>((This(call.this.clone()), Rest(call.arguments.clone())))?)

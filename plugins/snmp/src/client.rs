@@ -243,6 +243,8 @@ pub fn encode(value: &impl rasn::Encode) -> Result<Vec<u8>> {
 /// Decodes BER and ignores trailing bytes, such as DES padding. The error omits the cause, which could contain the
 /// community string.
 pub fn decode<T: rasn::Decode>(bytes: &[u8]) -> Result<T> {
+    let repaired = crate::ber::with_valid_unsigned_numbers(bytes);
+    let bytes = repaired.as_deref().unwrap_or(bytes);
     rasn::ber::decode_with_remainder(bytes).ok().map(|(value, _)| value).context("malformed SNMP message")
 }
 

@@ -2,6 +2,7 @@
 //!
 //! A run first walks tables to find the selected rows, and then reads all values together with the device's uptime.
 
+mod ber;
 mod client;
 mod keys;
 mod object;

@@ -115,7 +115,7 @@ impl ObjectInstance<'_> {
         let Object { scale, equals, contains, thresholds, .. } = self.object;
         let text = value.to_string();
         let number = text.trim().parse().ok().filter(|number: &f64| number.is_finite());
-        let number = number.map(|number| number * scale.unwrap_or(1.0));
+        let number = number.map(|number| findings::scaled(number, *scale));
         if let Some(number) = number {
             self.add_gauge(findings, "value", number);
         }
@@ -126,11 +126,10 @@ impl ObjectInstance<'_> {
         if let Some(expected) = contains.as_ref().filter(|expected| !text.contains(*expected)) {
             bail!("is {shown:?}, which does not contain {expected:?}");
         }
-        let Thresholds { warning_above, critical_above, warning_below, critical_below } = *thresholds;
-        let needs_number = warning_above.or(critical_above).or(warning_below).or(critical_below).or(*scale).is_some();
+        let needs_number = has_any_limit(thresholds) || scale.is_some();
         match number {
             Some(number) => {
-                let shown = if scale.is_some() { format_rounded(number) } else { shown };
+                let shown = if scale.is_some() { number.to_string() } else { shown };
                 findings.add_threshold_result(format!("{} is {shown}", self.name()), number, thresholds, "");
             }
             None if needs_number => bail!("is {shown:?}, which is not a number"),
@@ -144,12 +143,16 @@ impl ObjectInstance<'_> {
         let name = self.name();
         match rate {
             RateOutcome::PerSecond(rate) => {
-                let rate = rate * self.object.scale.unwrap_or(1.0);
-                let line = format!("{name} is {} per second", format_rounded(rate));
+                // The thresholds apply to the number that the output shows.
+                let rate = (rate * self.object.scale.unwrap_or(1.0) * 1e6).round() / 1e6;
+                let line = format!("{name} is {rate} per second");
                 findings.add_threshold_result(line, rate, &self.object.thresholds, "");
                 self.add_gauge(findings, "rate", rate);
             }
-            RateOutcome::FirstSample => findings.add(Status::Passing, format!("{name} has no rate until the next run")),
+            RateOutcome::FirstSample => {
+                let status = if has_any_limit(&self.object.thresholds) { Status::Warning } else { Status::Passing };
+                findings.add(status, format!("{name} has no rate until the next run"));
+            }
             RateOutcome::ClockStopped => {
                 findings.add(Status::Warning, format!("{name} has no rate: sysUpTime did not advance"))
             }
@@ -159,9 +162,8 @@ impl ObjectInstance<'_> {
     }
 }
 
-/// Formats a number with at most 6 decimal places, which hides the rounding errors of scaled values.
-fn format_rounded(number: f64) -> String {
-    format!("{number:.6}").trim_end_matches('0').trim_end_matches('.').to_owned()
+fn has_any_limit(Thresholds { warning_above, critical_above, warning_below, critical_below }: &Thresholds) -> bool {
+    [warning_above, critical_above, warning_below, critical_below].iter().any(|limit| limit.is_some())
 }
 
 #[cfg(test)]

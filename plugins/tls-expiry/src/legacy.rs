@@ -31,6 +31,7 @@ const SIGNATURE_ALGORITHMS_EXTENSION: u16 = 13;
 /// The suites that TLS 1.2 added.
 const TLS_1_2_SUITES: &[u16] = &[
     0xc02b, 0xc02c, 0xc02f, 0xc030, 0xcca8, 0xcca9, 0xc0ac, 0xc0ae, // ECDHE with GCM, ChaCha20 or CCM
+    0xc05c, 0xc05d, 0xc060, 0xc061, 0xc050, 0xc051, // ARIA
     0xc023, 0xc024, 0xc027, 0xc028, // ECDHE with CBC
     0x009c, 0x009d, 0xc09c, 0xc0a0, 0x003c, 0x003d, // RSA
     0x009e, 0x009f, 0x0067, 0x006b, // DHE
@@ -44,12 +45,16 @@ const TLS_1_0_SUITES: &[u16] = &[
     0x00ff, // signals secure renegotiation, which some servers insist on
 ];
 
-/// The elliptic curves that the client offers: X25519, P-256, P-384, P-521 and three Brainpool curves.
-const SUPPORTED_GROUPS: &[u16] = &[29, 23, 24, 25, 26, 27, 28];
+/// The elliptic curves that the client offers: X25519, P-256, P-384, P-521, three Brainpool curves, X448, secp256k1 and
+/// P-224.
+const SUPPORTED_GROUPS: &[u16] = &[29, 23, 24, 25, 26, 27, 28, 30, 22, 21];
 
-/// The signature algorithms that the client offers: RSA and ECDSA (each with SHA-2 or SHA-1), RSA-PSS and DSA.
-const SIGNATURE_ALGORITHMS: &[u16] =
-    &[0x0401, 0x0501, 0x0601, 0x0201, 0x0403, 0x0503, 0x0603, 0x0203, 0x0804, 0x0402, 0x0202];
+/// The signature algorithms that the client offers: RSA and ECDSA (each with SHA-2 or SHA-1), RSA-PSS with both
+/// kinds of key, EdDSA and DSA.
+const SIGNATURE_ALGORITHMS: &[u16] = &[
+    0x0401, 0x0501, 0x0601, 0x0201, 0x0403, 0x0503, 0x0603, 0x0203, 0x0804, 0x0805, 0x0806, 0x0809, 0x080a, 0x080b,
+    0x0807, 0x0808, 0x0402, 0x0202,
+];
 
 /// Builds a `ClientHello` that allows every version up to TLS 1.2.
 pub fn tls_1_2_hello(name: &ServerName<'_>) -> Vec<u8> {

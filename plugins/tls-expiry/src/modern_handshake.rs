@@ -13,6 +13,9 @@ use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, Signa
 
 use crate::{Handshake, HandshakeOutcome, crypto};
 
+/// The schemes for RSA-PSS keys, Brainpool curves and ML-DSA. A server with such a key accepts no other.
+const RARE_SIGNATURE_SCHEMES: [u16; 9] = [0x0809, 0x080a, 0x080b, 0x081a, 0x081b, 0x081c, 0x0904, 0x0905, 0x0906];
+
 /// Performs the handshake. Fails if the server has sent no certificates, or needs something that rustls lacks.
 pub fn handshake(stream: &mut (impl Read + Write), name: ServerName<'static>) -> Result<Handshake> {
     let recorder = Arc::new(HandshakeRecorder::default());
@@ -108,7 +111,7 @@ impl ServerCertVerifier for HandshakeRecorder {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![
+        let named = [
             SignatureScheme::ECDSA_NISTP256_SHA256,
             SignatureScheme::ECDSA_NISTP384_SHA384,
             SignatureScheme::ECDSA_NISTP521_SHA512,
@@ -120,7 +123,8 @@ impl ServerCertVerifier for HandshakeRecorder {
             SignatureScheme::RSA_PKCS1_SHA256,
             SignatureScheme::RSA_PKCS1_SHA384,
             SignatureScheme::RSA_PKCS1_SHA512,
-        ]
+        ];
+        named.into_iter().chain(RARE_SIGNATURE_SCHEMES.map(SignatureScheme::from)).collect()
     }
 }
 

@@ -27,7 +27,7 @@ pub fn load() -> io::Result<LoadAverage> {
 /// The capacity of the file system that contains `path`.
 ///
 /// # Errors
-/// `allow.disks` does not list the path, or the path does not exist.
+/// `allow.disks` does not list the path, the path does not exist, or its file system in `/etc/fstab` is not mounted.
 pub fn disk(path: &str) -> io::Result<DiskUsage> {
     system::disk(path).map_err(io_error)
 }

@@ -12,7 +12,8 @@ use crate::device::{io_error, milliseconds, unless_timed_out};
 pub struct Socket(udp::Socket);
 
 impl Socket {
-    /// Opens a socket that exchanges datagrams with `HOST:PORT` only. Requires `allow.network`.
+    /// Opens a socket that exchanges datagrams with `HOST:PORT` only. For port 161 (SNMP), it receives from any
+    /// host. Requires `allow.network`.
     ///
     /// # Errors
     /// The address is not granted or does not resolve.

@@ -83,8 +83,26 @@ fn the_expiry_check_supports_each_tls_1_3_curve_and_cipher_suite() {
         ("X25519", "TLS_CHACHA20_POLY1305_SHA256"),
         ("P-256", "TLS_AES_128_GCM_SHA256"),
         ("P-384", "TLS_AES_256_GCM_SHA384"),
+        ("P-521", "TLS_AES_256_GCM_SHA384"),
     ]
     .map(|(curve, suite)| start_tls_server(90, &["-tls1_3", "-groups", curve, "-ciphersuites", suite]));
+    let cases = servers.each_ref().map(|server| tls_expiry_case(server.address, "passing", "90.0 more days"));
+    assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
+}
+
+#[test]
+fn the_expiry_check_supports_rare_keys() {
+    let directory = tempfile::tempdir().unwrap();
+    let servers = [
+        ("rsa-pss -pkeyopt rsa_keygen_bits:2048", "-tls1_3"),
+        ("rsa-pss -pkeyopt rsa_keygen_bits:2048", "-tls1_2"),
+        ("ec -pkeyopt ec_paramgen_curve:secp256k1", "-tls1_2 -groups secp256k1"),
+        ("ed25519", "-tls1_2 -groups X448"),
+    ]
+    .map(|(key, options)| {
+        openssl(directory.path(), &format!("req -x509 -newkey {key} -nodes -subj /CN=x -days 90 -keyout k -out c"));
+        start_openssl_server(directory.path(), &format!("-key k -cert c {options}"))
+    });
     let cases = servers.each_ref().map(|server| tls_expiry_case(server.address, "passing", "90.0 more days"));
     assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
 }
