@@ -168,7 +168,8 @@ mod tests {
     #[test]
     fn a_problem_is_printed_with_its_remedy_and_without_control_characters() {
         let [check, message, remedy, node] = ["disk", "a\n\x1b[2J", "Free space.", "n1"].map(str::to_owned);
-        let problems = vec![Problem { check, severity: Severity::Warning, message, remedy, subject: String::new() }];
+        let problems =
+            vec![Problem { check, severity: Severity::Warning, message, remedy, identity: Default::default() }];
         let expected = "WARNING disk: a  [2J\n  Remedy: Free space.\n\nFound 1 problem on n1.";
         assert_eq!(format_report(&Report { node, problems, skipped: Vec::new() }), expected);
     }

@@ -2,6 +2,7 @@
 
 use super::Severity::{Critical, Warning};
 use super::faults::{Fault, FaultKind};
+use super::kind::FindingKind;
 use super::{Facts, Findings, GossipFacts, format_truncated_list};
 
 impl GossipFacts {
@@ -15,7 +16,7 @@ pub(super) fn check_addresses(facts: &Facts, findings: &mut Findings<'_>) {
     let gossip = &facts.gossip;
     for (address, names) in &gossip.shared_addresses {
         if facts.reports_on_others() || names.contains(&facts.node) {
-            findings.about(&address.to_string()).add(
+            findings.of(FindingKind::SharedAddress).about(&address.to_string()).add(
                 Critical,
                 format!("These members advertise the same address, {address}: {}.", format_truncated_list(names)),
                 "Give each host its own IP address. If that is the address of a container bridge or of a NAT, set \
@@ -37,14 +38,14 @@ pub(super) fn check_addresses(facts: &Facts, findings: &mut Findings<'_>) {
                  advertise_addr to one that they reach, and restart the agent.",
             ),
         };
-        findings.add(
+        findings.of(FindingKind::UnreachableAddress).add(
             Critical,
             format!("No member reaches this agent at its advertised address, {address}{place}."),
             remedy,
         );
     }
     for Fault { subject, cause, .. } in facts.faults_of(FaultKind::IdentityConflict) {
-        findings.about(subject).add(
+        findings.of(FindingKind::IdentityConflict).about(subject).add(
             Warning,
             format!("Node {subject} is rejected, because {cause}."),
             "Give each agent its own node_name and node ID. On a copy of a disk image, stop the agent, empty its data \
@@ -52,7 +53,7 @@ pub(super) fn check_addresses(facts: &Facts, findings: &mut Findings<'_>) {
         );
     }
     for Fault { subject, .. } in facts.faults_of(FaultKind::ServerCredential) {
-        findings.about(subject).add(
+        findings.of(FindingKind::ServerCredential).about(subject).add(
             Warning,
             format!("Server {subject} is not added to the cluster, because it has no credential."),
             "If that server is yours, set its acl.tokens.agent to a token from `lictor acl token create \
@@ -62,21 +63,27 @@ pub(super) fn check_addresses(facts: &Facts, findings: &mut Findings<'_>) {
     let strangers = [
         (
             FaultKind::GossipKey,
+            FindingKind::ForeignGossipKey,
             "has another gossip key, or none",
             "Compare encrypt and `lictor keyring -list` on both agents. If that host belongs to another cluster, \
              remove this agent from its retry_join.",
         ),
         (
             FaultKind::GossipPool,
+            FindingKind::ForeignGossipPool,
             "belongs to another datacenter",
             "Give both agents the same datacenter, or correct retry_join. Datacenters are joined with retry_join_wan.",
         ),
     ];
-    for (kind, cause, remedy) in strangers {
-        let senders = facts.subjects_of(kind);
+    for (fault, kind, cause, remedy) in strangers {
+        let senders = facts.subjects_of(fault);
         if !senders.is_empty() {
-            let senders = format_truncated_list(&senders);
-            findings.add(Warning, format!("Gossip from {senders} is rejected, because it {cause}."), remedy);
+            let names = format_truncated_list(&senders);
+            findings.of(kind).listing(&senders).add(
+                Warning,
+                format!("Gossip from {names} is rejected, because it {cause}."),
+                remedy,
+            );
         }
     }
 }

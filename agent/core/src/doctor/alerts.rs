@@ -2,6 +2,7 @@
 //! on this server.
 
 use super::Severity::{Critical, Warning};
+use super::kind::FindingKind;
 use super::{Facts, Findings, format_rounded_duration, format_truncated_list};
 use crate::alert::status::NotifierStatus;
 
@@ -16,7 +17,7 @@ pub(super) fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
             && (status.plugin.is_none() || !servers.contains(&facts.node))
             && !servers.is_empty()
         {
-            findings.about(name).add(
+            findings.of(FindingKind::MissingNotifier).about(name).add(
                 Warning,
                 format!("Notifier {name} is configured on {}, but not on this server.", format_truncated_list(servers)),
                 "Give all servers the same notify blocks, and run `lictor reload`. Only a server with the block can \
@@ -35,7 +36,7 @@ pub(super) fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
             continue;
         };
         let cause = if last_error.is_empty() { String::new() } else { format!(" Last error: {last_error}") };
-        findings.add(
+        findings.of(FindingKind::FailingNotifier).add(
             severity,
             format!("{problem}.{cause}"),
             format!(

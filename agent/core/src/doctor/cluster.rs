@@ -1,6 +1,7 @@
 //! Checks that involve other agents: quorum, connectivity, federation and clock skew.
 
 use super::Severity::{Critical, Warning};
+use super::kind::FindingKind;
 use super::{
     ComponentFailure, Facts, Findings, JoinRejection, ServerProbeResult, ServerStatus, format_rounded_duration,
     format_truncated_list,
@@ -28,36 +29,45 @@ fn status_if_healthy(server: &ServerProbeResult) -> Option<&ServerStatus> {
 pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
     let reachable: Vec<_> = facts.servers.iter().filter_map(|server| server.status.as_ref().ok()).collect();
     let is_alone = facts.servers.iter().all(|server| server.is_self && status_if_healthy(server).is_none());
-    let (message, remedy) = if let Some(rejection) = facts.gossip.join_rejection.filter(|_| is_alone) {
-        explain_join_rejection(rejection)
+    let (kind, message, remedy) = if let Some(rejection) = facts.gossip.join_rejection.filter(|_| is_alone) {
+        let (message, remedy) = explain_join_rejection(rejection);
+        (FindingKind::RejectedJoin, message, remedy)
     } else if facts.servers.is_empty() {
         (
+            FindingKind::NoServerDiscovered,
             "This agent has not discovered any server.",
             "Set retry_join to a server's address. Both agents need the same datacenter name and gossip key. The \
              gossip port (8301 by default) must be open for TCP and UDP.",
         )
     } else if reachable.is_empty() {
-        ("This agent cannot reach any server.", "Start the servers, or restore the network connection to them.")
+        (
+            FindingKind::NoServerReachable,
+            "This agent cannot reach any server.",
+            "Start the servers, or restore the network connection to them.",
+        )
     } else if reachable.iter().all(|status| status.voters.is_empty()) {
         (
+            FindingKind::NoFirstQuorum,
             "The cluster has no leader because the servers have not formed a quorum yet.",
             "Set bootstrap_expect to the number of servers. Start that number of servers, and join them \
              with retry_join.",
         )
     } else if !reachable.iter().any(|status| status.has_leader) {
         (
+            FindingKind::NoLeader,
             "The cluster has no leader: writes fail until a quorum of the servers can reach each other.",
             "Start or reconnect the missing servers. If they are permanently lost, see `lictor operator raft recover -h`.",
         )
     } else if facts.servers.iter().any(|server| server.is_self && status_if_healthy(server).is_none()) {
         (
+            FindingKind::LostLeader,
             "The cluster has a leader, but this server is not in contact with it.",
             "Allow inbound TCP on this server's RPC port (8300 by default), and check the leader's log.",
         )
     } else {
         return check_followers(facts, findings);
     };
-    findings.add(Critical, message, remedy);
+    findings.of(kind).add(Critical, message, remedy);
     check_followers(facts, findings);
 }
 
@@ -85,7 +95,8 @@ fn explain_join_rejection(rejection: JoinRejection) -> (&'static str, &'static s
         ),
         JoinRejection::PublicAddress => (
             "This agent cannot join, because the other agents have no gossip key and refuse its public address.",
-            "Set the same gossip key (encrypt) on every agent, or list the agents' networks in serf_lan_allowed_cidrs.",
+            "Set the same gossip key (encrypt) on every agent, or list all of the agents' networks, also the private \
+             ones, in serf_lan_allowed_cidrs.",
         ),
         JoinRejection::Datacenter => (
             "This agent cannot join, because its join address belongs to another datacenter.",
@@ -110,7 +121,7 @@ fn check_followers(facts: &Facts, findings: &mut Findings<'_>) {
             (true, true) => (Warning, "is unhealthy"),
             (false, _) => (Warning, "cannot become a voter"),
         };
-        findings.about(&server.address.to_string()).add(
+        findings.of(FindingKind::UnhealthyServer).about(&server.address.to_string()).add(
             severity,
             format!("Server {} {effect}: {cause}.", server.address),
             "Run `lictor doctor` on that server. If its disk and CPU are fine, check the bandwidth, packet loss and \
@@ -149,7 +160,11 @@ pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>
         _ => "Repair or replace the unhealthy servers before restarting any other server.",
     };
     let counts = format!("voters: {}, healthy: {healthy_voters}, quorum: {quorum}", voters.len());
-    findings.add(Warning, format!("The cluster has no failure tolerance ({counts})."), remedy);
+    findings.of(FindingKind::NoFailureTolerance).add(
+        Warning,
+        format!("The cluster has no failure tolerance ({counts})."),
+        remedy,
+    );
 }
 
 pub(super) fn check_rpc(facts: &Facts, findings: &mut Findings<'_>) {
@@ -161,7 +176,7 @@ pub(super) fn check_rpc(facts: &Facts, findings: &mut Findings<'_>) {
                  TLS settings and correct clocks.",
                 address.port()
             );
-            findings.about(&address.to_string()).add(
+            findings.of(FindingKind::UnreachableServer).about(&address.to_string()).add(
                 Warning,
                 format!("Server {address} does not respond to RPC: {cause}{}", fault.unwrap_or_default()),
                 remedy,
@@ -173,7 +188,7 @@ pub(super) fn check_rpc(facts: &Facts, findings: &mut Findings<'_>) {
 pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
     let gossip = &facts.gossip;
     if !gossip.failed.is_empty() && facts.reports_on_others() {
-        findings.add(
+        findings.of(FindingKind::FailedMembers).listing(&gossip.failed).add(
             Warning,
             format!(
                 "These members stopped responding and are marked as failed: {}.",
@@ -184,7 +199,7 @@ pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
         );
     }
     if !gossip.outdated_servers.is_empty() {
-        findings.add(
+        findings.of(FindingKind::OutdatedServers).listing(&gossip.outdated_servers).add(
             Critical,
             format!(
                 "These servers are too old for features that the datacenter uses: {}.",
@@ -197,7 +212,7 @@ pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
     for (protocol, members) in [("UDP", &gossip.udp_blocked), ("TCP", &gossip.tcp_blocked)] {
         let members = Vec::from_iter(members.iter().filter(|name| !gossip.shares_address(name)).cloned());
         if !members.is_empty() {
-            findings.add(
+            findings.of(FindingKind::BlockedGossip).about(protocol).listing(&members).add(
                 Warning,
                 format!(
                     "Gossip over {protocol} is blocked between this agent and {}.",
@@ -225,38 +240,42 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
         }
     };
     for ComponentFailure { subject, cause } in &federation.unreachable {
-        findings.about(subject).add(Warning, format!("There is no WAN connection to {subject}: {cause}"), remedy);
+        findings.of(FindingKind::NoWanConnection).about(subject).add(
+            Warning,
+            format!("There is no WAN connection to {subject}: {cause}"),
+            remedy,
+        );
     }
     if !federation.offline_sites.is_empty() {
-        findings.add(
+        findings.of(FindingKind::OfflineSites).listing(&federation.offline_sites).add(
             Warning,
             format!("These sites are offline: {}.", format_truncated_list(&federation.offline_sites)),
             "Run `lictor doctor` at each offline site. Remove a retired site with `lictor site remove`.",
         );
     }
     if let Some(rejected) = &federation.rejected_revision {
-        findings.add(
+        findings.of(FindingKind::RejectedRevision).about(&rejected.revision.to_string()).add(
             Warning,
             format!("This site has rejected revision {} from its hub: {}", rejected.revision, rejected.error),
             "Correct the revision and run `lictor fleet apply` at the hub, or allow it in this site's `fleet` block.",
         );
     }
     if federation.is_delivery_on_hold {
-        findings.add(
+        findings.of(FindingKind::DeliveryOnHold).add(
             Warning,
             "Delivery of the desired state to the sites is on hold, because the hub was restored.",
             "Run `lictor rollout status`, and then `lictor fleet apply` or `lictor rollout confirm`.",
         );
     }
     if !federation.pending_clients.is_empty() {
-        findings.add(
+        findings.of(FindingKind::PendingClients).listing(&federation.pending_clients).add(
             Warning,
             format!("These client agents of sites are waiting for approval: {}.", format_truncated_list(&federation.pending_clients)),
             "Run `lictor site read SITE`, then `lictor site approve -node=NODE SITE` for each device that you recognize.",
         );
     }
     if federation.pending_devices > 0 {
-        findings.add(
+        findings.of(FindingKind::PendingDevices).add(
             Warning,
             format!("{} device(s) asked to join as sites and are waiting for approval.", federation.pending_devices),
             "Run `lictor site list -status=pending`, then `lictor site approve` for each device that you \
@@ -268,7 +287,7 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
 pub(super) fn check_replication(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(federation) = &facts.federation else { return findings.skip(MISSING_OPERATOR_READ_MESSAGE) };
     for ComponentFailure { subject, cause } in &federation.replication {
-        findings.about(subject).add(
+        findings.of(FindingKind::FailingReplication).about(subject).add(
             Warning,
             format!("Replication of {subject} is failing: {cause}"),
             "Check the WAN connection and the permissions of acl.tokens.replication. If this datacenter is a site, \
@@ -276,7 +295,7 @@ pub(super) fn check_replication(facts: &Facts, findings: &mut Findings<'_>) {
         );
     }
     for (subject, lag_ms) in federation.replication_lags.iter().filter(|(_, ms)| *ms > REPLICATION_LAG_MAX_MS) {
-        findings.about(subject).add(
+        findings.of(FindingKind::ReplicationLag).about(subject).add(
             Warning,
             format!("The replica of {subject} is up to {} old.", format_rounded_duration(*lag_ms)),
             "The WAN connection is too slow for the changes. Check its bandwidth and packet loss, and look for large or \
@@ -287,14 +306,14 @@ pub(super) fn check_replication(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn check_migration(facts: &Facts, findings: &mut Findings<'_>) {
     if facts.servers.iter().filter_map(status_if_healthy).any(|status| status.is_import_pending) {
-        findings.add(
+        findings.of(FindingKind::PendingImport).add(
             Critical,
             "The servers reject requests until the data of the Consul cluster that they replace is imported.",
             "Run `lictor import-consul SNAPSHOT`. To go on without that data, run `lictor import-consul -finish`.",
         );
     } else if !facts.unmigrated_nodes.is_empty() {
         let nodes = format_truncated_list(&facts.unmigrated_nodes);
-        findings.add(
+        findings.of(FindingKind::UnmigratedNodes).add(
             Warning,
             format!("These nodes do not run lictor yet, so their checks are those of the Consul snapshot: {nodes}."),
             "Replace Consul with lictor on each node. Remove a retired node with `lictor force-leave NODE`.",
@@ -304,7 +323,11 @@ pub(super) fn check_migration(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn check_clock(facts: &Facts, findings: &mut Findings<'_>) {
     if facts.now_ms < EARLIEST_PLAUSIBLE_TIME_MS {
-        return findings.add(Critical, "This host's clock is not set.", "Set the clock, and enable NTP.");
+        return findings.of(FindingKind::UnsetClock).add(
+            Critical,
+            "This host's clock is not set.",
+            "Set the clock, and enable NTP.",
+        );
     }
     for ServerProbeResult { address, status, .. } in &facts.servers {
         let Ok(status) = status else { continue };
@@ -318,7 +341,7 @@ pub(super) fn check_clock(facts: &Facts, findings: &mut Findings<'_>) {
         let skew_ms = offset_ms.unsigned_abs();
         if skew_ms > SKEW_WARNING_THRESHOLD_MS {
             let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
-            findings.about(&address.to_string()).add(
+            findings.of(FindingKind::ClockSkew).about(&address.to_string()).add(
                 if skew_ms > SKEW_CRITICAL_THRESHOLD_MS { Critical } else { Warning },
                 format!("Clock skew: this host is {} {direction} server {address}.", format_rounded_duration(skew_ms)),
                 "Synchronize both hosts with NTP. Clock skew makes certificates, tokens and invitations expire early or late.",

@@ -2,14 +2,17 @@
 //!
 //! A problem must last before it counts, so that a rolling restart causes none. A finding that returns needs longer to
 //! end each time, which bounds its log lines, alerts and reports.
+//!
+//! A problem can list several names, such as those of the failed members. The names that begin together share a finding,
+//! and later ones get another, so that an open finding hides no new failure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
-use super::{Problem, Severity};
+use super::{Problem, ProblemIdentity, Severity};
 use crate::Instant;
 use crate::backoff::Backoff;
 use crate::state::tables::UnixMs;
@@ -38,6 +41,10 @@ const REPORTED_MESSAGE_AGE_MAX: Duration = Duration::from_secs(3600);
 const SAVE_RATE: Rate = Rate { per_second: 1.0 / 3600.0, burst: 6.0 };
 
 const CURRENT_MAX: usize = 64;
+/// The most findings of one list. The newest of them takes all further names.
+const FINDINGS_PER_LIST_MAX: usize = 4;
+/// A finding with more names begins anew after a restart.
+const SAVED_NAMES_MAX: usize = 1000;
 const ENDED_MAX: usize = 32;
 const REPORTED_MAX: usize = 8;
 const TEXT_BYTES_MAX: usize = 512;
@@ -61,7 +68,18 @@ pub struct Finding {
     pub count: u32,
 }
 
-/// The findings of one agent, as `/v1/agent/findings` returns them and the data directory stores them.
+/// The findings of one agent, as the data directory stores them.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct SavedFindings {
+    #[serde(flatten)]
+    list: FindingList,
+    /// The identity of each current finding that lists names, by its ID.
+    #[serde(default)]
+    identities: BTreeMap<String, ProblemIdentity>,
+}
+
+/// The findings of one agent, as `/v1/agent/findings` returns them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FindingList {
@@ -120,6 +138,8 @@ struct CurrentFinding {
 pub struct FindingTracker {
     /// When each problem that is not a finding yet was first seen.
     candidates: BTreeMap<String, (Instant, UnixMs)>,
+    /// The same for each listed name that no finding covers, by the ID of its list without any names.
+    new_names: BTreeMap<String, BTreeMap<String, (Instant, UnixMs)>>,
     current: BTreeMap<String, CurrentFinding>,
     ended: Vec<Finding>,
     first_evaluation: Option<Instant>,
@@ -131,10 +151,13 @@ pub struct FindingTracker {
 
 impl FindingTracker {
     /// Continues from the list that the previous run has saved.
-    pub fn resume(FindingList { current, mut ended, .. }: FindingList) -> FindingTracker {
+    pub fn resume(SavedFindings { list, mut identities }: SavedFindings) -> FindingTracker {
+        let FindingList { current, mut ended, .. } = list;
         ended.truncate(ENDED_MAX);
-        let entry =
-            |finding: Finding| (finding.id.clone(), CurrentFinding { finding, absent_since: None, reported: None });
+        let entry = |mut finding: Finding| {
+            finding.problem.identity = identities.remove(&finding.id).unwrap_or_default();
+            (finding.id.clone(), CurrentFinding { finding, absent_since: None, reported: None })
+        };
         FindingTracker { current: current.into_iter().take(CURRENT_MAX).map(entry).collect(), ended, ..Self::default() }
     }
 
@@ -142,10 +165,16 @@ impl FindingTracker {
     pub fn update(&mut self, now: Instant, wall_ms: UnixMs, problems: Vec<Problem>) -> Vec<FindingChange> {
         self.first_evaluation.get_or_insert(now);
         let mut present = BTreeMap::new();
-        for mut problem in problems.into_iter().take(CURRENT_MAX) {
-            let id = problem.finding_id();
-            limit_texts(&mut problem);
-            present.entry(id).or_insert(problem);
+        let mut new_names = std::mem::take(&mut self.new_names);
+        for problem in problems.into_iter().take(CURRENT_MAX) {
+            let parts = match problem.identity.listed.is_empty() {
+                true => vec![(problem.finding_id(), problem)],
+                false => self.split_list(now, wall_ms, &problem, &mut new_names),
+            };
+            for (id, mut problem) in parts {
+                limit_texts(&mut problem);
+                present.entry(id).or_insert(problem);
+            }
         }
         self.candidates.retain(|id, _| present.contains_key(id));
         let mut changes = self.end_absent_findings(now, wall_ms, &present);
@@ -153,6 +182,46 @@ impl FindingTracker {
         self.ended.retain(|it| it.ended_ms.is_some_and(|at| wall_ms.saturating_sub(at) < HISTORY_MS));
         self.ended.truncate(ENDED_MAX);
         changes
+    }
+
+    /// Divides the names that `problem` lists among its findings, and returns each part with its finding's ID.
+    /// `known_names` is the previous value of `new_names`.
+    fn split_list(
+        &mut self,
+        now: Instant,
+        wall_ms: UnixMs,
+        problem: &Problem,
+        known_names: &mut BTreeMap<String, BTreeMap<String, (Instant, UnixMs)>>,
+    ) -> Vec<(String, Problem)> {
+        let is_of_list = |it: &&Finding| it.problem.identity.is_same_list(&problem.identity);
+        let mut findings = Vec::from_iter(self.current.values().map(|entry| &entry.finding).filter(is_of_list));
+        findings.compact_sort_by_key(|finding| finding.since_ms);
+        let mut uncovered: BTreeSet<&String> = problem.identity.listed.iter().collect();
+        let mut parts: Vec<(String, Vec<String>)> = Vec::new();
+        for Finding { id, problem, .. } in findings {
+            let names = problem.identity.listed.iter().filter(|name| uncovered.remove(name));
+            parts.push((id.clone(), names.cloned().collect()));
+        }
+        let id_of = |names: &[String]| problem.listing_only(names.to_vec()).finding_id();
+        let known = known_names.remove(&id_of(&[])).unwrap_or_default();
+        let first_seen = |name: &String| (name.clone(), known.get(name).copied().unwrap_or((now, wall_ms)));
+        let (lasting, recent): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            uncovered.into_iter().map(first_seen).partition(|(_, (since, _))| now >= *since + BEGIN_DELAY);
+        if !recent.is_empty() {
+            self.new_names.insert(id_of(&[]), recent);
+        }
+        if let Some(earliest) = lasting.values().min().copied() {
+            let names: Vec<String> = lasting.into_keys().collect();
+            match parts.get_mut(FINDINGS_PER_LIST_MAX - 1) {
+                Some((_, newest)) => newest.extend(names),
+                None => {
+                    self.candidates.insert(id_of(&names), earliest);
+                    parts.push((id_of(&names), names));
+                }
+            }
+        }
+        parts.retain(|(_, names)| !names.is_empty());
+        parts.into_iter().map(|(id, names)| (id, problem.listing_only(names))).collect()
     }
 
     fn end_absent_findings(
@@ -177,8 +246,10 @@ impl FindingTracker {
 
     fn observe(&mut self, now: Instant, wall_ms: UnixMs, id: String, problem: Problem) -> Option<FindingChange> {
         if let Some(CurrentFinding { finding, reported, .. }) = self.current.get_mut(&id) {
+            let known_names: BTreeSet<&String> = finding.problem.identity.listed.iter().collect();
+            let has_new_name = problem.identity.listed.iter().any(|name| !known_names.contains(name));
+            let is_news = has_new_name || reported.as_ref().is_none_or(|(known, _)| problem.severity > known.severity);
             finding.problem = problem.clone();
-            let is_news = reported.as_ref().is_none_or(|(known, _)| problem.severity > known.severity);
             if is_news || reported.as_ref().is_some_and(|(_, at)| now >= *at + REPORTED_MESSAGE_AGE_MAX) {
                 *reported = Some((problem.clone(), now));
             }
@@ -203,7 +274,8 @@ impl FindingTracker {
 
     /// The time until the next evaluation.
     pub fn interval(&self) -> Duration {
-        let is_changing = !self.candidates.is_empty() && self.current.len() < CURRENT_MAX
+        let has_candidates = !self.candidates.is_empty() || !self.new_names.is_empty();
+        let is_changing = has_candidates && self.current.len() < CURRENT_MAX
             || self.current.values().any(|entry| entry.absent_since.is_some());
         if is_changing { SHORT_INTERVAL } else { INTERVAL }
     }
@@ -215,9 +287,18 @@ impl FindingTracker {
         FindingList { is_evaluated: self.first_evaluation.is_some(), current, ended: self.ended.clone() }
     }
 
-    /// The findings for the leader, critical ones first. They change rarely.
+    /// What [`FindingTracker::resume`] needs.
+    pub fn saved(&self) -> SavedFindings {
+        let all = self.current.iter().map(|(id, entry)| (id.clone(), entry.finding.problem.identity.clone()));
+        let identities = all.filter(|(_, identity)| (1..=SAVED_NAMES_MAX).contains(&identity.listed.len())).collect();
+        SavedFindings { list: self.list(), identities }
+    }
+
+    /// The findings for the leader, critical and then new ones first. They change rarely.
     pub fn reported(&self) -> Vec<ReportedFinding> {
-        let entries = self.current.iter().filter_map(|(id, entry)| Some((id.clone(), entry.reported.clone()?.0)));
+        let mut newest_first = Vec::from_iter(&self.current);
+        newest_first.compact_sort_by_key(|(_, entry)| std::cmp::Reverse(entry.finding.since_ms));
+        let entries = newest_first.into_iter().filter_map(|(id, entry)| Some((id.clone(), entry.reported.clone()?.0)));
         let mut findings = Vec::from_iter(entries.map(|(id, problem)| ReportedFinding { id, problem }));
         findings.compact_sort_by_key(|finding| finding.problem.severity != Severity::Critical);
         findings.truncate(REPORTED_MAX);
@@ -241,68 +322,4 @@ impl FindingTracker {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn problem(message: &str) -> Problem {
-        let [check, message, remedy, subject] = ["dns", message, "Repair it.", ""].map(str::to_owned);
-        Problem { check, severity: Severity::Warning, message, remedy, subject }
-    }
-
-    /// Evaluates as the agent does. Returns the second of each change, and the number of saves.
-    fn run(tracker: &mut FindingTracker, seconds: u64, is_present: impl Fn(u64) -> bool) -> (Vec<(u64, bool)>, usize) {
-        let (mut second, mut changes, mut saves) = (0, Vec::new(), 0);
-        while second < seconds {
-            let (now, text) = (Instant::START + Duration::from_secs(second), format!("{second} failures"));
-            let found = tracker.update(now, second * 1000, Vec::from_iter(is_present(second).then(|| problem(&text))));
-            changes.extend(found.iter().map(|change| (second, matches!(change, FindingChange::Began(_)))));
-            if tracker.is_save_due(now) {
-                saves += 1;
-                tracker.record_save();
-            }
-            second += tracker.interval().as_secs();
-        }
-        (changes, saves)
-    }
-
-    #[test]
-    fn a_lasting_problem_begins_once_and_ends_once() {
-        let mut tracker = FindingTracker::default();
-        assert_eq!(run(&mut tracker, 900, |second| (60..600).contains(&second)), (vec![(120, true), (615, false)], 2));
-        let FindingList { current, ended, .. } = tracker.list();
-        assert_eq!((current.len(), ended[0].since_ms, ended[0].ended_ms), (0, 60_000, Some(600_000)));
-    }
-
-    #[test]
-    fn short_problems_and_permanent_ones_cause_no_write() {
-        assert_eq!(run(&mut FindingTracker::default(), 3600, |second| second % 120 < 55), (vec![], 0));
-        let mut tracker = FindingTracker::default();
-        assert_eq!(run(&mut tracker, 3000, |_| true), (vec![(60, true)], 0));
-        assert_eq!(tracker.reported()[0].problem.message, "60 failures");
-        assert!(tracker.has_unsaved_change());
-    }
-
-    #[test]
-    fn a_flapping_problem_causes_few_log_lines_and_writes() {
-        for period in [300, 1_500, 9_000] {
-            let mut tracker = FindingTracker::default();
-            let (changes, saves) = run(&mut tracker, 86_400, |second| second % period < period / 2);
-            assert!((2..=20).contains(&changes.len()) && saves <= 20, "{period}: {changes:?} {saves}");
-            assert_eq!(tracker.list().current.len() + tracker.list().ended.len(), 1);
-        }
-    }
-
-    #[test]
-    fn after_a_restart_a_finding_continues_or_ends() {
-        let mut tracker = FindingTracker::default();
-        run(&mut tracker, 300, |second| second >= 60);
-        let saved = serde_json::to_vec(&tracker.list()).unwrap();
-        for is_present in [true, false] {
-            let mut tracker = FindingTracker::resume(serde_json::from_slice(&saved).unwrap());
-            assert!(!tracker.list().is_evaluated);
-            assert_eq!(run(&mut tracker, 300, |_| is_present), (vec![(0, is_present)], usize::from(!is_present)));
-            let FindingList { current, ended, .. } = tracker.list();
-            assert_eq!(if is_present { current } else { ended }[0].since_ms, 60_000);
-        }
-    }
-}
+mod tests;

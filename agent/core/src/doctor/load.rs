@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Severity::Warning;
+use super::kind::FindingKind;
 use super::{Facts, Findings};
 
 /// A healthy SD card needs a tenth of this.
@@ -16,14 +17,14 @@ pub fn write_rate_max(is_card: bool) -> u64 {
 pub(super) fn check_slowness(facts: &Facts, findings: &mut Findings<'_>) {
     if let Some(ratio) = facts.rates.cpu_wait_ratio {
         // Flushes seem slow too, because their thread waits as well.
-        return findings.add(
+        return findings.of(FindingKind::CpuStarvation).add(
             Warning,
             format!("The agent is starved of CPU: it waits {ratio} times as long for a CPU as it runs."),
             "Raise its CPU quota or weight (CPUQuota, CPUWeight, Nice), or stop the processes that fill this host.",
         );
     }
     if let Some(time) = facts.flush_time.filter(|time| *time >= SLOW_FLUSH) {
-        findings.add(
+        findings.of(FindingKind::SlowDisk).add(
             Warning,
             format!(
                 "The disk of the data directory is slow: a flush takes {} ms, and writes wait for it.",
@@ -41,7 +42,7 @@ pub(super) fn check_wear(facts: &Facts, findings: &mut Findings<'_>) {
         Some(writer) => format!("Their main source: {writer}."),
         None => "The requests arrive at another server.".to_owned(),
     };
-    findings.add(
+    findings.of(FindingKind::DiskWear).add(
         Warning,
         format!("Writes of {:.1} GB an hour wear out the disk. {source}", bytes as f64 / 1e9),
         "Make the caller write only when its data changes, or set limits.request_limits.write_rate. `lictor top` on each \

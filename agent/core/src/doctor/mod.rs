@@ -12,6 +12,7 @@ mod facts;
 pub mod faults;
 pub mod findings;
 mod host;
+mod kind;
 mod load;
 pub mod rates;
 mod security;
@@ -24,13 +25,14 @@ mod visibility;
 use agent_compat::sort::CompactSort;
 use serde::{Deserialize, Serialize};
 
-use crate::digest::Digest;
+use kind::FindingKind;
 
 pub use facts::{
     AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, ConfiguredPath,
     DiscovererFacts, Disk, Facts, FederationFacts, GossipFacts, HubAddresses, JoinRejection, PluginFacts, ServerDuties,
     ServerProbeResult, ServerStatus, TemplateReadFailure, UnknownDnsToken, UnrenderedTemplate,
 };
+pub use kind::ProblemIdentity;
 pub use load::write_rate_max;
 
 // Version 0.7 exposed this through `agent-api`.
@@ -119,7 +121,7 @@ pub fn dns_token_commands(site_policy: &str) -> (String, Vec<String>) {
         "lictor acl set-agent-token dns \"$token\"",
     ];
     (
-        format!("DNS answers NXDOMAIN until it has a token that can read services and nodes.\n{remedy}"),
+        format!("DNS refuses lookups until it has a token that can read services and nodes.\n{remedy}"),
         commands.map(str::to_owned).into(),
     )
 }
@@ -136,17 +138,25 @@ pub struct Problem {
     pub message: String,
     /// What the operator should do.
     pub remedy: String,
-    /// What tells this problem from others of its kind, such as a server's address.
+    /// What tells this problem from all others.
     #[serde(skip)]
-    pub subject: String,
+    pub identity: ProblemIdentity,
 }
 
 impl Problem {
-    /// Identifies a problem over time and across nodes. The remedy stands for its kind, because unlike the message it
-    /// contains no measurement.
+    /// Identifies a problem over time and across nodes.
     pub fn finding_id(&self) -> String {
-        let Problem { check, remedy, subject, .. } = self;
-        Digest::of(format!("{check}\n{remedy}\n{subject}").as_bytes()).hex()[..12].to_owned()
+        self.identity.finding_id()
+    }
+
+    /// Returns the part of a problem with a list that concerns only `names`.
+    fn listing_only(&self, names: Vec<String>) -> Problem {
+        let all = format_truncated_list(&self.identity.listed);
+        let message = match self.message.rsplit_once(&all) {
+            Some((before, after)) => format!("{before}{}{after}", format_truncated_list(&names)),
+            None => self.message.clone(),
+        };
+        Problem { message, identity: ProblemIdentity { listed: names, ..self.identity.clone() }, ..self.clone() }
     }
 }
 
@@ -189,7 +199,7 @@ pub fn all_check_names() -> Vec<&'static str> {
 pub fn diagnose(facts: &Facts) -> Report {
     let mut report = Report { node: facts.node.clone(), ..Report::default() };
     for (check, rule) in CHECKS {
-        rule(facts, &mut Findings { check, subject: String::new(), report: &mut report });
+        rule(facts, &mut Findings { check, report: &mut report });
     }
     report.problems.compact_sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     report
@@ -198,21 +208,41 @@ pub fn diagnose(facts: &Facts) -> Report {
 /// Adds the results of one check to a report.
 struct Findings<'a> {
     check: &'static str,
-    /// The subject of the next problem.
-    subject: String,
     report: &'a mut Report,
 }
 
-impl Findings<'_> {
-    /// Names the subject of the next problem, where a check can find several with one remedy.
-    fn about(&mut self, subject: &str) -> &mut Self {
-        subject.clone_into(&mut self.subject);
+/// A problem that [`NewProblem::add`] adds to the report.
+#[must_use]
+struct NewProblem<'a> {
+    check: &'static str,
+    identity: ProblemIdentity,
+    report: &'a mut Report,
+}
+
+impl NewProblem<'_> {
+    /// Names the subject, where a check can find several problems of one kind.
+    fn about(mut self, subject: &str) -> Self {
+        subject.clone_into(&mut self.identity.subject);
         self
     }
 
-    fn add(&mut self, severity: Severity, message: impl Into<String>, remedy: impl Into<String>) {
-        let (check, subject) = (self.check.to_owned(), std::mem::take(&mut self.subject));
-        self.report.problems.push(Problem { check, severity, message: message.into(), remedy: remedy.into(), subject });
+    /// Gives the names that the message lists with [`format_truncated_list`]. A further name is a new finding.
+    fn listing(mut self, names: &[String]) -> Self {
+        names.clone_into(&mut self.identity.listed);
+        self
+    }
+
+    fn add(self, severity: Severity, message: impl Into<String>, remedy: impl Into<String>) {
+        let NewProblem { check, identity, report } = self;
+        let check = check.to_owned();
+        report.problems.push(Problem { check, severity, message: message.into(), remedy: remedy.into(), identity });
+    }
+}
+
+impl Findings<'_> {
+    fn of(&mut self, kind: FindingKind) -> NewProblem<'_> {
+        let identity = ProblemIdentity { kind: Some(kind), ..ProblemIdentity::default() };
+        NewProblem { check: self.check, identity, report: self.report }
     }
 
     fn skip(&mut self, reason: impl Into<String>) {

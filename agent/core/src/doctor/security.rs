@@ -2,6 +2,7 @@
 
 use super::Severity::{Critical, Warning};
 use super::faults::FaultKind;
+use super::kind::FindingKind;
 use super::{
     AclState, Certificate, CertificateSource, ComponentFailure, Facts, Findings, format_rounded_duration,
     format_truncated_list,
@@ -15,7 +16,7 @@ const CERTIFICATE_BACKDATE_MS: u64 = 3_600_000;
 
 pub(super) fn check_certificates(facts: &Facts, findings: &mut Findings<'_>) {
     if facts.lacks_https_certificate {
-        findings.add(
+        findings.of(FindingKind::MissingCertificate).add(
             Critical,
             "HTTPS or encrypted DNS is enabled, but no certificate is loaded.",
             "Set tls.https.cert_file and tls.https.key_file to readable files, and run `lictor reload`.",
@@ -44,13 +45,13 @@ pub(super) fn check_certificates(facts: &Facts, findings: &mut Findings<'_>) {
         };
         let distance_ms = until_ms.abs_diff(facts.now_ms);
         if *until_ms <= facts.now_ms {
-            findings.about(name).add(
+            findings.of(FindingKind::ExpiringCertificate).about(name).add(
                 Critical,
                 format!("The {name} expired {} ago.", format_rounded_duration(distance_ms)),
                 remedy,
             );
         } else if distance_ms < notice_ms {
-            findings.about(name).add(
+            findings.of(FindingKind::ExpiringCertificate).about(name).add(
                 Warning,
                 format!("The {name} expires in {}.", format_rounded_duration(distance_ms)),
                 remedy,
@@ -66,17 +67,17 @@ pub(super) fn check_acls(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 fn check_denied_catalog_writes(facts: &Facts, findings: &mut Findings<'_>) {
-    let list = |denials: &[ComponentFailure]| {
-        let described = denials.iter().map(|ComponentFailure { subject, cause }| format!("{subject} ({cause})"));
-        format_truncated_list(&described.collect::<Vec<_>>())
+    let describe = |denials: &[ComponentFailure]| -> Vec<String> {
+        denials.iter().map(|ComponentFailure { subject, cause }| format!("{subject} ({cause})")).collect()
     };
-    if !facts.denied_registrations.is_empty() {
-        let mut message = format!("ACLs deny the catalog update of {}.", list(&facts.denied_registrations));
+    let registrations = describe(&facts.denied_registrations);
+    if !registrations.is_empty() {
+        let mut message = format!("ACLs deny the catalog update of {}.", format_truncated_list(&registrations));
         if !facts.withdrawn_services.is_empty() {
             let services = format_truncated_list(&facts.withdrawn_services);
             message += &format!(" After a failed check, the agent keeps {services} out of the catalog.");
         }
-        findings.add(
+        findings.of(FindingKind::DeniedRegistrations).listing(&registrations).add(
             Critical,
             message,
             "Register the service or check again with a valid token that has service:write, or node:write for a node \
@@ -86,16 +87,24 @@ fn check_denied_catalog_writes(facts: &Facts, findings: &mut Findings<'_>) {
     let remedy = "Set acl.tokens.agent to a valid token that has node:write on this node, such as one created with \
                   `lictor acl token create -node-identity`.";
     if !facts.denied_agent_updates.is_empty() {
-        findings.add(Critical, format!("ACLs deny {}.", list(&facts.denied_agent_updates)), remedy);
+        findings.of(FindingKind::InvalidAgentToken).add(
+            Critical,
+            format!("ACLs deny {}.", format_truncated_list(&describe(&facts.denied_agent_updates))),
+            remedy,
+        );
     } else if facts.faults_of(FaultKind::AgentToken).next().is_some() {
-        findings.add(Warning, "The agent token has been deleted or has expired.", remedy);
+        findings.of(FindingKind::InvalidAgentToken).add(
+            Warning,
+            "The agent token has been deleted or has expired.",
+            remedy,
+        );
     }
 }
 
 fn check_default_token(facts: &Facts, findings: &mut Findings<'_>) {
     let exposed = &facts.config.exposed_api;
     if facts.has_default_token && facts.acl == AclState::DefaultDeny && !exposed.is_empty() {
-        findings.add(
+        findings.of(FindingKind::ExposedDefaultToken).listing(exposed).add(
             Warning,
             format!(
                 "Any host that reaches the HTTP API on {} gets the permissions of the default token.",
@@ -112,14 +121,18 @@ fn check_api_protection(facts: &Facts, findings: &mut Findings<'_>) {
         AclState::DefaultDeny => return,
         AclState::NotBootstrapped => {
             let message = "ACLs are not bootstrapped, so any caller can obtain a management token.";
-            return findings.add(Critical, message, "Run `lictor acl bootstrap`, and store the token safely.");
+            return findings.of(FindingKind::AclsNotBootstrapped).add(
+                Critical,
+                message,
+                "Run `lictor acl bootstrap`, and store the token safely.",
+            );
         }
         AclState::Disabled => "without ACLs",
         AclState::DefaultAllow => "with the default ACL policy \"allow\"",
     };
     let config = &facts.config;
     if !config.exposed_api.is_empty() {
-        findings.add(
+        findings.of(FindingKind::ExposedApi).listing(&config.exposed_api).add(
             Critical,
             format!("The HTTP API is exposed on {} {gap}.", format_truncated_list(&config.exposed_api)),
             "Set acl.enabled = true and acl.default_policy = \"deny\", or bind the API to 127.0.0.1 with client_addr.",
@@ -132,20 +145,20 @@ pub(super) fn check_encryption(facts: &Facts, findings: &mut Findings<'_>) {
         return;
     }
     if !facts.gossip.is_encrypted {
-        findings.add(
+        findings.of(FindingKind::PlainGossip).add(
             Warning,
             "Gossip is not encrypted, so any host that reaches the gossip port can join.",
             "Generate a gossip key with `lictor keygen`, and set it as `encrypt` on every agent.",
         );
     } else if facts.config.allows_plain_gossip {
-        findings.add(
+        findings.of(FindingKind::UnenforcedGossipKey).add(
             Warning,
             "Gossip encryption is not enforced.",
             "Once every agent has the gossip key, enable encrypt_verify_outgoing and then encrypt_verify_incoming.",
         );
     }
     if !facts.verifies_rpc {
-        findings.add(
+        findings.of(FindingKind::UnverifiedRpc).add(
             Warning,
             "RPC between agents does not require mutual TLS (mTLS).",
             "Set verify_incoming, verify_outgoing and verify_server_hostname in tls.internal_rpc on every agent.",

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Severity::Warning;
+use super::kind::FindingKind;
 use super::{Facts, Findings, HubAddresses, ServerDuties, format_truncated_list};
 
 pub(super) fn check_server_loss(facts: &Facts, findings: &mut Findings<'_>) {
@@ -15,7 +16,7 @@ pub(super) fn check_server_loss(facts: &Facts, findings: &mut Findings<'_>) {
         check_hub_addresses(addresses, findings);
     }
     if let Some(ids) = facts.federation.as_ref().map(|wan| &wan.early_invitations).filter(|ids| !ids.is_empty()) {
-        findings.add(
+        findings.of(FindingKind::EarlyInvitations).listing(ids).add(
             Warning,
             format!(
                 "These site invitations are older than all servers but one, and may name only that one: {}.",
@@ -35,7 +36,7 @@ fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
             [only] => format!("server {only} is down"),
             _ => continue,
         };
-        findings.about(&status.name).add(
+        findings.of(FindingKind::NotifierOnFewServers).about(&status.name).add(
             Warning,
             format!("Notifier {} sends no alerts while {condition}.", status.name),
             "Give all servers the same notify and plugin blocks, and restart them one at a time.",
@@ -69,12 +70,16 @@ fn check_duties(facts: &Facts, findings: &mut Findings<'_>) {
     for (servers, effect, setting) in only_one {
         if let ([server], []) = (&servers[..], &unknown[..]) {
             let remedy = format!("Copy {setting} to the other servers, and restart them one at a time.");
-            findings.add(Warning, format!("{effect} if server {server} is lost."), remedy);
+            findings.of(FindingKind::DutyOfOneServer).about(setting).add(
+                Warning,
+                format!("{effect} if server {server} is lost."),
+                remedy,
+            );
         }
     }
     let without_remote_write = servers_where(|it| it.is_some_and(|it| !it.remote_write));
     if (1..facts.server_names.len() - unknown.len()).contains(&without_remote_write.len()) {
-        findings.add(
+        findings.of(FindingKind::PartialRemoteWrite).listing(&without_remote_write).add(
             Warning,
             format!("Remote write misses the sites that connect to {}.", format_truncated_list(&without_remote_write)),
             "Give all servers the same remote_write block, and restart them one at a time.",
@@ -84,7 +89,11 @@ fn check_duties(facts: &Facts, findings: &mut Findings<'_>) {
     failing.retain(|name| *name != facts.node);
     if !failing.is_empty() {
         let message = format!("A notifier cannot send alerts from {}.", format_truncated_list(&failing));
-        findings.add(Warning, message, "Run `lictor doctor` there for the cause.");
+        findings.of(FindingKind::NotifierFailingElsewhere).listing(&failing).add(
+            Warning,
+            message,
+            "Run `lictor doctor` there for the cause.",
+        );
     }
 }
 
@@ -94,11 +103,13 @@ fn check_hub_addresses(HubAddresses { resolved, owners }: &HubAddresses, finding
     let has_alternative =
         [true, false].into_iter().any(|is_v4| resolved.iter().filter(|ip| ip.is_ipv4() == is_v4).count() > 1);
     match reached[..] {
-        [server] if !has_alternative || resolved.iter().all(|ip| owners.contains_key(ip)) => findings.add(
-            Warning,
-            format!("All sites go offline if server {server} is lost, because wan.addresses leads only to it."),
-            "Add the other servers' addresses to that DNS name, or to wan.addresses on every server.",
-        ),
+        [server] if !has_alternative || resolved.iter().all(|ip| owners.contains_key(ip)) => {
+            findings.of(FindingKind::SingleHubAddress).add(
+                Warning,
+                format!("All sites go offline if server {server} is lost, because wan.addresses leads only to it."),
+                "Add the other servers' addresses to that DNS name, or to wan.addresses on every server.",
+            )
+        }
         [] if !has_alternative => findings.skip(
             "wan.addresses leads to no known address of a server: check that the load balancer, NAT or DNS name \
              leads to all servers",

@@ -103,7 +103,8 @@ async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError>
 
 /// Returns whether the node was known. One that gossip has forgotten can be in the catalog, and hold a certificate.
 async fn force_lan_node_to_leave(api: &Api, request: &Request) -> Result<bool, ApiError> {
-    let (name, prune) = (request.path_after_route(), request.has_parameter("prune"));
+    let name = request.path_after_route();
+    let prune = request.has_parameter("prune");
     if api.gossip.force_leave(name, prune).await? {
         return Ok(true);
     }

@@ -8,7 +8,9 @@ use super::{Route, route_of};
 use crate::AgentApi;
 
 pub(super) fn record_failed_request(api: &AgentApi, request: &Request, route: &Route, error: &ApiError) {
-    let (method, url, from) = (&request.method, request.url_for_log(), request.client_address_label());
+    let method = &request.method;
+    let url = request.url_for_log();
+    let from = request.client_address_label();
     let message = request.error_for_log(error.to_string());
     // The pattern contains no name and no secret.
     let (faults, call) = (&api.env.faults, format_args!("{method} {}", route.pattern));

@@ -37,8 +37,8 @@ fn a_deleted_dns_token_is_named_without_a_request_for_a_diagnosis() {
     };
     let accessor = set_new_token(&agent, "first");
     agent.run_cli_ok(&["acl", "token", "delete", "-token", ROOT_TOKEN, "-id", &accessor]);
-    assert!(dig(&agent, "consul.service.consul").contains("NXDOMAIN"));
-    let text = "finding: The DNS token has been deleted or has expired, so every service is NXDOMAIN";
+    assert!(dig(&agent, "consul.service.consul").contains("REFUSED"));
+    let text = "finding: The DNS token has been deleted or has expired, so no service resolves";
     poll_until(TIMEOUT, text, || (count_lines(&mut agent, text) == 1).then_some(()));
 
     set_new_token(&agent, "second");

@@ -5,8 +5,8 @@ use crate::doctor::findings::ReportedFinding;
 use crate::doctor::{self, Problem};
 
 fn shared_finding() -> SharedFinding {
-    let [check, message, remedy, subject] = ["dns", "Recursor is down.", "Start it.", ""].map(str::to_owned);
-    let problem = Problem { check, severity: doctor::Severity::Warning, message, remedy, subject };
+    let [check, message, remedy] = ["dns", "Recursor is down.", "Start it."].map(str::to_owned);
+    let problem = Problem { check, severity: doctor::Severity::Warning, message, remedy, identity: Default::default() };
     SharedFinding { finding: ReportedFinding { id: problem.finding_id(), problem }, node: "c1".into(), other_nodes: 2 }
 }
 

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use agent_core::doctor::findings::{FindingList, FindingTracker};
+use agent_core::doctor::findings::{FindingTracker, SavedFindings};
 use agent_runtime::durable_file::{self, Durability};
-use agent_runtime::task::spawn_blocking;
+use agent_runtime::isolated;
 use tokio::time::timeout;
 
 /// The name of the file in the data directory.
@@ -15,16 +15,23 @@ pub(super) const FILE_NAME: &str = "findings.json";
 const FILE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A damaged file loses only the history.
-pub(super) async fn load(file: Option<PathBuf>) -> Option<FindingList> {
+pub(super) async fn load(file: Option<PathBuf>) -> Option<SavedFindings> {
     let file = file?;
-    let bytes =
-        timeout(FILE_TIMEOUT, spawn_blocking(move || durable_file::read_bounded(&file))).await.ok()?.ok()?.ok()?;
+    let bytes = timeout(FILE_TIMEOUT, isolated::run(&file.clone(), move || durable_file::read_bounded(&file)))
+        .await
+        .ok()?
+        .ok()?
+        .ok()?;
     serde_json::from_slice(&bytes).ok()
 }
 
 pub(super) async fn save(tracker: &mut FindingTracker, file: Option<&PathBuf>) {
-    let (Some(file), Ok(bytes)) = (file.cloned(), serde_json::to_vec(&tracker.list())) else { return };
-    match timeout(FILE_TIMEOUT, spawn_blocking(move || durable_file::replace(&file, &bytes, Durability::Synced))).await
+    let (Some(file), Ok(bytes)) = (file.cloned(), serde_json::to_vec(&tracker.saved())) else { return };
+    match timeout(
+        FILE_TIMEOUT,
+        isolated::run(&file.clone(), move || durable_file::replace(&file, &bytes, Durability::Synced)),
+    )
+    .await
     {
         // A slow write goes on, and repeating it would only take another thread.
         Ok(Ok(Ok(()))) | Err(_) => tracker.record_save(),

@@ -16,7 +16,7 @@ use agent_core::doctor::{
 use agent_core::state::State;
 use agent_gossip::Counters;
 use agent_local::plugin::PluginSlot;
-use agent_runtime::task::spawn_blocking;
+use agent_runtime::isolated;
 use agent_runtime::unit_sandbox::{self, obstacle_to_reading, obstacle_to_writing};
 use rustix::fs::{StatVfsMountFlags, major, stat, statvfs};
 use tokio::time::timeout;
@@ -166,18 +166,25 @@ fn plugin_facts(slot: &PluginSlot) -> PluginFacts {
     PluginFacts { name: slot.name.clone(), is_running: active.is_some(), is_outdated, error }
 }
 
-/// Returns the paths that the service's sandbox keeps the agent from using, each with the cause. Returns none if a file
-/// system does not respond.
+/// Returns the paths that the service's sandbox keeps the agent from using, each with the cause. Stops at a file system
+/// that does not respond.
 pub(super) async fn find_blocked_paths(paths: Vec<ConfiguredPath>) -> Vec<(ConfiguredPath, String)> {
     if !unit_sandbox::is_active() {
         return Vec::new();
     }
-    let blocked = |named: ConfiguredPath| {
-        let obstacle = if named.is_written { obstacle_to_writing } else { obstacle_to_reading }(&named.path)?;
-        Some((named, obstacle.to_string()))
+    let mut blocked = Vec::new();
+    let find = async {
+        for named in paths {
+            let test = if named.is_written { obstacle_to_writing } else { obstacle_to_reading };
+            let path = named.path.clone();
+            if let Ok(Some(obstacle)) = isolated::run(&named.path, move || test(&path)).await {
+                blocked.push((named, obstacle.to_string()));
+            }
+        }
     };
-    let found = timeout(DISK_TIMEOUT, spawn_blocking(move || paths.into_iter().filter_map(blocked).collect())).await;
-    found.ok().and_then(Result::ok).unwrap_or_default()
+    // The paths that were tested in time still count.
+    let _ = timeout(DISK_TIMEOUT, find).await;
+    blocked
 }
 
 /// Measures the file system of each directory.
@@ -185,10 +192,12 @@ pub(super) async fn measure_disks(directories: Vec<PathBuf>) -> Vec<Result<Disk,
     let mut disks = Vec::new();
     for directory in directories {
         let subject = directory.display().to_string();
-        disks.push(match timeout(DISK_TIMEOUT, spawn_blocking(move || measure_disk(&directory))).await {
-            Ok(Ok(measured)) => measured.map_err(|error| ComponentFailure { subject, cause: error.to_string() }),
-            _ => Err(ComponentFailure { subject, cause: "the file system did not respond".to_owned() }),
-        });
+        disks.push(
+            match timeout(DISK_TIMEOUT, isolated::run(&directory.clone(), move || measure_disk(&directory))).await {
+                Ok(Ok(measured)) => measured.map_err(|error| ComponentFailure { subject, cause: error.to_string() }),
+                _ => Err(ComponentFailure { subject, cause: "the file system did not respond".to_owned() }),
+            },
+        );
     }
     disks
 }

@@ -62,7 +62,7 @@ pub fn diagnose_stopped_server(name: &str, cause: &str, is_allowed: bool, query:
                 severity: Severity::Critical,
                 message: format!("The server {cause}"),
                 remedy: "Run `lictor site repair SITE` at the hub.".to_owned(),
-                subject: String::new(),
+                identity: Default::default(),
             }],
             skipped: vec![SkippedCheck {
                 check: "all others".to_owned(),
