@@ -199,6 +199,7 @@ struct SyncLoop {
     env: Env,
     local: LocalState,
     catalog: Arc<dyn Catalog>,
+    prober: Arc<dyn Prober>,
     runs: RunningProbes,
     mirrors: NodeWatchers,
     writer: StateWriter,
@@ -220,14 +221,15 @@ impl SyncLoop {
         let SyncDependencies { env, catalog, prober, persist, settings, config } = deps;
         let (reports, mut reported) = mpsc::channel(TASK_RESULT_QUEUE_CAPACITY);
         let (writer, persisted) = StateWriter::start(persist, env.clone(), shortage).await;
-        let runs = RunningProbes::new(prober, reports.clone());
+        let runs = RunningProbes::new(prober.clone(), reports.clone());
         let mirrors = NodeWatchers::new(catalog.clone(), reports.clone());
         let local = LocalState::new(settings);
         let mut followers = JoinSet::new();
         followers.spawn_boxed(catalog::report_server_changes(catalog.clone(), reports.clone()));
-        let (node, changed) = (local.node_name().to_owned(), |_, remote| Input::RemoteChanged(remote));
+        let node = local.node_name().to_owned();
+        let changed = |_, remote: Option<_>| remote.map(Input::RemoteChanged);
         followers.spawn_boxed(node_watchers::watch_node_records(catalog.clone(), node, reports.clone(), changed));
-        let mut this = SyncLoop { env, local, catalog, runs, mirrors, writer, reports, view, published };
+        let mut this = SyncLoop { env, local, catalog, prober, runs, mirrors, writer, reports, view, published };
         this.step(Input::Load { config, persisted }, Some(loaded)).await;
         loop {
             match this.next_event(&mut incoming, &mut reported).await {
@@ -296,6 +298,7 @@ impl SyncLoop {
         if *self.published.borrow() != view.version {
             self.view.store(Arc::new(view.clone()));
             self.published.send_replace(view.version);
+            self.prober.forget_removed_checks(view);
         }
     }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use agent_core::secret::Secret;
 
-use crate::task::spawn_blocking;
+use crate::isolated;
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -30,12 +30,12 @@ pub fn read(path: &Path) -> io::Result<Secret> {
     }
 }
 
-/// Runs [`read`] on a blocking thread.
+/// Runs [`read`] on another thread.
 ///
 /// # Errors
 /// The same as for [`read`].
 pub async fn read_async(path: PathBuf) -> io::Result<Secret> {
-    spawn_blocking(move || read(&path)).await.map_err(io::Error::other)?
+    isolated::run(&path.clone(), move || read(&path)).await?
 }
 
 #[cfg(test)]

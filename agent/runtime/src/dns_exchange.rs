@@ -7,15 +7,6 @@ use agent_core::dns::{HEADER_BYTES, MESSAGE_BYTES_MAX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-/// Queries one DNS server, and retries over TCP if the reply is truncated.
-///
-/// # Errors
-/// The server is unreachable.
-pub async fn query_server(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let reply = query_udp(server, question).await?;
-    if is_truncated(&reply) { query_tcp(server, question).await } else { Ok(reply) }
-}
-
 /// Sends the query over UDP.
 pub async fn query_udp(recursor: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let any: SocketAddr =

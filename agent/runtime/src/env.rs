@@ -272,7 +272,7 @@ impl Network for SystemNetwork {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             let stream = tokio::net::TcpStream::connect(to).await?;
-            stream.set_nodelay(true)?;
+            tune_for_requests(&stream)?;
             enable_keepalive(&stream)?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
@@ -326,7 +326,7 @@ impl Listener for TcpListener {
         Box::pin(async move {
             crate::exhaustion::wait_for_spare_descriptor(&self.0).await;
             let (stream, peer) = self.0.accept().await?;
-            stream.set_nodelay(true)?;
+            tune_for_requests(&stream)?;
             Ok((Box::new(stream) as Box<dyn Stream>, Some(peer)))
         })
     }
@@ -360,4 +360,12 @@ impl Listener for UnixListener {
     fn local_address(&self) -> ListenAddress {
         ListenAddress::Unix(self.1.clone())
     }
+}
+
+/// Sends small messages at once. While few are in flight, the first retransmissions of a lost one also do not back off:
+/// on a slow link, two or three doublings outlast the hold time of a lock.
+fn tune_for_requests(stream: &tokio::net::TcpStream) -> io::Result<()> {
+    // Kernels that only imitate Linux lack this option.
+    let _ = socket2::SockRef::from(stream).set_tcp_thin_linear_timeouts(true);
+    stream.set_nodelay(true)
 }

@@ -1,24 +1,32 @@
 //! Shares a bounded resource between recurring jobs, so that jobs which hang cannot starve the others. The resource is
 //! counted in units, such as threads or KiB of memory.
 //!
-//! Jobs wait in the order of their arrival. The queue records how each job behaved in its last run. Jobs that were slow
-//! in that run share at most three quarters of the capacity. Each job reserves as many units as it needed in its last
-//! run.
+//! Jobs wait in the order of their arrival. The queue records how each job behaved in its last run. Slow jobs share three
+//! quarters of the capacity, and those among them that also failed share half of it. Each job reserves as many units as
+//! it needed in its last run.
+//!
+//! When an outage begins, the jobs that hang still count as quick. A job that turns out to be slow therefore moves to
+//! the slow share. If that share is full and other jobs are waiting, the job is evicted. It starts again
+//! among those that have failed.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The time after which a running job counts as slow, and a waiting job counts as delayed.
 const SLOW_JOB_THRESHOLD: Duration = Duration::from_secs(1);
 
+/// How often a slow job outside the slow share tests whether it must give way.
+const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The maximum number of jobs whose last run is recorded.
-const TRACKED_JOBS_MAX: usize = 4096;
+const TRACKED_JOBS_MAX: usize = agent_core::local::CHECKS_MAX;
 
 /// A queue in which jobs wait for a share of a bounded resource. The resource is counted in units, such as threads or
 /// KiB of memory.
@@ -26,14 +34,46 @@ const TRACKED_JOBS_MAX: usize = 4096;
 pub struct FairQueue {
     capacity: u32,
     all: Arc<Semaphore>,
-    slow: Arc<Semaphore>,
+    slow: Share,
+    /// A part of `slow`.
+    hanging: Share,
     history: Mutex<BTreeMap<String, LastJobRun>>,
     delayed: watch::Sender<usize>,
 }
 
+/// The part of the capacity that one class of jobs may use.
+#[derive(Debug)]
+struct Share {
+    capacity: u32,
+    free: Arc<Semaphore>,
+}
+
+impl Share {
+    fn new(capacity: u32) -> Share {
+        Share { capacity, free: Arc::new(Semaphore::new(capacity as usize)) }
+    }
+
+    async fn take(&self, units: u32) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.free).acquire_many_owned(units.min(self.capacity)).await.ok()
+    }
+
+    fn try_take(&self, units: u32) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.free).try_acquire_many_owned(units.min(self.capacity)).ok()
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Pace {
+    #[default]
+    Quick,
+    Slow,
+    /// The job was slow, and then failed.
+    Hanging,
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 struct LastJobRun {
-    was_slow: bool,
+    pace: Pace,
     units: u32,
 }
 
@@ -53,7 +93,9 @@ pub struct Permit {
     queue: Arc<FairQueue>,
     job: String,
     held: OwnedSemaphorePermit,
-    _slow: Option<OwnedSemaphorePermit>,
+    slow: Option<OwnedSemaphorePermit>,
+    _hanging: Option<OwnedSemaphorePermit>,
+    has_failed: bool,
     requested: u32,
     needed: u32,
     started: Instant,
@@ -62,9 +104,14 @@ pub struct Permit {
 impl FairQueue {
     /// Creates a queue for a resource of `capacity` units, such as threads or KiB of memory.
     pub fn new(capacity: u32) -> Arc<FairQueue> {
-        let [all, slow] =
-            [capacity, capacity_for_slow_jobs(capacity)].map(|units| Arc::new(Semaphore::new(units as usize)));
-        Arc::new(FairQueue { capacity, all, slow, history: Mutex::default(), delayed: watch::Sender::default() })
+        Arc::new(FairQueue {
+            capacity,
+            all: Arc::new(Semaphore::new(capacity as usize)),
+            slow: Share::new(capacity - capacity / 4),
+            hanging: Share::new(capacity.div_ceil(2)),
+            history: Mutex::default(),
+            delayed: watch::Sender::default(),
+        })
     }
 
     fn history(&self) -> MutexGuard<'_, BTreeMap<String, LastJobRun>> {
@@ -90,27 +137,47 @@ impl FairQueue {
     pub async fn acquire(self: &Arc<Self>, job: String, requested: u32) -> Permit {
         let last = self.history().get(&job).copied().unwrap_or_default();
         let units = requested.max(last.units).min(self.capacity);
-        let take = |semaphore: &Arc<Semaphore>, units| Arc::clone(semaphore).acquire_many_owned(units);
         let mut acquired = pin!(async {
-            let slow = match last.was_slow {
-                true => take(&self.slow, units.min(capacity_for_slow_jobs(self.capacity))).await.ok(),
-                false => None,
-            };
-            (slow, take(&self.all, units).await.expect("the semaphore is never closed"))
+            let hanging = if last.pace == Pace::Hanging { self.hanging.take(units).await } else { None };
+            let slow = if last.pace == Pace::Quick { None } else { self.slow.take(units).await };
+            let held = Arc::clone(&self.all).acquire_many_owned(units).await.expect("the semaphore is never closed");
+            (hanging, slow, held)
         });
-        let (_slow, held) = match timeout(SLOW_JOB_THRESHOLD, &mut acquired).await {
+        let (_hanging, slow, held) = match timeout(SLOW_JOB_THRESHOLD, &mut acquired).await {
             Ok(permits) => permits,
             Err(_) => {
                 let _counted = DelayedJobGuard::new(&self.delayed);
                 acquired.await
             }
         };
-        Permit { queue: Arc::clone(self), job, held, _slow, requested, needed: 0, started: Instant::now() }
+        let queue = Arc::clone(self);
+        Permit { queue, job, held, slow, _hanging, has_failed: false, requested, needed: 0, started: Instant::now() }
     }
-}
 
-fn capacity_for_slow_jobs(capacity: u32) -> u32 {
-    capacity - capacity / 4
+    /// Runs `attempt` with a permit for `units`. An attempt that is evicted is dropped, and repeated with a new permit.
+    pub async fn run<T, F: Future<Output = T>>(
+        self: &Arc<Self>,
+        job: &str,
+        units: u32,
+        attempt: impl Fn() -> F,
+        is_failure: impl Fn(&T) -> bool,
+    ) -> T {
+        loop {
+            let mut permit = self.acquire(job.to_owned(), units).await;
+            let eviction = permit.eviction();
+            tokio::select! {
+                biased;
+                // The box keeps the attempt's state out of the jobs that are still waiting.
+                result = Box::pin(attempt()) => {
+                    if is_failure(&result) {
+                        permit.record_failure();
+                    }
+                    return result;
+                }
+                () = eviction => permit.record_failure(),
+            }
+        }
+    }
 }
 
 struct DelayedJobGuard<'a>(&'a watch::Sender<usize>);
@@ -129,6 +196,35 @@ impl Drop for DelayedJobGuard<'_> {
 }
 
 impl Permit {
+    /// Records that the job has failed. If it was also slow, its next run waits with the jobs that hang.
+    pub fn record_failure(&mut self) {
+        self.has_failed = true;
+    }
+
+    /// Returns a future that completes if the job must give up this permit. Poll it for as long as the job runs.
+    pub fn eviction(&self) -> impl Future<Output = ()> + use<> {
+        let queue = Arc::clone(&self.queue);
+        let is_in_slow_share = self.slow.is_some();
+        let units = self.held.num_permits() as u32;
+        let slow_from = self.started + SLOW_JOB_THRESHOLD;
+        async move {
+            if is_in_slow_share {
+                return pending().await;
+            }
+            sleep_until(slow_from).await;
+            loop {
+                if let Some(_held) = queue.slow.try_take(units) {
+                    return pending().await;
+                }
+                // A semaphore gives its free units to the first job that waits.
+                if queue.all.available_permits() == 0 {
+                    return;
+                }
+                sleep(EVICTION_POLL_INTERVAL).await;
+            }
+        }
+    }
+
     /// Grows this permit to `units` units. Never waits, because jobs could deadlock if they waited while holding units.
     ///
     /// # Errors
@@ -152,12 +248,15 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let (run, mut history) = (
-            LastJobRun { was_slow: self.started.elapsed() >= SLOW_JOB_THRESHOLD, units: self.needed },
-            self.queue.history(),
-        );
+        let pace = match (self.started.elapsed() >= SLOW_JOB_THRESHOLD, self.has_failed) {
+            (false, _) => Pace::Quick,
+            (true, false) => Pace::Slow,
+            (true, true) => Pace::Hanging,
+        };
+        let run = LastJobRun { pace, units: self.needed };
+        let mut history = self.queue.history();
         history.remove(&self.job);
-        if run.was_slow || run.units > self.requested {
+        if pace != Pace::Quick || run.units > self.requested {
             if history.len() >= TRACKED_JOBS_MAX {
                 history.pop_first();
             }
@@ -168,8 +267,6 @@ impl Drop for Permit {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::sleep;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -190,6 +287,55 @@ mod tests {
         drop(queue.acquire("quick".to_owned(), 2).await);
 
         assert_eq!((asked.elapsed(), *queue.watch_delayed_job_count().borrow() > 0), (Duration::ZERO, true));
+    }
+
+    /// Starts jobs that each fail after 10 seconds, again and again.
+    fn start_outage(queue: &Arc<FairQueue>, jobs: u32) {
+        for number in 0..jobs {
+            let queue = queue.clone();
+            tokio::spawn(async move {
+                loop {
+                    queue.run(&format!("hangs-{number}"), 1, || sleep(Duration::from_secs(10)), |()| true).await;
+                }
+            });
+        }
+    }
+
+    /// Returns how long a job that needs `duration` takes in the queue.
+    async fn time_job(queue: &Arc<FairQueue>, job: &str, duration: Duration) -> Duration {
+        let asked = Instant::now();
+        queue.run(job, 1, || sleep(duration), |()| false).await;
+        asked.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_quick_job_gets_through_when_an_outage_begins() {
+        let queue = FairQueue::new(100);
+        start_outage(&queue, 200);
+        sleep(Duration::from_millis(1)).await;
+
+        assert!(time_job(&queue, "quick", Duration::ZERO).await < Duration::from_secs(6));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_job_that_succeeds_does_not_wait_behind_those_that_hang() {
+        let queue = FairQueue::new(8);
+        let duration = Duration::from_secs(2);
+        time_job(&queue, "slow", duration).await;
+        start_outage(&queue, 40);
+        sleep(Duration::from_secs(300)).await;
+
+        assert_eq!(time_job(&queue, "slow", duration).await, duration);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_is_not_evicted_while_capacity_is_free() {
+        let queue = FairQueue::new(8);
+        start_outage(&queue, 6);
+        sleep(Duration::from_secs(2)).await;
+
+        let duration = Duration::from_secs(5);
+        assert_eq!(time_job(&queue, "new", duration).await, duration);
     }
 
     #[tokio::test(start_paused = true)]

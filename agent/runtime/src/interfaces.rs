@@ -36,10 +36,7 @@ impl Interface {
         let name = found.name.split(':').next().unwrap_or_default().to_owned();
         Interface {
             address: found.ip(),
-            prefix: match &found.addr {
-                IfAddr::V4(address) => address.prefixlen,
-                IfAddr::V6(address) => address.prefixlen,
-            },
+            prefix: prefix_of(found),
             flags: read_interface_flags(&name).unwrap_or_else(|| u32::from(found.is_oper_up())),
             default_route: default_route == Some(name.as_str()),
             only_guests: is_host_only_bridge(&name),
@@ -67,13 +64,17 @@ pub fn all() -> Vec<Interface> {
 
 /// Returns the MAC address of the interface whose subnet contains `neighbor`.
 pub fn mac_address_toward(neighbor: IpAddr) -> Option<[u8; 6]> {
-    let has_neighbor =
-        |own: &Interface| Cidr::new(own.address, own.prefix).is_some_and(|subnet| subnet.contains(neighbor));
-    let name = all().into_iter().find(has_neighbor)?.name;
-    nix::ifaddrs::getifaddrs()
-        .ok()?
-        .filter(|found| found.interface_name == name)
-        .find_map(|found| found.address?.as_link_addr()?.addr())
+    let has_neighbor = |found: &if_addrs::Interface| {
+        Cidr::new(found.ip(), prefix_of(found)).is_some_and(|subnet| subnet.contains(neighbor))
+    };
+    Some(if_addrs::get_if_addrs().ok()?.into_iter().find(has_neighbor)?.mac_addr?.0)
+}
+
+fn prefix_of(found: &if_addrs::Interface) -> u8 {
+    match &found.addr {
+        IfAddr::V4(address) => address.prefixlen,
+        IfAddr::V6(address) => address.prefixlen,
+    }
 }
 
 /// Returns the first IPv4 address of an interface.

@@ -10,8 +10,9 @@
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.
 //! - [`arguments`] hides the secrets of the command line from `ps`.
 //! - [`mount_table`] and [`unit_sandbox`] tell the host's files from what a systemd unit shows in their place.
-//! - [`shortages`] lists the current resource shortages. [`fair_queue`] shares a bounded resource, such as the threads
+//! - [`shortages`] lists the current resource shortages. [`fair_queue`] shares a bounded resource, such as the sockets
 //!   of [`resolver`].
+//! - [`isolated`] accesses paths that may hang, without the threads that other work needs.
 //! - [`faults`] counts recurring failures, for the findings of `doctor`.
 //! - [`release_files`] stores the downloads of releases, and [`disk_space`] measures free space.
 //! - [`silence`] has the timeout for work between agents, which does not expire while the work makes progress.
@@ -41,6 +42,8 @@ pub mod faults;
 pub mod file_watch;
 pub mod host_memory;
 pub mod interfaces;
+pub mod isolated;
+pub mod keyed_locks;
 pub mod mirrored;
 pub mod mount_table;
 pub mod notify;

@@ -100,6 +100,16 @@ impl MountTable {
         above.max_by_key(|mount| mount.path.as_os_str().len())
     }
 
+    fn missing_mount_point(&self, fstab: &str, path: &Path) -> Option<PathBuf> {
+        let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let listed = entries.filter_map(|line| Some(PathBuf::from(unescape(line.split_whitespace().nth(1)?))));
+        let innermost =
+            listed.filter(|point| path.starts_with(point)).max_by_key(|point| point.components().count())?;
+        let mounted = self.topmost().into_iter().rfind(|mount| path.starts_with(&mount.path))?;
+        let is_missing = !mounted.path.starts_with(&innermost) || mounted.file_system == "autofs";
+        is_missing.then_some(innermost)
+    }
+
     /// The topmost mount at each mount point, without those that stay on the same file system. Sorted by path.
     pub fn topmost(&self) -> Vec<&Mount> {
         let mounts = self
@@ -108,6 +118,13 @@ impl MountTable {
             .filter(|mount| matches!(mount.origin, MountOrigin::Host | MountOrigin::SandboxSubstitute));
         BTreeMap::from_iter(mounts.map(|mount| (&mount.path, mount))).into_values().collect()
     }
+}
+
+/// Returns the mount point that `/etc/fstab` lists for `path`, if nothing is mounted there. `path` must be absolute and
+/// without symbolic links. Blocks.
+pub fn missing_mount_point(path: &Path) -> Option<PathBuf> {
+    let fstab = std::fs::read("/etc/fstab").ok()?;
+    MountTable::read().ok()?.missing_mount_point(&String::from_utf8_lossy(&fstab), path)
 }
 
 impl<'a> Line<'a> {
@@ -202,5 +219,23 @@ mod tests {
             assert_eq!(table.containing(Path::new(path)).unwrap().origin, expected, "{path}");
         }
         assert!(table.topmost().iter().all(|mount| mount.path != Path::new("/var/lib/lictor")));
+    }
+
+    #[test]
+    fn a_path_is_not_mounted_if_fstab_lists_a_deeper_mount_point_than_the_kernel() {
+        let table = MountTable::parse("1 1 8:1 / / rw - ext4 a rw\n2 1 8:2 / /var rw - ext4 b rw\n").unwrap();
+        let fstab =
+            "a / ext4\nb /var/ ext4\nc\t/my\\040data ext4 nofail\n # d /old ext4\ne none swap\nf /var/log ext4\n";
+        for (path, missing) in [
+            ("/", None),
+            ("/var/lib", None),
+            ("/old", None),
+            ("/my data2", None),
+            ("/my data", Some("/my data")),
+            ("/my data/db", Some("/my data")),
+            ("/var/log", Some("/var/log")),
+        ] {
+            assert_eq!(table.missing_mount_point(fstab, Path::new(path)), missing.map(PathBuf::from), "{path}");
+        }
     }
 }

@@ -1,46 +1,51 @@
-//! Resolves host names without using the threads that the runtime needs for file access.
+//! Resolves host names from `/etc/hosts` and the name servers of `/etc/resolv.conf`.
 //!
-//! The C library does the lookup, so `/etc/hosts`, search domains, name service modules and a changed `resolv.conf`
-//! apply exactly as for other programs. A DNS library would imitate only some of these features. Because the C call
-//! cannot be canceled, each lookup runs on a dedicated thread, but concurrent lookups of the same name share one
-//! thread. A [`FairQueue`] bounds the number of threads, and reserves some threads for names that have not timed out
-//! before.
+//! The C library is not used: musl's lookups miss names that the host resolves, and no lookup can be canceled. Both
+//! files are read for each lookup and no answer is cached, so a change applies at once. Concurrent lookups of one name
+//! share their queries. A [`FairQueue`] bounds the sockets, and reserves some for names that have not timed out.
+
+mod hosts;
+mod name_servers;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
+use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use std::{fs, io, thread};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::exhaustion;
+pub use self::name_servers::ServiceRecord;
 use crate::fair_queue::FairQueue;
+use crate::isolated;
+use crate::task::spawn;
 
-const THREADS_MAX: u32 = 32;
-const STACK_BYTES: usize = 256 << 10;
+/// The maximum number of names that are looked up at once.
+const LOOKUPS_MAX: u32 = 64;
 
 /// The timeout of a lookup, including the time in the queue. A caller may apply a shorter timeout.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-type LookupResult = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
+type LookupResult = Result<Vec<IpAddr>, (io::ErrorKind, String)>;
 type PendingLookup = watch::Receiver<Option<LookupResult>>;
 
-static SYSTEM_RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(|| Resolver::new(system_lookup));
+static QUEUE: LazyLock<Arc<FairQueue>> = LazyLock::new(|| FairQueue::new(LOOKUPS_MAX));
+static PENDING: Mutex<BTreeMap<String, PendingLookup>> = Mutex::new(BTreeMap::new());
 
-/// The addresses of a host name or IP address, with `port`.
+/// The addresses of a host name or IP address, with `port`. Those to which this host has a route come first.
 ///
 /// # Errors
 /// The name does not exist, or the lookup failed or timed out.
 pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(address) = host.parse::<IpAddr>() {
-        return Ok(vec![(address, port).into()]);
+    if let Some(address) = parse_literal(host, port) {
+        return Ok(vec![address]);
     }
-    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the name server did not respond");
-    let mut addresses = timeout(LOOKUP_TIMEOUT, SYSTEM_RESOLVER.resolve(host)).await.map_err(timed_out)??;
-    addresses.iter_mut().for_each(|address| address.set_port(port));
+    let found = timeout(LOOKUP_TIMEOUT, look_up(host)).await.map_err(|_| name_servers::timeout_error())??;
+    let mut addresses: Vec<SocketAddr> = found.into_iter().map(|address| (address, port).into()).collect();
+    addresses.sort_by_cached_key(|address| !has_route(address.ip()));
     Ok(addresses)
 }
 
@@ -54,117 +59,74 @@ pub async fn resolve_address(address: &str) -> io::Result<Vec<SocketAddr>> {
     resolve(host.trim_matches(['[', ']']), port).await
 }
 
-/// Watches the number of lookups that have waited for a thread for more than a second.
+/// The SRV records of `name`.
+///
+/// # Errors
+/// The name has none, or the lookup failed or timed out.
+pub async fn resolve_service(name: &str) -> io::Result<Vec<ServiceRecord>> {
+    timeout(LOOKUP_TIMEOUT, name_servers::service_records(name)).await.map_err(|_| name_servers::timeout_error())?
+}
+
+/// Watches the number of lookups that have waited for their turn for more than a second.
 pub fn watch_delayed_lookup_count() -> watch::Receiver<usize> {
-    SYSTEM_RESOLVER.threads.watch_delayed_job_count()
+    QUEUE.watch_delayed_job_count()
 }
 
-struct Resolver {
-    ask: fn(&str) -> io::Result<Vec<SocketAddr>>,
-    threads: Arc<FairQueue>,
-    pending: Mutex<BTreeMap<String, PendingLookup>>,
-}
-
-impl Resolver {
-    fn new(ask: fn(&str) -> io::Result<Vec<SocketAddr>>) -> Arc<Resolver> {
-        Arc::new(Resolver { ask, threads: FairQueue::new(THREADS_MAX), pending: Mutex::default() })
-    }
-
-    fn pending(&self) -> MutexGuard<'_, BTreeMap<String, PendingLookup>> {
-        self.pending.lock()
-    }
-
-    async fn resolve(self: &Arc<Self>, name: &str) -> io::Result<Vec<SocketAddr>> {
-        let running = self.pending().get(name).cloned();
-        let mut pending = match running {
-            Some(pending) => pending,
-            None => self.start_lookup(name).await?,
-        };
-        let answer = pending.wait_for(Option::is_some).await.map_err(io::Error::other)?.clone();
-        answer.unwrap_or(Ok(Vec::new())).map_err(|(kind, message)| io::Error::new(kind, message))
-    }
-
-    async fn start_lookup(self: &Arc<Self>, name: &str) -> io::Result<PendingLookup> {
-        // Skip the queue for `localhost`, because resolving it needs no name server and should not wait for lookups
-        // that do.
-        let permit = if is_localhost(name) { None } else { Some(self.threads.acquire(name.to_owned(), 1).await) };
-        let mut pending = self.pending();
-        if let Some(running) = pending.get(name) {
-            return Ok(running.clone());
-        }
-        let ((tx, rx), resolver, owned) = (watch::channel(None), Arc::clone(self), name.to_owned());
-        thread::Builder::new()
-            .name("resolver".to_owned())
-            .stack_size(STACK_BYTES)
-            .spawn(move || {
-                let answer = (resolver.ask)(&owned).map_err(|error| (error.kind(), error.to_string()));
-                resolver.pending().remove(&owned);
-                drop(permit);
-                tx.send_replace(Some(answer));
-            })
-            .inspect_err(exhaustion::report_if_spawn_shortage)?;
-        pending.insert(name.to_owned(), rx.clone());
-        Ok(rx)
-    }
-}
-
-fn is_localhost(name: &str) -> bool {
-    name.strip_suffix('.').unwrap_or(name).eq_ignore_ascii_case("localhost")
-}
-
-fn system_lookup(name: &str) -> io::Result<Vec<SocketAddr>> {
-    if is_localhost(name) {
-        return Ok(localhost_addresses(&String::from_utf8_lossy(&fs::read("/etc/hosts").unwrap_or_default())));
-    }
-    Ok((name, 0).to_socket_addrs()?.collect())
-}
-
-/// Returns the addresses of `localhost` in a hosts file, or the loopback addresses if the file has none (RFC 6761).
-fn localhost_addresses(hosts: &str) -> Vec<SocketAddr> {
-    let of_line = |line: &str| {
-        let mut words = line.split('#').next()?.split_whitespace();
-        words.next()?.parse::<IpAddr>().ok().filter(|_| words.any(is_localhost))
+/// Parses an IP address. A link-local one may end in `%` and the name or index of its interface.
+fn parse_literal(host: &str, port: u16) -> Option<SocketAddr> {
+    let Some((address, zone)) = host.split_once('%') else {
+        return Some(SocketAddr::new(host.parse().ok()?, port));
     };
-    let mut addresses: Vec<IpAddr> = hosts.lines().filter_map(of_line).collect();
-    if addresses.is_empty() {
-        addresses = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    let interface = zone.parse().ok().or_else(|| nix::net::if_::if_nametoindex(zone).ok())?;
+    Some(SocketAddrV6::new(address.parse().ok()?, port, 0, interface).into())
+}
+
+async fn look_up(name: &str) -> io::Result<Vec<IpAddr>> {
+    let owned = name.to_owned();
+    let listed = isolated::run(Path::new(hosts::PATH), move || hosts::look_up(&owned)).await?;
+    if !listed.is_empty() {
+        return Ok(listed);
     }
-    addresses.into_iter().map(|address| (address, 0).into()).collect()
+    let mut pending = join_or_start_lookup(name);
+    let answer = pending.wait_for(Option::is_some).await.map_err(io::Error::other)?.clone();
+    answer.expect("the lookup has ended").map_err(|(kind, message)| io::Error::new(kind, message))
+}
+
+/// The lookup outlives a caller that gives up, so that the queue learns whether the name hangs.
+fn join_or_start_lookup(name: &str) -> PendingLookup {
+    let mut pending = PENDING.lock();
+    // A lookup without a sender belonged to a runtime that has ended.
+    if let Some(running) = pending.get(name).filter(|running| running.has_changed().is_ok()) {
+        return running.clone();
+    }
+    let (tx, rx) = watch::channel(None);
+    pending.insert(name.to_owned(), rx.clone());
+    let name = name.to_owned();
+    spawn(async move {
+        let queued = QUEUE.run(&name, 1, || name_servers::addresses(&name), Result::is_err);
+        let answer = timeout(LOOKUP_TIMEOUT, queued).await.unwrap_or_else(|_| Err(name_servers::timeout_error()));
+        PENDING.lock().remove(&name);
+        tx.send_replace(Some(answer.map_err(|error| (error.kind(), error.to_string()))));
+    });
+    rx
+}
+
+/// Connecting a UDP socket consults the routing table, and sends nothing.
+fn has_route(address: IpAddr) -> bool {
+    const DISCARD_PORT: u16 = 9;
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    UdpSocket::bind((any, 0)).and_then(|socket| socket.connect((address, DISCARD_PORT))).is_ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use parking_lot::RwLock;
-    use std::sync::atomic::{AtomicU32, Ordering};
-
     use super::*;
 
     #[test]
-    fn localhost_needs_no_hosts_file() {
-        let addresses =
-            |hosts| localhost_addresses(hosts).iter().map(|address| address.ip().to_string()).collect::<Vec<_>>();
-        assert_eq!(addresses("10.0.0.1 till # localhost\n"), ["127.0.0.1", "::1"]);
-        assert_eq!(addresses("127.0.0.1\ttill LOCALHOST\r\n"), ["127.0.0.1"]);
-    }
-
-    #[test]
-    fn hanging_lookups_block_neither_other_lookups_nor_file_access() {
-        static HANG_LOCK: RwLock<()> = RwLock::new(());
-        static LOOKUPS: AtomicU32 = AtomicU32::new(0);
-        let resolver = Resolver::new(|name| {
-            LOOKUPS.fetch_add(1, Ordering::Relaxed);
-            let _silence = name.ends_with(".example").then(|| HANG_LOCK.read());
-            Ok(localhost_addresses(""))
-        });
-        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_time().build();
-        let _silence = HANG_LOCK.write();
-        runtime.unwrap().block_on(async {
-            for number in 0..100 {
-                let name = format!("far{}.example", number % 12);
-                assert!(timeout(Duration::ZERO, resolver.resolve(&name)).await.is_err());
-            }
-            assert!(resolver.resolve("near.lan").await.is_ok() && tokio::fs::metadata("/").await.is_ok());
-        });
-        assert!(LOOKUPS.load(Ordering::Relaxed) <= 13);
+    fn a_link_local_address_may_name_its_interface() {
+        for host in ["fe80::1%lo", "fe80::1%1"] {
+            assert_eq!(parse_literal(host, 80), "[fe80::1%1]:80".parse().ok(), "{host}");
+        }
+        assert_eq!(parse_literal("printer", 80), None);
     }
 }

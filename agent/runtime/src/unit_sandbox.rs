@@ -50,6 +50,20 @@ pub fn hiding_of_file_system(path: &Path) -> Option<Obstacle> {
     hiding(&MOUNTS_AT_START, path).filter(|obstacle| !is_private || *obstacle != Obstacle::Hidden(path.to_owned()))
 }
 
+/// Returns what a program sees in the place of the host's, if the sandbox hides any of the temporary files, the home
+/// directories or the processes.
+pub fn hiding_of_host() -> Option<Obstacle> {
+    let mut directories = TEMPORARY_DIRECTORIES.iter().chain(&HOME_DIRECTORIES).map(Path::new);
+    // With `hidepid=2`, it is the host itself that hides them.
+    let hides_processes = |mounts: Vec<u8>| String::from_utf8_lossy(&mounts).contains("hidepid=invisible");
+    let processes = || {
+        let is_hidden =
+            !Path::new("/proc/1").exists() && std::fs::read("/proc/self/mountinfo").is_ok_and(hides_processes);
+        is_hidden.then(|| Obstacle::Hidden("/proc".into()))
+    };
+    is_active().then(|| directories.find_map(|path| hiding(&MOUNTS_AT_START, path)).or_else(processes))?
+}
+
 /// Like [`hiding_of_file_system`], for a path with links.
 pub fn obstacle_to_measuring(path: &Path) -> Option<Obstacle> {
     is_active().then(|| hiding_of_file_system(&resolve_existing_part(path)))?
@@ -99,7 +113,7 @@ fn hiding(table: &MountTable, real: &Path) -> Option<Obstacle> {
 }
 
 /// Resolves the symbolic links in `path`, including one whose target is missing, because the sandbox may hide it.
-fn resolve_existing_part(path: &Path) -> PathBuf {
+pub fn resolve_existing_part(path: &Path) -> PathBuf {
     const LINKS_MAX: usize = 8;
     let mut path = std::path::absolute(path).unwrap_or_default();
     for _ in 0..LINKS_MAX {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::{IpAddr, ToSocketAddrs};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
@@ -11,21 +10,15 @@ use std::time::Duration;
 
 use agent_compat::go::format_io_error;
 use agent_render::{CertificateRequest, Issuer, KeyType, RenderHost};
-use agent_runtime::dns_exchange::query_server;
 use agent_runtime::env::{Clock, SystemClock, hostname};
+use agent_runtime::resolver;
 use agent_tls::issue::{CertificateKeyPair, CertificateNames, SigningCa, Validity, template_keys};
-use hickory_proto::op::{Message, MessageType, OpCode, Query};
-use hickory_proto::rr::{Name, RData, RecordType};
 use rand::RngExt;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::runtime::Handle;
-use tokio::time::timeout;
 
 /// The timeout for commands that the `plugin` function runs.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The timeout for DNS queries.
-const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a plugin's output, in bytes.
 const PLUGIN_OUTPUT_BYTES_MAX: u64 = 16 << 20;
@@ -133,13 +126,13 @@ impl RenderHost for SystemHost {
     }
 
     fn resolve(&self, name: &str) -> Vec<String> {
-        let found: BTreeSet<String> =
-            (name, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip().to_string()).collect();
-        found.into_iter().collect()
+        let found = look_up(resolver::resolve(name, 0)).into_iter().map(|address| address.ip().to_string());
+        found.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     fn resolve_service(&self, name: &str) -> Vec<(String, [u16; 3])> {
-        let mut found = look_up_srv_records(name).unwrap_or_default();
+        let records = look_up(resolver::resolve_service(name)).into_iter();
+        let mut found: Vec<_> = records.map(|it| (it.target, [it.port, it.priority, it.weight])).collect();
         found.sort();
         found
     }
@@ -155,24 +148,9 @@ impl RenderHost for SystemHost {
     }
 }
 
-/// Looks up the SRV records of `name` on the first name server in `/etc/resolv.conf`.
-fn look_up_srv_records(name: &str) -> Option<Vec<(String, [u16; 3])>> {
-    let config = std::fs::read_to_string("/etc/resolv.conf").ok()?;
-    let mut servers =
-        config.lines().filter_map(|line| line.trim().strip_prefix("nameserver")?.trim().parse::<IpAddr>().ok());
-    let server = servers.next()?;
-    let mut question = Message::new(rand::rng().random(), MessageType::Query, OpCode::Query);
-    question.metadata.recursion_desired = true;
-    question.add_query(Query::query(Name::from_ascii(name).ok()?, RecordType::SRV));
-    let question = question.to_vec().ok()?;
-    let asked = async { timeout(DNS_TIMEOUT, query_server((server, 53).into(), &question)).await };
-    let reply = Handle::try_current().ok()?.block_on(asked).ok()?.ok()?;
-    let reply = Message::from_vec(&reply).ok()?;
-    let services = reply.answers.iter().filter_map(|record| match &record.data {
-        RData::SRV(service) => Some((service.target.to_ascii(), [service.port, service.priority, service.weight])),
-        _ => None,
-    });
-    Some(services.collect())
+/// Waits for a lookup. As in confd, one that fails has no results.
+fn look_up<T>(lookup: impl Future<Output = std::io::Result<Vec<T>>>) -> Vec<T> {
+    Handle::try_current().ok().and_then(|runtime| runtime.block_on(lookup).ok()).unwrap_or_default()
 }
 
 fn read_plugin_pipe(from: Option<impl Read>) -> Vec<u8> {

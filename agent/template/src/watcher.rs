@@ -16,7 +16,7 @@ use agent_render::api_query::{api_query_for, response_to_value};
 use agent_render::{Dependency, Value};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::file_watch::FileWatch;
-use agent_runtime::task::spawn_blocking;
+use agent_runtime::isolated;
 use agent_runtime::unit_sandbox::explain_failed_read;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
@@ -364,7 +364,7 @@ impl Watcher {
         }
         // Start watching before reading, so that no change is missed.
         self.watch = FileWatch::new(Path::new(&path)).ok().map(Box::new);
-        let read = spawn_blocking(move || read_file(&path, &sandbox)).await;
+        let read = isolated::run(Path::new(&path.clone()), move || read_file(&path, &sandbox)).await;
         let text = read.map_err(|error| error.to_string())??;
         self.index = Some(0);
         Ok(Value::from(text))

@@ -4,18 +4,24 @@
 //! the guest's descriptor is a [`Mount`]. Everything is opened read-only, and wasmtime-wasi resolves the paths below a
 //! directory and rejects every modification. A run fails if it uses a directory that is missing, or a path that the
 //! service's sandbox hides.
+//!
+//! Every call runs on a thread of [`isolated`], one at a time for each grant. wasmtime-wasi blocks that thread, instead
+//! of using Tokio's.
 
 mod mounts;
 pub(crate) mod streams;
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
-use agent_runtime::task::spawn_blocking;
+use agent_runtime::isolated;
 use agent_runtime::unit_sandbox::{REMEDY, obstacle_to_reading};
 use rustix::fs::OFlags;
-use wasmtime::component::Resource;
-use wasmtime_wasi::filesystem::{Descriptor, Dir, File, WasiFilesystemView};
+use wasmtime::component::{Resource, ResourceTable};
+use wasmtime_wasi::filesystem::{Descriptor, Dir, File, WasiFilesystemCtx, WasiFilesystemCtxView, WasiFilesystemView};
 use wasmtime_wasi::p2::bindings::filesystem::preopens;
 use wasmtime_wasi::p2::bindings::filesystem::types::{
     self, Advice, DescriptorFlags, DescriptorStat, DescriptorType, DirectoryEntry, DirectoryEntryStream, ErrorCode,
@@ -26,109 +32,185 @@ use wasmtime_wasi::{FsPerms, OpenMode};
 
 use self::mounts::Mount;
 use crate::capability::describe_io_error;
+use crate::failure::Denials;
 use crate::run_log::sanitize_line;
 use crate::state::RunState;
 
+/// The guest's descriptor. Its entry in the resource table is a [`Node`].
 pub(crate) type Handle = Resource<Descriptor>;
 
-impl RunState {
-    fn mount(&self, handle: &Handle) -> Option<Mount> {
-        self.table.get(&Resource::<Mount>::new_borrow(handle.rep())).ok().cloned()
-    }
+#[derive(Clone)]
+enum Node {
+    Mount(Mount),
+    Opened(Arc<Opened>),
+}
 
-    /// Returns a new descriptor of wasmtime-wasi for an operation on `path` below `handle`. The caller deletes it.
-    async fn open_base(&mut self, handle: &Handle, path: &str, access: OFlags) -> FsResult<Handle> {
-        let descriptor = match self.mount(handle) {
-            None => self.table.get(handle)?.clone(),
-            Some(Mount::Directory(host)) => {
-                let directory = self.open_granted(host, path, "directories", mounts::open_directory).await?;
-                Descriptor::Dir(Dir::new(directory, FsPerms::ReadOnly, OpenMode::READ, false))
-            }
-            Some(Mount::File(host)) if path == "." => {
-                let file = self.open_granted(host, "", "files", move |host| mounts::open_file(host, access)).await?;
-                Descriptor::File(File::new(file, FsPerms::ReadOnly, OpenMode::READ, false))
-            }
-            Some(Mount::File(_)) => return Err(ErrorCode::NotDirectory.into()),
-            Some(Mount::Denied) => {
-                let remedy = "add it to allow.files, or to allow.directories if it is a directory";
-                self.denials.add(|| format!("was not allowed to read /{}: {remedy}", sanitize_line(path)));
-                return Err(ErrorCode::Access.into());
-            }
-        };
-        Ok(self.table.push(descriptor)?)
-    }
+/// A file or directory that the guest has opened.
+struct Opened {
+    grant: PathBuf,
+    descriptor: Option<Descriptor>,
+}
 
-    /// Opens the granted path `host`, for an operation on the path `below` it.
-    async fn open_granted(
-        &mut self,
-        host: PathBuf,
-        below: &str,
-        setting: &str,
-        open: impl FnOnce(&Path) -> io::Result<std::fs::File> + Send + 'static,
-    ) -> io::Result<std::fs::File> {
-        let shown = host.display().to_string();
-        let mut wanted = host.clone();
-        // A path that leaves the granted directory is rejected later.
-        wanted.extend(
-            Path::new(below)
-                .components()
-                .map_while(|part| matches!(part, Component::Normal(_) | Component::CurDir).then_some(part)),
-        );
-        let opened = spawn_blocking(move || obstacle_to_reading(&wanted).map_or_else(|| Ok(open(&host)), Err));
-        let clause = |cause: &str| format!("could not open {shown}, which is listed in allow.{setting}: {cause}");
-        match opened.await.map_err(io::Error::other)? {
-            Err(obstacle) => {
-                self.denials.record_unavailable_path(clause(&format!("{obstacle}: {REMEDY}")));
-                Err(rustix::io::Errno::ACCESS.into())
-            }
-            Ok(opened) => opened.inspect_err(|error| match (setting, error.kind()) {
-                // Many checks test whether a file exists.
-                ("files", io::ErrorKind::NotFound) => {}
-                ("files", _) => self.denials.add(|| clause(&describe_io_error(error))),
-                _ => self.denials.record_unavailable_path(clause(&describe_io_error(error))),
-            }),
+impl Opened {
+    fn descriptor(&self) -> &Descriptor {
+        self.descriptor.as_ref().expect("the descriptor is open until it is dropped")
+    }
+}
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        let descriptor = self.descriptor.take();
+        isolated::detach(std::mem::take(&mut self.grant), move || drop(descriptor));
+    }
+}
+
+impl Node {
+    /// The granted path that this node belongs to.
+    fn grant(&self) -> &Path {
+        match self {
+            Node::Mount(Mount::Directory(host) | Mount::File(host)) => host,
+            Node::Mount(Mount::Denied) => Path::new(""),
+            Node::Opened(opened) => &opened.grant,
         }
+    }
+
+    /// Returns a descriptor of wasmtime-wasi for an operation on `path` below this node. Blocks.
+    fn open(&self, path: &str, access: OFlags, denials: &Denials) -> FsResult<Descriptor> {
+        match self {
+            Node::Opened(opened) => Ok(opened.descriptor().clone()),
+            Node::Mount(Mount::Directory(host)) => {
+                let directory = open_granted(host, path, "directories", denials, mounts::open_directory)?;
+                Ok(Descriptor::Dir(Dir::new(directory, FsPerms::ReadOnly, OpenMode::READ, true)))
+            }
+            Node::Mount(Mount::File(host)) if path == "." => {
+                let file = open_granted(host, "", "files", denials, |host| mounts::open_file(host, access))?;
+                Ok(Descriptor::File(File::new(file, FsPerms::ReadOnly, OpenMode::READ, true)))
+            }
+            Node::Mount(Mount::File(_)) => Err(ErrorCode::NotDirectory.into()),
+            Node::Mount(Mount::Denied) => {
+                let remedy = "add it to allow.files, or to allow.directories if it is a directory";
+                denials.add(|| format!("was not allowed to read /{}: {remedy}", sanitize_line(path)));
+                Err(ErrorCode::Access.into())
+            }
+        }
+    }
+}
+
+/// Opens the granted path `host`, for an operation on the path `below` it. Blocks.
+fn open_granted(
+    host: &Path,
+    below: &str,
+    setting: &str,
+    denials: &Denials,
+    open: impl FnOnce(&Path) -> io::Result<std::fs::File>,
+) -> io::Result<std::fs::File> {
+    let mut wanted = host.to_owned();
+    // A path that leaves the granted directory is rejected later.
+    wanted.extend(
+        Path::new(below)
+            .components()
+            .map_while(|part| matches!(part, Component::Normal(_) | Component::CurDir).then_some(part)),
+    );
+    let clause =
+        |cause: &str| format!("could not open {}, which is listed in allow.{setting}: {cause}", host.display());
+    if let Some(obstacle) = obstacle_to_reading(&wanted) {
+        denials.record_unavailable_path(clause(&format!("{obstacle}: {REMEDY}")));
+        return Err(rustix::io::Errno::ACCESS.into());
+    }
+    open(host).inspect_err(|error| match (setting, error.kind()) {
+        // Many checks test whether a file exists.
+        ("files", io::ErrorKind::NotFound) => {}
+        ("files", _) => denials.add(|| clause(&describe_io_error(error))),
+        _ => denials.record_unavailable_path(clause(&describe_io_error(error))),
+    })
+}
+
+/// Returns the result of a method of wasmtime-wasi, which never yields for a descriptor that may block its thread.
+fn finish<T>(method: impl Future<Output = T>) -> T {
+    match pin!(method).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(result) => result,
+        Poll::Pending => unreachable!("every descriptor may block its thread"),
+    }
+}
+
+/// Lets a descriptor that wasmtime-wasi has opened block its thread.
+fn allow_blocking(descriptor: Descriptor) -> Descriptor {
+    let unshare = |file| Arc::into_inner(file).expect("the descriptor is new");
+    match descriptor {
+        Descriptor::File(it) => Descriptor::File(File::new(unshare(it.file), FsPerms::ReadOnly, it.open_mode, true)),
+        Descriptor::Dir(it) => Descriptor::Dir(Dir::new(unshare(it.dir), FsPerms::ReadOnly, it.open_mode, true)),
+    }
+}
+
+impl RunState {
+    fn node(&self, handle: &Handle) -> FsResult<&Node> {
+        Ok(self.table.get(&Resource::<Node>::new_borrow(handle.rep()))?)
+    }
+
+    fn push_node(&mut self, node: Node) -> FsResult<Handle> {
+        Ok(Handle::new_own(self.table.push(node)?.rep()))
+    }
+
+    fn is_granted_file(&self, handle: &Handle, path: &str) -> bool {
+        path == "." && matches!(self.node(handle), Ok(Node::Mount(Mount::File(_))))
+    }
+
+    /// Runs `operation` on the grant's thread, with the descriptor for an operation on `path` below `handle`.
+    async fn call<T: Send + 'static>(
+        &mut self,
+        handle: &Handle,
+        path: &str,
+        access: OFlags,
+        operation: impl FnOnce(&mut WasiFilesystemCtxView<'_>, Handle) -> FsResult<T> + Send + 'static,
+    ) -> FsResult<T> {
+        let node = self.node(handle)?.clone();
+        let grant = node.grant().to_owned();
+        let path = path.to_owned();
+        let denials = Arc::clone(&self.denials);
+        let work = move || {
+            let mut table = ResourceTable::new();
+            let base = table.push(node.open(&path, access, &denials)?)?;
+            operation(&mut WasiFilesystemCtxView { ctx: &mut WasiFilesystemCtx::default(), table: &mut table }, base)
+        };
+        isolated::run(&grant, work).await?
     }
 
     async fn open_below(
         &mut self,
-        base: &Handle,
+        handle: &Handle,
         links: PathFlags,
         path: String,
         mode: OpenFlags,
         access: DescriptorFlags,
-    ) -> FsResult<Handle> {
-        let borrow = || Handle::new_borrow(base.rep());
-        let clause = |cause: &str| format!("could not open {}: {cause}", sanitize_line(&path));
-        match self.filesystem().stat_at(borrow(), links, path.clone()).await {
-            // Opening it would occupy a thread until another program writes to it.
-            Ok(found) if matches!(found.type_, DescriptorType::Fifo | DescriptorType::Unknown) => {
-                self.denials.add(|| clause("it is a named pipe or a socket"));
-                return Err(ErrorCode::Unsupported.into());
+    ) -> FsResult<Descriptor> {
+        let denials = Arc::clone(&self.denials);
+        let is_command = self.command.is_some();
+        let below = path.clone();
+        let open = move |files: &mut WasiFilesystemCtxView<'_>, base: Handle| {
+            let clause = |cause: &str| format!("could not open {}: {cause}", sanitize_line(&path));
+            match finish(files.stat_at(Handle::new_borrow(base.rep()), links, path.clone())) {
+                // Opening it would occupy a thread until another program writes to it.
+                Ok(found) if matches!(found.type_, DescriptorType::Fifo | DescriptorType::Unknown) => {
+                    denials.add(|| clause("it is a named pipe or a socket"));
+                    return Err(ErrorCode::Unsupported.into());
+                }
+                // The SDK explains this error itself.
+                Err(error) if is_command && error.downcast_ref() == Some(&ErrorCode::NotPermitted) => denials
+                    .add(|| clause("its link is absolute or leaves the granted directory, so add it to allow.files")),
+                _ => {}
             }
-            // The SDK explains this error itself.
-            Err(error) if self.command.is_some() && error.downcast_ref() == Some(&ErrorCode::NotPermitted) => {
-                self.denials
-                    .add(|| clause("its link is absolute or leaves the granted directory, so add it to allow.files"));
-            }
-            _ => {}
-        }
-        self.filesystem().open_at(borrow(), links, path, mode, access).await
-    }
-
-    fn is_granted_file(&self, handle: &Handle, path: &str) -> bool {
-        path == "." && matches!(self.mount(handle), Some(Mount::File(_)))
+            let opened = finish(files.open_at(base, links, path, mode, access))?;
+            Ok(allow_blocking(files.table.delete(opened)?))
+        };
+        self.call(handle, &below, OFlags::PATH, open).await
     }
 }
 
 /// Calls a method of wasmtime-wasi on the descriptor that `handle` stands for.
 macro_rules! delegate {
-    ($run:ident, $handle:ident, $path:expr, $method:ident($($argument:expr),*)) => {{
-        let base = $run.open_base(&$handle, $path, OFlags::PATH).await?;
-        let result = $run.filesystem().$method(Handle::new_borrow(base.rep()), $($argument),*).await;
-        $run.table.delete(base)?;
-        result
-    }};
+    ($run:ident, $handle:ident, $path:expr, $method:ident($($argument:expr),*)) => {
+        $run.call(&$handle, $path, OFlags::PATH, move |files, base| finish(files.$method(base, $($argument),*))).await
+    };
 }
 
 /// Defines methods that would modify something.
@@ -143,7 +225,7 @@ macro_rules! not_permitted {
 impl preopens::Host for RunState {
     fn get_directories(&mut self) -> wasmtime::Result<Vec<(Handle, String)>> {
         let mounts = mounts::list(&self.grants, self.command.is_some()).into_iter();
-        mounts.map(|(mount, path)| Ok((Handle::new_own(self.table.push(mount)?.rep()), path))).collect()
+        mounts.map(|(mount, path)| Ok((self.push_node(Node::Mount(mount))?, path))).collect()
     }
 }
 
@@ -166,25 +248,22 @@ impl HostDescriptor for RunState {
         mode: OpenFlags,
         access: DescriptorFlags,
     ) -> FsResult<Handle> {
-        match self.is_granted_file(&handle, &path) {
-            false => {
-                let base = self.open_base(&handle, &path, OFlags::PATH).await?;
-                let opened = self.open_below(&base, links, path, mode, access).await;
-                self.table.delete(base)?;
-                opened
-            }
-            true if mode.contains(OpenFlags::DIRECTORY) => Err(ErrorCode::NotDirectory.into()),
+        let descriptor = match self.is_granted_file(&handle, &path) {
+            false => self.open_below(&handle, links, path, mode, access).await?,
+            true if mode.contains(OpenFlags::DIRECTORY) => return Err(ErrorCode::NotDirectory.into()),
             true if mode != OpenFlags::empty() || access.contains(DescriptorFlags::WRITE) => {
-                Err(ErrorCode::NotPermitted.into())
+                return Err(ErrorCode::NotPermitted.into());
             }
-            true => self.open_base(&handle, &path, OFlags::RDONLY).await,
-        }
+            true => self.call(&handle, &path, OFlags::RDONLY, |files, file| Ok(files.table.delete(file)?)).await?,
+        };
+        let grant = self.node(&handle)?.grant().to_owned();
+        self.push_node(Node::Opened(Arc::new(Opened { grant, descriptor: Some(descriptor) })))
     }
 
     async fn stat_at(&mut self, handle: Handle, links: PathFlags, path: String) -> FsResult<DescriptorStat> {
         match self.is_granted_file(&handle, &path) {
             true => self.stat(handle).await,
-            false => delegate!(self, handle, &path, stat_at(links, path)),
+            false => delegate!(self, handle, &path.clone(), stat_at(links, path)),
         }
     }
 
@@ -198,14 +277,14 @@ impl HostDescriptor for RunState {
             return self.metadata_hash(handle).await;
         }
         // C libraries ask for this hash while they list a directory, and would end the listing over a vanished entry.
-        match delegate!(self, handle, &path, metadata_hash_at(links, path)) {
+        match delegate!(self, handle, &path.clone(), metadata_hash_at(links, path)) {
             Err(error) if is_missing(&error) => Ok(MetadataHashValue { lower: u64::MAX, upper: u64::MAX }),
             result => result,
         }
     }
 
     async fn readlink_at(&mut self, handle: Handle, path: String) -> FsResult<String> {
-        delegate!(self, handle, &path, readlink_at(path))
+        delegate!(self, handle, &path.clone(), readlink_at(path))
     }
 
     async fn stat(&mut self, handle: Handle) -> FsResult<DescriptorStat> {
@@ -217,7 +296,12 @@ impl HostDescriptor for RunState {
     }
 
     async fn read_directory(&mut self, handle: Handle) -> FsResult<Resource<DirectoryEntryStream>> {
-        delegate!(self, handle, ".", read_directory())
+        let list = |files: &mut WasiFilesystemCtxView<'_>, base| {
+            let entries = finish(files.read_directory(base))?;
+            Ok(files.table.delete(entries)?)
+        };
+        let entries = self.call(&handle, ".", OFlags::PATH, list).await?;
+        Ok(self.table.push(entries)?)
     }
 
     async fn read(&mut self, handle: Handle, length: u64, offset: u64) -> FsResult<(Vec<u8>, bool)> {
@@ -237,16 +321,16 @@ impl HostDescriptor for RunState {
     }
 
     async fn get_type(&mut self, handle: Handle) -> FsResult<DescriptorType> {
-        match self.mount(&handle) {
-            Some(_) => Ok(DescriptorType::Directory),
-            None => self.filesystem().get_type(handle).await,
+        match self.node(&handle)? {
+            Node::Mount(_) => Ok(DescriptorType::Directory),
+            Node::Opened(_) => delegate!(self, handle, ".", get_type()),
         }
     }
 
     async fn get_flags(&mut self, handle: Handle) -> FsResult<DescriptorFlags> {
-        match self.mount(&handle) {
-            Some(_) => Ok(DescriptorFlags::READ),
-            None => self.filesystem().get_flags(handle).await,
+        match self.node(&handle)? {
+            Node::Mount(_) => Ok(DescriptorFlags::READ),
+            Node::Opened(_) => delegate!(self, handle, ".", get_flags()),
         }
     }
 
@@ -256,12 +340,11 @@ impl HostDescriptor for RunState {
     }
 
     fn read_via_stream(&mut self, handle: Handle, offset: u64) -> FsResult<Resource<DynInputStream>> {
-        match self.mount(&handle) {
-            Some(_) => Err(ErrorCode::IsDirectory.into()),
-            None => {
-                let stream = self.filesystem().read_via_stream(handle, offset)?;
-                Ok(self.mark_as_file_stream(stream)?)
+        match self.node(&handle)?.clone() {
+            Node::Opened(file) if matches!(file.descriptor(), Descriptor::File(_)) => {
+                Ok(self.open_file_stream(file, offset)?)
             }
+            Node::Opened(_) | Node::Mount(_) => Err(ErrorCode::IsDirectory.into()),
         }
     }
 
@@ -287,10 +370,7 @@ impl HostDescriptor for RunState {
     }
 
     fn drop(&mut self, handle: Handle) -> wasmtime::Result<()> {
-        match self.mount(&handle) {
-            Some(_) => _ = self.table.delete(Resource::<Mount>::new_own(handle.rep()))?,
-            None => _ = self.table.delete(handle)?,
-        }
+        self.table.delete(Resource::<Node>::new_own(handle.rep()))?;
         Ok(())
     }
 }

@@ -57,9 +57,10 @@ mod run;
 mod run_log;
 mod sockets;
 mod state;
+mod time_zone;
 
 pub use bindings::exports::lictor::plugin::validator::Problem;
-pub use capability::lasting_state::LastingStates;
+pub use capability::lasting_state::{CheckState, LastingStates};
 pub use capability::machine::explain_hidden_mounts;
 pub use description::{PluginDescription, RequestedGrants};
 pub use error::{HostError, LoadError};

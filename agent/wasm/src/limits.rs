@@ -93,6 +93,9 @@ impl Limits {
     }
 }
 
+/// The maximum number of concurrent runs. Besides its memory, each has a stack and sockets.
+const RUNS_MAX: u64 = 256;
+
 /// The memory budget that all plugin runs share. Each element of a WebAssembly table counts as 8 bytes.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
@@ -109,6 +112,7 @@ impl MemoryBudget {
     /// `commit_limit`.
     pub(crate) fn new(max: u64, commit_limit: Option<u64>) -> Arc<MemoryBudget> {
         let run_bytes_min = commit_limit.map_or(0, |limit| max / (limit / 5 / RUN_STACK_BYTES as u64).max(1));
+        let run_bytes_min = run_bytes_min.max(max / RUNS_MAX);
         Arc::new(MemoryBudget { max, used: AtomicU64::new(0), run_bytes_min, queue: FairQueue::new(bytes_to_kib(max)) })
     }
 
@@ -130,7 +134,7 @@ const MODULE_INSTANCES_MAX: usize = 64;
 /// Tracks the memory of one run, and returns that memory to the budget when the run's store is dropped.
 pub(crate) struct MemoryMeter {
     budget: Arc<MemoryBudget>,
-    permit: Permit,
+    pub(crate) permit: Permit,
     denials: Arc<Denials>,
     max: u64,
     used: u64,

@@ -1,7 +1,9 @@
 //! A loaded plugin: its description and entry points.
 
+use crate::bindings::exports::lictor::plugin::check;
 use crate::bindings::exports::lictor::plugin::renderer;
 use crate::bindings::exports::lictor::plugin::validator::Problem;
+use crate::capability::lasting_state::CheckState;
 use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
 use crate::command::{Invocation, queries};
@@ -9,7 +11,9 @@ use crate::description::PluginDescription;
 use crate::host::HostState;
 use crate::load::{LinkedCode, LinkedComponent};
 use crate::program::Program;
-use crate::run::{Interruption, PluginRun, RunParams, report_for_failed_start, retry_until_memory_is_available};
+use crate::run::{
+    Interruption, PluginRun, RunParams, report_for_failed_start, retry_until_memory_is_available, unless_evicted,
+};
 use crate::run_log::sanitize_line;
 use crate::{
     CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
@@ -170,6 +174,22 @@ impl Plugin {
         retry_until_memory_is_available(&self.inner.shared, || self.check_once(grants, limits, subject, config)).await
     }
 
+    /// Returns what the runs of a check have saved.
+    pub fn check_state(&self, subject: &str, config: &str) -> CheckState {
+        let key = StateKey::new(WitWorld::HealthCheck, subject, config);
+        let lasting = self.inner.shared.settings.lasting_states.get(&self.inner.name, &key).0;
+        CheckState { version: self.inner.digest.hex(), saved: self.inner.states.get(&key), lasting }
+    }
+
+    /// Continues from the result of [`Plugin::check_state`] in another process.
+    pub fn restore_check_state(&self, subject: &str, config: &str, state: CheckState) {
+        let key = StateKey::new(WitWorld::HealthCheck, subject, config);
+        if state.version == self.inner.digest.hex() {
+            self.inner.states.set(key, state.saved);
+        }
+        self.inner.shared.settings.lasting_states.restore_entry(&self.inner.name, &key, state.lasting);
+    }
+
     /// Delivers one notification. `subject` names the `notify` block in log lines.
     pub async fn notify(
         &self,
@@ -317,12 +337,16 @@ impl Plugin {
             return report_for_failed_start(self.unsupported_world_error(WitWorld::HealthCheck));
         };
         let (mut run, key) = self.prepare_run(WitWorld::HealthCheck, grants, limits, subject, config).await;
+        let eviction = run.eviction();
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
             export.call_run(&mut run.store, config).await
         });
-        let ended = ended.await;
+        let ended = unless_evicted(ended, eviction).await;
+        if !matches!(&ended, Ok(Ok(outcome)) if outcome.status != check::Status::Critical) {
+            run.record_failed_check();
+        }
         self.finish_run(run, key, ended).map(|outcome| Ok(results::validate_check_outcome(outcome, limits)))
     }
 
@@ -335,8 +359,12 @@ impl Plugin {
     ) -> RunReport<Result<bool, Failure>> {
         let wall = params.limits.wall;
         let mut run = PluginRun::prepare(RunParams { command: Some(invocation.clone()), ..params }).await;
-        let ended =
-            run.clock.clone().run_within_limits(&self.inner.shared.ticker, wall, program.run(&mut run.store)).await;
+        let eviction = run.eviction();
+        let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, wall, program.run(&mut run.store));
+        let ended = unless_evicted(ended, eviction).await;
+        if !matches!(ended, Ok(Ok(true))) {
+            run.record_failed_check();
+        }
         run.finish(ended)
     }
 

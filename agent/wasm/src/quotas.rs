@@ -10,7 +10,7 @@ use wasmtime_wasi::p2::{TcpSocket, UdpSocket};
 use crate::capability::{channel, icmp, udp};
 use crate::failure::Denials;
 
-/// The maximum number of DNS lookups per run. This is half the process's limit on concurrent lookups, so that one run
+/// The maximum number of DNS lookups per run. This is a quarter of the process's limit on concurrent lookups, so that one run
 /// can't starve other runs.
 pub(crate) const DNS_LOOKUPS_MAX: u32 = 16;
 

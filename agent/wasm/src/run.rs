@@ -128,6 +128,22 @@ impl PluginRun {
         PluginRun { store, clock, limits: limits.clone(), started, denials, lines }
     }
 
+    /// Returns a future that ends a slow check whose memory other runs need. The check is then retried.
+    pub(crate) fn eviction(&self) -> impl Future<Output = Interruption> + use<> {
+        let eviction = self.store.data().meter.permit.eviction();
+        let denials = Arc::clone(&self.denials);
+        async move {
+            eviction.await;
+            denials.set_starved_of_memory(true);
+            Interruption::Wall
+        }
+    }
+
+    /// Records that a check has failed, so that its next run leaves memory to the others if it was also slow.
+    pub(crate) fn record_failed_check(&mut self) {
+        self.store.data_mut().meter.permit.record_failure();
+    }
+
     /// Prevents this run from being retried for lack of memory. Call this once the run has done something that must not
     /// be repeated, such as delivering a notification.
     pub(crate) fn prevent_retry(&self) {
@@ -206,6 +222,18 @@ where
     }
 }
 
+/// Waits for the end of a run, or for its [`PluginRun::eviction`].
+pub(crate) async fn unless_evicted<T>(
+    run: impl Future<Output = Result<T, Interruption>>,
+    eviction: impl Future<Output = Interruption>,
+) -> Result<T, Interruption> {
+    tokio::select! {
+        biased;
+        ended = run => ended,
+        interruption = eviction => Err(interruption),
+    }
+}
+
 /// Returns the report of a run that failed to start.
 pub(crate) fn report_for_failed_start<T>(failure: Failure) -> RunReport<Result<T, Failure>> {
     RunReport { result: Err(failure), usage: ResourceUsage::default(), reads: Vec::new(), denied: Vec::new() }
@@ -246,6 +274,9 @@ fn build_wasi_context(
             let allowed = crate::sockets::is_socket_use_allowed(&grants, &names, &denials, address, used);
             Box::pin(std::future::ready(allowed))
         });
+    }
+    if let Some(offsets) = &*crate::time_zone::OFFSETS {
+        wasi.env(crate::time_zone::VARIABLE, offsets);
     }
     for name in &grants.environment {
         if let Ok(value) = std::env::var(name) {

@@ -7,7 +7,7 @@ use std::path::Path;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::{Env, hostname};
-use agent_runtime::task::spawn_blocking;
+use agent_runtime::isolated;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -31,7 +31,7 @@ struct HostView {
 
 async fn host(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let env = api.env.clone();
-    let view = spawn_blocking(move || collect_host_view(&env)).await;
+    let view = isolated::run(std::path::Path::new("/"), move || collect_host_view(&env)).await;
     let view = view.map_err(ApiError::internal)?;
     Ok(Response::json(request, api.limits.pretty, &view))
 }

@@ -24,12 +24,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::health::probe_budget::ProbeBudget;
 use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec};
 use agent_core::health::text::OUTPUT_BYTES_MAX;
+use agent_core::local::LocalView;
 use agent_core::secret::reference;
 use agent_core::state::tables::Status;
 use agent_runtime::env::BoxFuture;
 
+pub use self::script::HiddenHost;
 use crate::plugin::{CheckRunParameters, PluginMetric, Plugins};
 
 /// Runs checks.
@@ -46,6 +49,14 @@ pub trait Prober: Send + Sync {
         None
     }
 
+    /// Returns the capacity for concurrent probes.
+    fn budget(&self) -> ProbeBudget {
+        ProbeBudget::default()
+    }
+
+    /// Lets the prober drop what it keeps for checks that are no longer in `view`.
+    fn forget_removed_checks(&self, _view: &LocalView) {}
+
     /// Returns the latest metrics of the checks whose IDs satisfy `is_registered`.
     fn latest_metrics(&self, _is_registered: &dyn Fn(&str) -> bool) -> Vec<PluginMetric> {
         Vec::new()
@@ -61,6 +72,8 @@ pub struct SystemProber {
     /// The container engine's socket, if configured.
     engine: Option<PathBuf>,
     docker: Arc<docker::DockerProber>,
+    budget: ProbeBudget,
+    hidden_host: Option<HiddenHost>,
 }
 
 impl SystemProber {
@@ -75,6 +88,40 @@ impl SystemProber {
         SystemProber { plugins: Some(plugins), ..self }
     }
 
+    /// Sets the capacity for concurrent probes.
+    #[must_use]
+    pub fn with_budget(self, budget: ProbeBudget) -> Self {
+        SystemProber { budget, ..self }
+    }
+
+    /// Keeps script checks from passing while they cannot see the host.
+    #[must_use]
+    pub fn with_hidden_host(self, hidden_host: Option<HiddenHost>) -> Self {
+        SystemProber { hidden_host, ..self }
+    }
+
+    async fn probe_script(
+        &self,
+        id: &str,
+        args: &[String],
+        timeout: Duration,
+        output_bytes_max: usize,
+    ) -> CheckOutcome {
+        if let Some(HiddenHost { message, runs_scripts: false }) = &self.hidden_host {
+            return critical_outcome(format!("the script did not run, because {message}"));
+        }
+        let ran = script::probe(args, timeout, output_bytes_max).await;
+        let (mut outcome, values) = ran.unwrap_or_else(|output| (critical_outcome(output), Vec::new()));
+        if let Some(plugins) = &self.plugins {
+            plugins.record_perfdata(id, args, values);
+        }
+        if let Some(HiddenHost { message, .. }) = &self.hidden_host {
+            outcome.status = outcome.status.max(Status::Warning);
+            outcome.output = format!("this result may be wrong, because {message}\n{}", outcome.output);
+        }
+        outcome
+    }
+
     /// Sets the container engine socket for Docker checks.
     #[must_use]
     pub fn with_container_engine_socket(self, engine: Option<PathBuf>) -> Self {
@@ -85,6 +132,16 @@ impl SystemProber {
 impl Prober for SystemProber {
     fn with_agent_tls(&self, tls: &Arc<agent_tls::AgentTls>) -> Option<Arc<dyn Prober>> {
         Some(Arc::new(SystemProber { agent_tls: Some(Arc::clone(tls)), ..self.clone() }))
+    }
+
+    fn budget(&self) -> ProbeBudget {
+        self.budget
+    }
+
+    fn forget_removed_checks(&self, view: &LocalView) {
+        if let Some(plugins) = &self.plugins {
+            plugins.forget_removed_checks(view);
+        }
     }
 
     fn latest_metrics(&self, is_registered: &dyn Fn(&str) -> bool) -> Vec<PluginMetric> {
@@ -115,14 +172,7 @@ impl Prober for SystemProber {
                 CheckKind::H2ping { address, use_tls, tls } => {
                     with_output_as_cause(h2ping::probe(address, use_tls.then_some((connector, tls)), timeout).await)
                 }
-                CheckKind::Script { args } => {
-                    let ran = script::probe(args, timeout, output_bytes_max).await;
-                    let (outcome, values) = ran.unwrap_or_else(|output| (critical_outcome(output), Vec::new()));
-                    if let Some(plugins) = &self.plugins {
-                        plugins.record_perfdata(&spec.id, args, values);
-                    }
-                    outcome
-                }
+                CheckKind::Script { args } => self.probe_script(&spec.id, args, timeout, output_bytes_max).await,
                 CheckKind::Docker { container, args } => {
                     let command =
                         docker::Command { check: spec.id.clone(), container: container.clone(), args: args.clone() };

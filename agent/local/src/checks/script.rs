@@ -7,17 +7,20 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use agent_core::health::spec::CheckOutcome;
 use agent_core::health::{perfdata, text};
 use agent_core::state::tables::Status;
+use agent_runtime::isolated;
 use agent_runtime::process_group::ProcessGroup;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
+use tokio::runtime::Handle;
 use tokio::time::timeout_at;
 
 use super::dial::go_style_os_error;
@@ -34,6 +37,15 @@ const INTERRUPTION_DELAY: Duration = Duration::from_secs(5);
 /// The check output for a script that was killed before it printed anything.
 pub(super) const KILLED_MESSAGE: &str =
     "the script was ended by SIGKILL, which the kernel sends when the host is out of memory";
+
+/// Why scripts would judge the files and processes of the service's sandbox, instead of those of the host.
+#[derive(Clone, Debug)]
+pub struct HiddenHost {
+    /// The cause and the remedy.
+    pub message: String,
+    /// Whether scripts still run, with a warning at best. Otherwise they are critical.
+    pub runs_scripts: bool,
+}
 
 /// The start and the end of a script's output.
 struct CapturedOutput {
@@ -65,11 +77,12 @@ pub(super) async fn probe(
     output_bytes_max: usize,
 ) -> Result<(CheckOutcome, Vec<perfdata::PerfDataValue>), String> {
     let program = args.first().ok_or("exec: no command")?;
-    let (mut child, mut output) = spawn(args)
+    let deadline = tokio::time::Instant::now() + timeout;
+    let (group, mut child, mut output) = timeout_at(deadline, spawn_isolated(args))
+        .await
+        .map_err(|_| format!("fork/exec {program}: its file system did not respond within the timeout"))?
         .inspect_err(agent_runtime::exhaustion::report_if_spawn_shortage)
         .map_err(|error| exec_error_message(program, &error))?;
-    let group = ProcessGroup::led_by(&child);
-    let deadline = tokio::time::Instant::now() + timeout;
     let mut captured = CapturedOutput { head: Vec::new(), tail: TailBuffer::new(output_bytes_max) };
     let process = child.id().expect("the process has not been waited for");
     script_memory::raise_oom_score(process);
@@ -109,7 +122,18 @@ fn was_interrupted(exit: ExitStatus) -> bool {
     [Signal::INT, Signal::TERM].iter().any(|stop| signal == Some(stop.as_raw()))
 }
 
-fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
+/// Starting a process waits until its program has been read, which never ends on a mount that hangs.
+async fn spawn_isolated(args: &[String]) -> io::Result<(ProcessGroup, Child, pipe::Receiver)> {
+    let runtime = Handle::current();
+    let owned = args.to_vec();
+    let start = move || {
+        let _entered = runtime.enter();
+        spawn(&owned)
+    };
+    isolated::run(Path::new(&args[0]), start).await?
+}
+
+fn spawn(args: &[String]) -> io::Result<(ProcessGroup, Child, pipe::Receiver)> {
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new(&args[0]);
     command
@@ -123,7 +147,7 @@ fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
     agent_runtime::open_files::restore_inherited_limit(child.id());
     // Drop `command`, because it owns the pipe's write ends, and the pipe reaches EOF only once they are closed.
     drop(command);
-    Ok((child, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
+    Ok((ProcessGroup::led_by(&child), child, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
 }
 
 /// Reads the output until EOF, then waits for the process to exit.

@@ -334,7 +334,7 @@ async fn a_udp_check_passes_unless_the_port_is_closed() {
     // The silent port's check passes once its timeout expires. The closed port's check gets a longer timeout, because
     // the "connection refused" error may take a moment to arrive.
     for (address, timeout_ms, expected) in [
-        (open, 50, passing_outcome(format!("UDP connect {open}: Success"))),
+        (open, 50, passing_outcome(format!("UDP connect {open}: Success, without a response"))),
         (closed, 5_000, logged_failure(format!("udp {closed}: connection refused"))),
     ] {
         let kind = CheckKind::Udp { address: address.to_string() };

@@ -33,38 +33,22 @@ type Series = (String, Vec<(String, String)>);
 
 /// The reported metrics, by check.
 #[derive(Default)]
-pub(super) struct ReportedMetrics(Mutex<MetricStore>);
-
-#[derive(Default)]
-struct MetricStore {
-    checks: BTreeMap<String, CheckMetrics>,
-    /// The number of runs that reported metrics.
-    runs: u64,
-}
+pub(super) struct ReportedMetrics(Mutex<BTreeMap<String, CheckMetrics>>);
 
 /// The metrics of one check.
-#[derive(Default)]
-struct CheckMetrics {
-    /// The sequence number of the check's latest run.
-    run: u64,
-    series: BTreeMap<Series, (MetricKind, f64)>,
-}
+type CheckMetrics = BTreeMap<Series, (MetricKind, f64)>;
 
 /// The maximum number of series per check. The limit bounds cardinality when a plugin keeps reporting new labels.
 const SERIES_MAX: usize = 256;
-
-/// The maximum number of checks with stored series. A scrape evicts the series of removed checks. If metrics are never
-/// scraped, this limit keeps those series from accumulating.
-const CHECKS_MAX: usize = 1024;
 
 impl ReportedMetrics {
     /// Records the values of one run. A gauge that the run did not report is removed, because its value is outdated.
     pub(super) fn record_run(&self, plugin: &str, check: &str, metrics: Vec<Metric>) {
         let mut kept = self.0.lock();
-        if metrics.is_empty() && !kept.checks.contains_key(check) {
+        if metrics.is_empty() && !kept.contains_key(check) {
             return;
         }
-        let series = kept.series_mut(check);
+        let series = kept.entry(check.to_owned()).or_default();
         series.retain(|_, (kind, _)| *kind == MetricKind::Counter);
         for Metric { name, kind, value, labels } in metrics {
             let mut all = vec![("plugin".to_owned(), plugin.to_owned()), ("check".to_owned(), check.to_owned())];
@@ -85,8 +69,8 @@ impl ReportedMetrics {
     /// Returns the series of the checks for which `current` is true, and drops the series of all other checks.
     pub(super) fn prune_and_list_series(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
         let mut kept = self.0.lock();
-        kept.checks.retain(|check, _| current(check));
-        let series = kept.checks.values().flat_map(|check| &check.series);
+        kept.retain(|check, _| current(check));
+        let series = kept.values().flatten();
         series
             .map(|((name, labels), (_, value))| PluginMetric {
                 name: name.clone(),
@@ -95,20 +79,14 @@ impl ReportedMetrics {
             })
             .collect()
     }
-}
 
-impl MetricStore {
-    /// Returns the series of a check that just ran. If the store is full, evicts the check whose last run is the
-    /// oldest.
-    fn series_mut(&mut self, check: &str) -> &mut BTreeMap<Series, (MetricKind, f64)> {
-        if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(check) {
-            let oldest = self.checks.iter().min_by_key(|(_, kept)| kept.run).map(|(check, _)| check.clone());
-            oldest.and_then(|check| self.checks.remove(&check));
+    /// Drops the series of removed checks once they outnumber the `registered` checks, which bounds their memory even if
+    /// metrics are never read.
+    pub(super) fn prune_if_mostly_removed(&self, registered: usize, current: impl Fn(&str) -> bool) {
+        let mut kept = self.0.lock();
+        if kept.len() > 2 * registered {
+            kept.retain(|check, _| current(check));
         }
-        self.runs += 1;
-        let kept = self.checks.entry(check.to_owned()).or_default();
-        kept.run = self.runs;
-        &mut kept.series
     }
 }
 
@@ -145,15 +123,16 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_checks_with_metrics_is_bounded() {
+    fn every_registered_check_keeps_its_metrics() {
         let kept = ReportedMetrics::default();
-        for number in 0..CHECKS_MAX + 5 {
-            kept.record_run("redis", "stays", vec![metric("depth", MetricKind::Gauge, 1.0)]);
+        for number in 0..5000 {
             kept.record_run("redis", &format!("job-{number}"), vec![metric("depth", MetricKind::Gauge, 2.0)]);
+            kept.prune_if_mostly_removed(number + 1, |_| true);
         }
-        let shown = kept.prune_and_list_series(|_| true);
-        assert_eq!(shown.len(), CHECKS_MAX);
-        assert!(shown.iter().any(|series| series.value == 1.0), "what still runs is kept");
+        assert_eq!(kept.prune_and_list_series(|_| true).len(), 5000);
+
+        kept.prune_if_mostly_removed(1, |check| check == "job-7");
+        assert_eq!(kept.prune_and_list_series(|_| true).len(), 1);
     }
 
     #[test]

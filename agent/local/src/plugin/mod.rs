@@ -261,6 +261,11 @@ impl Plugins {
         self.measured.prune_and_list_series(current)
     }
 
+    /// Bounds the memory of the metrics of checks that are no longer in `view`.
+    pub(crate) fn forget_removed_checks(&self, view: &agent_core::local::LocalView) {
+        self.measured.prune_if_mostly_removed(view.checks.len(), |check| view.checks.contains_key(check));
+    }
+
     /// The memory currently used by runs, in bytes.
     pub fn memory_in_use(&self) -> u64 {
         self.host.get().map_or(0, Host::memory_in_use)

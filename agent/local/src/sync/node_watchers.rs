@@ -12,10 +12,14 @@ use agent_core::state::tables::NodeName;
 use agent_runtime::task::SpawnBoxed;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
 
 /// The maximum backoff after a failed catalog read. The backoff starts low, at [`READ_INTERVAL_MIN`], and then doubles,
 /// because an outage is often short: restarted servers elect a leader within seconds.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
+
+/// How long the last records of a node count while they cannot be read again.
+const UNREADABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// The minimum interval between reads of one node, which bounds the cost of a node that changes constantly.
 const READ_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -50,7 +54,10 @@ impl NodeWatchers {
         while self.tasks.try_join_next().is_some() {}
         for node in nodes {
             if !self.handles.contains_key(&node) {
-                let mirrored = |node, remote| Input::AliasNode { node, remote };
+                let mirrored = |node, remote| match remote {
+                    Some(remote) => Some(Input::AliasNode { node, remote }),
+                    None => Some(Input::AliasNodeUnreadable(node)),
+                };
                 let following = watch_node_records(self.catalog.clone(), node.clone(), self.reports.clone(), mirrored);
                 self.handles.insert(node, self.tasks.spawn_boxed(following));
             }
@@ -58,14 +65,16 @@ impl NodeWatchers {
     }
 }
 
-/// Reports the catalog records of `node` as an [`Input`], initially and on every change.
+/// Reports the catalog records of `node` as an [`Input`], initially and on every change. Reports `None`
+/// instead when reads have failed for [`UNREADABLE_AFTER`].
 pub(super) async fn watch_node_records(
     catalog: Arc<dyn Catalog>,
     node: NodeName,
     reports: mpsc::Sender<Input>,
-    input: fn(NodeName, Box<CatalogNodeRecords>) -> Input,
+    input: fn(NodeName, Option<Box<CatalogNodeRecords>>) -> Option<Input>,
 ) {
     let (mut past, mut servers, mut backoff) = (0, 0, Backoff::new(READ_INTERVAL_MIN, RETRY_DELAY_MAX));
+    let mut failing_since = None;
     loop {
         let read = tokio::select! {
             biased;
@@ -76,21 +85,25 @@ pub(super) async fn watch_node_records(
             }
             read = catalog.read(&node, past) => read,
         };
-        let pause = match read {
+        let (report, pause) = match read {
             Ok((index, remote)) => {
                 past = index;
                 backoff.reset();
-                let records = remote.services.len() + remote.checks.len();
-                if reports.send(input(node.clone(), Box::new(remote))).await.is_err() {
-                    return;
-                }
-                READ_INTERVAL_MIN + READ_DELAY_PER_RECORD * u32::try_from(records).unwrap_or(u32::MAX)
+                failing_since = None;
+                let records = u32::try_from(remote.services.len() + remote.checks.len()).unwrap_or(u32::MAX);
+                (input(node.clone(), Some(Box::new(remote))), READ_INTERVAL_MIN + READ_DELAY_PER_RECORD * records)
             }
             Err(_) => {
                 past = 0;
-                backoff.next_delay()
+                let is_unreadable = failing_since.get_or_insert_with(Instant::now).elapsed() >= UNREADABLE_AFTER;
+                (is_unreadable.then(|| input(node.clone(), None)).flatten(), backoff.next_delay())
             }
         };
+        if let Some(report) = report
+            && reports.send(report).await.is_err()
+        {
+            return;
+        }
         tokio::select! {
             biased;
             () = catalog.wait_for_new_server(&mut servers) => past = 0,

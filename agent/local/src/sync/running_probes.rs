@@ -1,4 +1,7 @@
-//! Runs probes with bounded concurrency. Each probe has its own task.
+//! Runs probes within the agent's descriptors and memory. Each probe has its own task.
+//!
+//! Network probes and processes each have a [`FairQueue`], and plugins wait in that of their memory. A queued probe's
+//! timeout starts only when it runs.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,20 +9,19 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use agent_core::health::probe_budget::{ProbeBudget, ProbeCost};
 use agent_core::health::spec::{CheckOutcome, CheckSpec};
 use agent_core::local::{Input, RunId};
 use agent_core::state::tables::Status;
 use agent_runtime::exhaustion;
+use agent_runtime::fair_queue::FairQueue;
 use agent_runtime::task::SpawnBoxed;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tracing::Instrument;
 
 use crate::checks::Prober;
-
-/// The maximum number of concurrent probes. A queued probe's timeout starts only when it runs.
-const CONCURRENT_PROBES_MAX: usize = 64;
 
 /// The delay before retrying a probe that may have failed for lack of descriptors or threads.
 const RESOURCE_SHORTAGE_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -30,37 +32,59 @@ const STATUS_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The longest timeout of a check that sets none.
 const DEFAULT_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
+/// Every probe ends at its timeout, so a run without a result has not had its turn.
+const QUEUED_CAUSE: &str = "too many other checks are running";
+
 /// The running probes of one agent. Dropping this value aborts the probes.
 pub(super) struct RunningProbes {
     prober: Arc<dyn Prober>,
     reports: mpsc::Sender<Input>,
-    permits: Arc<Semaphore>,
-    tasks: JoinSet<()>,
+    budget: ProbeBudget,
+    network: Arc<FairQueue>,
+    processes: Arc<FairQueue>,
+    tasks: JoinSet<RunId>,
     handles: BTreeMap<RunId, AbortHandle>,
 }
 
 impl RunningProbes {
     pub(super) fn new(prober: Arc<dyn Prober>, reports: mpsc::Sender<Input>) -> Self {
+        let budget = prober.budget();
         RunningProbes {
             prober,
             reports,
-            permits: Arc::new(Semaphore::new(CONCURRENT_PROBES_MAX)),
+            budget,
+            network: FairQueue::new(budget.network_kib),
+            processes: FairQueue::new(budget.processes),
             tasks: JoinSet::new(),
             handles: BTreeMap::new(),
         }
     }
 
     pub(super) fn start(&mut self, spec: Arc<CheckSpec>, run: RunId) {
-        while self.tasks.try_join_next().is_some() {}
-        self.handles.retain(|_, handle| !handle.is_finished());
-        let (prober, permits, reports) = (self.prober.clone(), self.permits.clone(), self.reports.clone());
+        while let Some(ended) = self.tasks.try_join_next() {
+            // A canceled run has no handle any more.
+            if let Ok(run) = ended {
+                self.handles.remove(&run);
+            }
+        }
+        let queue = match self.budget.cost_of(&spec.kind) {
+            ProbeCost::NetworkKib(kib) => Some((Arc::clone(&self.network), kib)),
+            ProbeCost::Process => Some((Arc::clone(&self.processes), 1)),
+            ProbeCost::Elsewhere => None,
+        };
+        let prober = self.prober.clone();
+        let reports = self.reports.clone();
         let span = tracing::debug_span!("check_run", check = %spec.id, run = %run);
         let task = async move {
-            let cause = Mutex::new("too many other checks are running");
+            let cause = Mutex::new(QUEUED_CAUSE);
             let mut probe = std::pin::pin!(async {
-                let _permit = permits.acquire_owned().await;
-                agent_core::trace!(check = %spec.id, "running a check");
-                probe_until_conclusive(&*prober, &spec, &cause).await
+                let attempt = || probe_until_conclusive(&*prober, &spec, &cause);
+                match &queue {
+                    Some((queue, units)) => {
+                        queue.run(&spec.id, *units, attempt, |outcome| outcome.status == Status::Critical).await
+                    }
+                    None => Box::pin(attempt()).await,
+                }
             });
             let limit = Duration::from_millis(spec.timeout_ms).max(DEFAULT_TIMEOUT_MAX) + STATUS_GRACE_PERIOD;
             let outcome = match tokio::time::timeout(limit, &mut probe).await {
@@ -75,6 +99,7 @@ impl RunningProbes {
             tracing::debug!(check = %spec.id, status = outcome.status.as_str(), "check finished");
             // Ignore a send error, because the event loop may have stopped.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
+            run
         };
         self.handles.insert(run, self.tasks.spawn_boxed(task.instrument(span)));
     }
@@ -89,11 +114,12 @@ impl RunningProbes {
 /// Runs a probe. If the probe fails while the agent may be short of resources, the agent rather than the target may be
 /// at fault. Such a failure is discarded, and the probe is repeated. `cause` says why there is no result yet.
 async fn probe_until_conclusive(prober: &dyn Prober, spec: &CheckSpec, cause: &Mutex<&'static str>) -> CheckOutcome {
+    agent_core::trace!(check = %spec.id, "running a check");
     *cause.lock() = match spec.kind {
         agent_core::health::spec::CheckKind::Plugin { .. } => {
             "it is waiting for its plugin, or for plugin memory (plugin_memory_max)"
         }
-        _ => "the run does not finish",
+        _ => QUEUED_CAUSE,
     };
     loop {
         let is_failure = |outcome: &CheckOutcome| outcome.status != Status::Passing;
@@ -154,5 +180,35 @@ mod tests {
         assert!(
             matches!(reported.recv().await, Some(Input::ProbeDone { outcome, .. }) if outcome.status == Status::Passing)
         );
+    }
+
+    /// Lets every check hang until its timeout, except "healthy".
+    struct OutageProber;
+
+    impl Prober for OutageProber {
+        fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
+            Box::pin(async move {
+                if spec.id == "healthy" {
+                    return CheckOutcome::new(Status::Passing, String::new());
+                }
+                tokio::time::sleep(Duration::from_secs(10)).await;
+                CheckOutcome::new(Status::Critical, String::new())
+            })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_healthy_check_runs_promptly_while_600_others_begin_to_hang() {
+        let kind = CheckKind::Tcp { address: String::new(), use_tls: false, tls: Default::default() };
+        let (reports, mut reported) = mpsc::channel(1);
+        let mut probes = RunningProbes::new(Arc::new(OutageProber), reports);
+        let started = Instant::now();
+        for run in 0..600 {
+            probes.start(Arc::new(CheckSpec::new(&run.to_string(), kind.clone())), run);
+        }
+        probes.start(Arc::new(CheckSpec::new("healthy", kind)), 600);
+
+        assert!(matches!(reported.recv().await, Some(Input::ProbeDone { id, .. }) if id == "healthy"));
+        assert!(started.elapsed() <= Duration::from_secs(2));
     }
 }

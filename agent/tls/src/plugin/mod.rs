@@ -15,7 +15,7 @@ use agent_core::digest::Digest;
 use agent_core::health::spec::TlsOptions;
 use agent_core::plugin::tls::{ClientCertificate, PluginTls, ServerTrust};
 use agent_runtime::env::Stream;
-use agent_runtime::task::spawn_blocking;
+use agent_runtime::isolated;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
@@ -46,6 +46,9 @@ pub enum TlsError {
     /// A path is a directory, a pipe or a device, or the file is too large.
     #[error("{0} is not a regular file of at most {FILE_BYTES_MAX} bytes")]
     UnsuitableFile(String),
+    /// No thread could be started to read the files.
+    #[error("could not read the TLS files: {0}")]
+    NoThread(std::io::Error),
     /// `tls_ca_pem` is malformed.
     #[error("tls_ca_pem must contain PEM certificates, each starting with the line -----BEGIN CERTIFICATE-----")]
     InvalidCaPem,
@@ -110,8 +113,9 @@ pub async fn connect(
             let skip_verify = settings.trust == ServerTrust::Any;
             let options = TlsOptions { server_name: settings.server_name.clone(), skip_verify };
             let default = ClientConfig::clone(default);
-            let config = spawn_blocking(move || apply_settings(default, &settings)).await;
-            (Arc::new(config.map_err(ConfigError::from)??), options)
+            let first_file = settings.files().next().unwrap_or_default().to_owned();
+            let config = isolated::run(first_file.as_ref(), move || apply_settings(default, &settings)).await;
+            (Arc::new(config.map_err(TlsError::NoThread)??), options)
         }
     };
     Ok(Session::new(handshake(config, stream, host, &options).await?))

@@ -7,10 +7,11 @@
 //! Only one stalled job at a time may join the queue for a bus. The other stalled jobs wait in a separate queue. A
 //! healthy job therefore waits for at most one stalled job, no matter how many devices are dead.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
+use agent_runtime::keyed_locks::KeyedLocks;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
@@ -28,13 +29,13 @@ static STALLED_JOB_IDS: Mutex<BTreeSet<Arc<str>>> = Mutex::new(BTreeSet::new());
 
 /// The queues of one kind of device, by the key that identifies a device.
 pub(super) struct DeviceQueues<K> {
-    all: Locks<K>,
-    stalled: Locks<K>,
+    all: KeyedLocks<K>,
+    stalled: KeyedLocks<K>,
 }
 
 impl<K: Copy + Ord> DeviceQueues<K> {
     pub(super) const fn new() -> DeviceQueues<K> {
-        DeviceQueues { all: Locks::new(), stalled: Locks::new() }
+        DeviceQueues { all: KeyedLocks::new(), stalled: KeyedLocks::new() }
     }
 
     /// Waits for exclusive access to the device `key`. `job` identifies the check, notifier or discoverer, and must not
@@ -77,29 +78,6 @@ impl Drop for DeviceGuard {
         } else {
             jobs.remove(&self.job);
         }
-    }
-}
-
-/// One lock per key. Each lock is granted in the order of arrival.
-pub(super) struct Locks<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
-
-impl<K: Ord> Locks<K> {
-    pub(super) const fn new() -> Locks<K> {
-        Locks(Mutex::new(BTreeMap::new()))
-    }
-
-    pub(super) async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
-        self.mutex(key).lock_owned().await
-    }
-
-    fn mutex(&self, key: K) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.0.lock();
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        locks.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let lock = Arc::default();
-            locks.insert(key, Arc::downgrade(&lock));
-            lock
-        })
     }
 }
 

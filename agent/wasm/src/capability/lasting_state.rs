@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_core::digest::Digest;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::Reply;
@@ -19,7 +20,24 @@ const KEPT: u8 = 1;
 
 /// The entry of one owner, or nothing.
 #[derive(Default)]
-pub(crate) struct LastingState(Vec<u8>);
+pub(crate) struct LastingState(pub(crate) Vec<u8>);
+
+/// Everything that one check has saved, for a process that runs it only once.
+#[derive(Default, Serialize, Deserialize)]
+pub struct CheckState {
+    /// The digest of the plugin file. Another version gets only the lasting state.
+    pub(crate) version: String,
+    pub(crate) saved: Vec<u8>,
+    /// The entry in [`LastingStates`].
+    pub(crate) lasting: Vec<u8>,
+}
+
+impl CheckState {
+    /// The state of a check whose file is damaged.
+    pub fn lost() -> CheckState {
+        CheckState { lasting: vec![LOST], ..CheckState::default() }
+    }
+}
 
 /// The lasting states of all plugins.
 #[derive(Default)]
@@ -51,6 +69,10 @@ impl LastingStates {
 
     pub(crate) fn get(&self, plugin: &str, key: &StateKey) -> LastingState {
         LastingState(self.states.get(&owner(plugin, key)))
+    }
+
+    pub(crate) fn restore_entry(&self, plugin: &str, key: &StateKey, entry: Vec<u8>) {
+        self.states.set(owner(plugin, key), entry);
     }
 
     pub(crate) fn set(&self, plugin: &str, key: &StateKey, bytes: &[u8]) {

@@ -3,24 +3,17 @@
 use std::path::Path;
 use std::{fs, io};
 
+use agent_runtime::isolated;
 use agent_runtime::mount_table::{MountOrigin, MountTable};
-use agent_runtime::task::spawn_blocking;
 use agent_runtime::unit_sandbox::{HOME_DIRECTORIES, REMEDY, TEMPORARY_DIRECTORIES, hiding_of_file_system};
 use rustix::io::Errno;
 
-use super::device_queues::Locks;
 use super::system::{check_grant, read_proc};
 use super::{Reply, os_failure};
 use crate::Grants;
 use crate::bindings::machine::{self, CpuTimes, Mount, Process};
 use crate::proc_files::{parse_cpu_times, parse_process};
 use crate::state::RunState;
-
-/// A process that is stuck in the kernel can block its readers. With this lock, it blocks only one thread.
-static LISTING_LOCK: Locks<()> = Locks::new();
-
-/// The same for a disk that does not respond.
-static MOUNTS_LOCK: Locks<()> = Locks::new();
 
 impl machine::Host for RunState {
     async fn uptime(&mut self) -> Reply<f64> {
@@ -35,24 +28,17 @@ impl machine::Host for RunState {
         if let Err(denial) = check_grant(self) {
             return Ok(Err(denial));
         }
-        let guard = MOUNTS_LOCK.lock(()).await;
-        let listed = spawn_blocking(move || {
-            let _guard = guard;
-            list_mounts()
-        });
-        Ok(listed.await?.map_err(os_failure("could not read /proc/self/mountinfo")))
+        let listed = isolated::run(Path::new("/proc/self/mountinfo"), list_mounts).await.flatten();
+        Ok(listed.map_err(os_failure("could not read /proc/self/mountinfo")))
     }
 
     async fn processes(&mut self) -> Reply<Vec<Process>> {
         if let Err(denial) = check_grant(self) {
             return Ok(Err(denial));
         }
-        let guard = LISTING_LOCK.lock(()).await;
-        let listed = spawn_blocking(move || {
-            let _guard = guard;
-            list_processes()
-        });
-        Ok(listed.await?.map_err(os_failure("could not list the processes")))
+        // A process that is stuck in the kernel can block its readers.
+        let listed = isolated::run(Path::new("/proc"), list_processes).await.flatten();
+        Ok(listed.map_err(os_failure("could not list the processes")))
     }
 }
 

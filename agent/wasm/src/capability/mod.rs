@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use agent_compat::go::format_io_error;
 use agent_core::plugin::notification::RetryTiming;
-use agent_runtime::task::spawn_blocking;
+use agent_runtime::isolated;
 use agent_runtime::unit_sandbox;
 use wasmtime::component::{HasSelf, Linker, Resource};
 
@@ -196,7 +196,7 @@ async fn failure_at_path(operation: String, error: std::io::Error, path: PathBuf
     if !unit_sandbox::is_active() {
         return Failure::Failed(message);
     }
-    let explained = spawn_blocking(move || unit_sandbox::explain_failed_read(message, &path)).await;
+    let explained = isolated::run(&path.clone(), move || unit_sandbox::explain_failed_read(message, &path)).await;
     Failure::Failed(explained.unwrap_or(operation))
 }
 

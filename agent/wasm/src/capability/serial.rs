@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_runtime::task::spawn_blocking;
+use agent_runtime::isolated;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::termios::{self, ControlModes, InputModes, OptionalActions, QueueSelector};
@@ -63,11 +63,12 @@ async fn open(run: &mut RunState, path: &str, settings: Settings, timeout_ms: u3
 
 /// An open port, with the guard for exclusive access to the bus. The field is `None` only while the port is being
 /// dropped.
-pub(super) struct Port(Option<(AsyncFd<OwnedFd>, DeviceGuard)>);
+pub(super) struct Port(Option<(AsyncFd<OwnedFd>, DeviceGuard)>, PathBuf);
 
 impl Port {
     async fn open(path: PathBuf, settings: Settings, job: Arc<str>) -> io::Result<Port> {
-        let metadata = tokio::fs::metadata(&path).await?;
+        let device = path.clone();
+        let metadata = isolated::run(&path, move || device.metadata()).await??;
         if !metadata.file_type().is_char_device() {
             return Err(not_a_serial_port_error());
         }
@@ -76,11 +77,10 @@ impl Port {
             // Open the port on a blocking thread, because USB drivers block during the call. Move the bus lock (`turn`)
             // to that thread, so that it stays held even if this run is canceled. If the driver hangs, later runs then
             // wait for the lock instead of each blocking another thread.
-            let path = path.clone();
-            let opened = spawn_blocking(move || (open_and_lock(&path, settings), turn));
-            match opened.await.map_err(io::Error::other)? {
+            let device = path.clone();
+            match isolated::run(&path, move || (open_and_lock(&device, settings), turn)).await? {
                 #[expect(deprecated, reason = "sound for an OwnedFd, and the replacement is unsafe")]
-                (Ok(Some(fd)), turn) => return Ok(Port(Some((AsyncFd::new(fd)?, turn)))),
+                (Ok(Some(fd)), turn) => return Ok(Port(Some((AsyncFd::new(fd)?, turn)), path)),
                 (Ok(None), returned) => turn = returned,
                 (Err(error), _) => return Err(error),
             }
@@ -113,15 +113,11 @@ impl Drop for Port {
         let fd = fd.into_inner();
         // Close the port outside the async runtime, because closing waits for the driver. The bus stays locked until
         // the port is closed.
-        let close = move || {
+        isolated::detach(std::mem::take(&mut self.1), move || {
             let _ = termios::tcflush(&fd, QueueSelector::OFlush);
             drop(fd);
             drop(turn);
-        };
-        match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn_blocking(close)),
-            Err(_) => close(),
-        }
+        });
     }
 }
 

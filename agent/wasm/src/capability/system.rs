@@ -4,20 +4,17 @@
 //! and memory.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::Path;
 
-use agent_runtime::task::spawn_blocking;
-use agent_runtime::unit_sandbox::{REMEDY, obstacle_to_measuring};
+use agent_runtime::unit_sandbox::{REMEDY, obstacle_to_measuring, resolve_existing_part};
+use agent_runtime::{isolated, mount_table};
+use rustix::fs::StatVfs;
 
-use super::device_queues::Locks;
 use super::{Reply, os_failure};
 use crate::bindings::device::Failure;
 use crate::bindings::system::{self, DiskUsage, LoadAverage, MemoryUsage};
 use crate::proc_files::parse_meminfo;
 use crate::state::RunState;
-
-/// One lock per path. If an unresponsive network file system blocks `statvfs`, at most one thread per path is stuck.
-static STATVFS_LOCKS: Locks<PathBuf> = Locks::new();
 
 impl system::Host for RunState {
     async fn memory(&mut self) -> Reply<MemoryUsage> {
@@ -33,15 +30,8 @@ impl system::Host for RunState {
             Ok(granted) => granted,
             Err(failure) => return Ok(Err(failure)),
         };
-        let guard = STATVFS_LOCKS.lock(granted.clone()).await;
-        let measured = spawn_blocking(move || {
-            let _guard = guard;
-            match obstacle_to_measuring(&granted) {
-                Some(obstacle) => Err(io::Error::other(format!("{obstacle}: {REMEDY}"))),
-                None => Ok(rustix::fs::statvfs(granted)?),
-            }
-        });
-        let usage = measured.await?.map(|disk| DiskUsage {
+        let measured = isolated::run(&granted.clone(), move || measure_disk(&granted)).await.flatten();
+        let usage = measured.map(|disk| DiskUsage {
             total: disk.f_blocks.saturating_mul(disk.f_frsize),
             free: disk.f_bfree.saturating_mul(disk.f_frsize),
             available: disk.f_bavail.saturating_mul(disk.f_frsize),
@@ -49,6 +39,21 @@ impl system::Host for RunState {
             inodes_free: disk.f_ffree,
         });
         Ok(usage.map_err(os_failure(format!("could not read the disk usage of {path}"))))
+    }
+}
+
+/// Fails instead of measuring another file system in the place of the one at `path`. Blocks.
+fn measure_disk(path: &Path) -> io::Result<StatVfs> {
+    if let Some(obstacle) = obstacle_to_measuring(path) {
+        return Err(io::Error::other(format!("{obstacle}: {REMEDY}")));
+    }
+    // This comes first, because it triggers an automount.
+    let measured = rustix::fs::statvfs(path);
+    match mount_table::missing_mount_point(&resolve_existing_part(path)) {
+        Some(point) => {
+            Err(io::Error::other(format!("{} is not mounted, although /etc/fstab lists it", point.display())))
+        }
+        None => Ok(measured?),
     }
 }
 

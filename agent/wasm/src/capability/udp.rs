@@ -4,6 +4,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::fd::OwnedFd;
 
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, sockopt};
 use socket2::SockRef;
 use tokio::net::UdpSocket;
@@ -18,6 +20,8 @@ use crate::state::RunState;
 const DATAGRAMS_MAX: u32 = 1024;
 /// The upper limit on the size of a datagram, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 1 << 16;
+
+const SNMP_PORT: u16 = 161;
 
 /// A socket with one destination.
 pub struct Socket {
@@ -63,6 +67,15 @@ fn create_udp_socket_for(destination: SocketAddr) -> io::Result<OwnedFd> {
 fn open_unicast_socket(destination: SocketAddr) -> io::Result<Socket> {
     let fd = create_udp_socket_for(destination)?;
     rustix::net::connect(&fd, &destination)?;
+    // A device with several addresses may answer SNMP from any of them. The connection has only tested the route.
+    if destination.port() == SNMP_PORT {
+        rustix::net::connect_unspec(&fd)?;
+        // Without this option, only a connected socket learns that the port is closed.
+        match destination {
+            SocketAddr::V4(_) => setsockopt(&fd, Ipv4RecvErr, &true)?,
+            SocketAddr::V6(_) => setsockopt(&fd, Ipv6RecvErr, &true)?,
+        }
+    }
     Ok(Socket { socket: UdpSocket::from_std(fd.into())?, destination })
 }
 
