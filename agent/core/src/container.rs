@@ -282,20 +282,31 @@ impl Container {
         } else if let Some(path) = get("https") {
             json!({"HTTP": url("https", path), "Method": get("https_method").unwrap_or_default(),
                 "TLSSkipVerify": get("tls_skip_verify").is_some()})
-        } else if let Some(command) = get("cmd") {
-            json!({"DockerContainerID": self.id, "Args": ["/bin/sh", "-c", command]})
+        } else {
+            json!({})
+        };
+        if let Some(command) = get("cmd") {
+            check["DockerContainerID"] = json!(self.id);
+            check["Args"] = json!(["/bin/sh", "-c", command]);
         } else if let Some(script) = get("script") {
             let script = script.replace("$SERVICE_IP", address).replace("$SERVICE_PORT", &port.port.to_string());
-            json!({"Args": ["/bin/sh", "-c", script]})
-        } else if let Some(ttl) = get("ttl") {
-            json!({"TTL": ttl})
-        } else if get("tcp").is_some() {
-            json!({"TCP": at})
-        } else if get("grpc").is_some() {
-            json!({"GRPC": at, "GRPCUseTLS": get("grpc_use_tls").is_some(), "TLSSkipVerify": get("tls_skip_verify").is_some()})
+            check["Args"] = json!(["/bin/sh", "-c", script]);
+        }
+        if let Some(ttl) = get("ttl").filter(|_| check == json!({})) {
+            check["TTL"] = ttl.into();
         } else {
+            if get("tcp").is_some() {
+                check["TCP"] = json!(at);
+            }
+            if get("grpc").is_some() {
+                check["GRPC"] = json!(at);
+                check["GRPCUseTLS"] = get("grpc_use_tls").is_some().into();
+                check["TLSSkipVerify"] = get("tls_skip_verify").is_some().into();
+            }
+        }
+        if check == json!({}) {
             return None;
-        };
+        }
         if check.get("TTL").is_none() {
             check["Interval"] = get("interval").unwrap_or(DEFAULT_CHECK_INTERVAL).into();
         }

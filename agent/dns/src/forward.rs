@@ -54,6 +54,11 @@ pub trait ServerResolver: Send + Sync {
     fn current_view(&self, _packet: &[u8], _config: &DnsConfig) -> Option<Arc<ViewContents>> {
         None
     }
+
+    /// Like [`ServerResolver::current_view`], for a view that may be outdated.
+    fn last_view(&self, _packet: &[u8], _config: &DnsConfig) -> Option<Arc<ViewContents>> {
+        None
+    }
 }
 
 /// Resolves DNS questions in remote datacenters.

@@ -156,6 +156,29 @@ impl LastKnownDns {
         }
     }
 
+    /// Returns the service that `request` looks up, if this agent has an instance of it whose failure the catalog may
+    /// not show yet. Without a quorum, that lasts until the quorum returns.
+    pub(super) fn service_with_unsynced_failure(&self, request: &[u8], config: &DnsConfig) -> Option<Subject> {
+        let local = self.local.get()?();
+        if local.unsynced_failures.is_empty() {
+            return None;
+        }
+        let subject = queried_service(request, config, &self.datacenter)?;
+        let has_failed = own_instances(&local, &subject).any(|service| local.has_unsynced_failure(&service.id));
+        has_failed.then_some(subject)
+    }
+
+    /// Returns the instances of `subject` in `state`, without those of this agent that have failed.
+    pub(super) fn without_failed_own_instances(&self, state: &State, subject: &Subject) -> Option<Arc<State>> {
+        let local = self.local.get()?();
+        let has_failed = |one: &HealthInstance| {
+            one.node.name.eq_ignore_ascii_case(&self.node.name) && local.has_unsynced_failure(&one.service.id)
+        };
+        let others = instances_of(state, subject).into_iter().filter(|one| !has_failed(one));
+        let records = others.map(|HealthInstance { node, service, checks }| InstanceRecords { node, service, checks });
+        catalog_of(subject, records.collect())
+    }
+
     /// Builds a new response to `request` from `view`. If that response is NOERROR, it replaces the one in `out`.
     ///
     /// The answer is filtered by the saved permissions of the DNS token.
@@ -219,20 +242,11 @@ impl LastKnownDns {
         mut instances: Vec<InstanceRecords>,
     ) -> Option<Arc<State>> {
         instances.extend(self.local_instances(&self.local.get()?(), subject));
-        let cursor = Cursor { publisher: 0, version: 0, state_index: 0, permissions: None, is_filtered: false };
-        let update = Update { cursor, index: 1, pretty: false, base: UpdateBase::Empty, instances };
-        Instances::with_update_applied(None, subject, update, usize::MAX).ok().map(|view| view.state)
+        catalog_of(subject, instances)
     }
 
     fn local_instances(&self, local: &LocalView, subject: &Subject) -> Vec<InstanceRecords> {
-        let is_instance = |service: &&Service| match subject {
-            Subject::Service(name) => service.name.eq_ignore_ascii_case(name),
-            // Skip terminating gateways, because only the servers know which services such a gateway represents.
-            Subject::Connect(name) => {
-                service.kind != TERMINATING_SERVICE_KIND && service.accepts_mesh_traffic_for(name)
-            }
-        };
-        let services = local.services.values().map(|known| &known.service).filter(is_instance);
+        let services = own_instances(local, subject);
         let instances = services.filter(|service| !local.blocked.contains(&service.id)).filter_map(|service| {
             let statuses = local.checks_of("").chain(local.checks_of(&service.id)).map(|known| known.check.status);
             let service = Arc::new(Service { node: self.node.name.clone(), ..service.clone() });
@@ -245,10 +259,7 @@ impl LastKnownDns {
     /// until their node failed. Those instances are worth saving because, in a power cut, other hosts may go down
     /// shortly before this host does.
     fn instances_to_save(&self, state: &State, subject: &Subject) -> Vec<InstanceRecords> {
-        let instances = match subject {
-            Subject::Service(name) => state.health_instances(name, &[]).value,
-            Subject::Connect(name) => state.mesh_instances(name),
-        };
+        let instances = instances_of(state, subject);
         let has_healthy = instances.iter().any(|one| one.checks.iter().all(|check| check.status != Status::Critical));
         let others = instances.into_iter().filter(|one| !one.node.name.eq_ignore_ascii_case(&self.node.name));
         let healthy = others.filter_map(|HealthInstance { node, service, checks }| {
@@ -257,6 +268,28 @@ impl LastKnownDns {
         });
         healthy.collect()
     }
+}
+
+fn own_instances<'a>(local: &'a LocalView, subject: &'a Subject) -> impl Iterator<Item = &'a Service> {
+    local.services.values().map(|known| &known.service).filter(move |service| match subject {
+        Subject::Service(name) => service.name.eq_ignore_ascii_case(name),
+        // Skip terminating gateways, because only the servers know which services such a gateway represents.
+        Subject::Connect(name) => service.kind != TERMINATING_SERVICE_KIND && service.accepts_mesh_traffic_for(name),
+    })
+}
+
+fn instances_of(state: &State, subject: &Subject) -> Vec<HealthInstance> {
+    match subject {
+        Subject::Service(name) => state.health_instances(name, &[]).value,
+        Subject::Connect(name) => state.mesh_instances(name),
+    }
+}
+
+/// Returns a catalog that has only `instances`.
+fn catalog_of(subject: &Subject, instances: Vec<InstanceRecords>) -> Option<Arc<State>> {
+    let cursor = Cursor { publisher: 0, version: 0, state_index: 0, permissions: None, is_filtered: false };
+    let update = Update { cursor, index: 1, pretty: false, base: UpdateBase::Empty, instances };
+    Instances::with_update_applied(None, subject, update, usize::MAX).ok().map(|view| view.state)
 }
 
 fn has_response_code(packet: &[u8], code: ResponseCode) -> bool {

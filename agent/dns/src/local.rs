@@ -124,9 +124,17 @@ impl ServerResolver for ClientAgentResolver {
             last_known.queue_service_for_saving(&subject);
         }
         let subscription = self.views.subscribe(view_key(subject, self.servers.dns_token()), &upstream)?;
-        let contents =
-            subscription.current_contents().filter(|contents| instances_if_all_have_ips(contents).is_some())?;
+        let contents = subscription.current_contents()?;
+        let instances = instances_if_all_have_ips(&contents)?;
+        // Only a server knows whether the token can read nothing at all, and then refuses the query.
+        if instances.cursor.permissions.is_some() && instances.state.services.is_empty() {
+            return None;
+        }
         subscription.count_view_hit();
         Some(contents)
+    }
+
+    fn last_view(&self, packet: &[u8], config: &DnsConfig) -> Option<Arc<ViewContents>> {
+        Some(self.views.peek(&self.view_key_for_question(packet, config)?)?.contents)
     }
 }

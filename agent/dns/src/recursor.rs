@@ -15,11 +15,13 @@ use agent_core::dns::{DnsConfig, OwnerName, QueryType, Record, RecordData, Recur
 use agent_runtime::dns_exchange::{is_truncated, query_tcp, query_udp};
 use agent_runtime::env::Env;
 use agent_runtime::faults::FaultKind;
+use agent_runtime::task::spawn;
 use agent_runtime::telemetry::RequestId;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::forward::Forwarder;
 use super::packet;
@@ -29,24 +31,38 @@ use super::respond::{NextStep, QueryKind, Responder, Transport, write_servfail};
 /// The maximum number of concurrent recursions.
 const CONCURRENT_RECURSIONS_MAX: usize = 512;
 
+/// Shorter than the pause that ends a series of faults.
+const FAILING_RECURSOR_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The maximum number of records taken from the answer for one name.
 const RECORDS_PER_NAME_MAX: usize = 64;
 
 /// The maximum number of external host names that are resolved with the recursors to complete one answer.
 pub(super) const RESOLVED_NAMES_PER_ANSWER_MAX: usize = 16;
 
+#[derive(Debug, PartialEq, Eq)]
+enum RecursorFailure {
+    NoResponse,
+    /// The fault may be that of the queried name.
+    ErrorCode,
+}
+
 /// Queries the recursors, with bounded concurrency.
+#[derive(Clone)]
 pub(super) struct Recursors {
+    /// The recursors that [`Recursors::retry_while_failing`] is testing.
+    retried: Arc<Mutex<Vec<Recursor>>>,
     places: Arc<Semaphore>,
-    directory: RecursorAddresses,
+    directory: Arc<RecursorAddresses>,
     env: Env,
 }
 
 impl Recursors {
     /// Creates the recursor client for an agent that serves DNS on the addresses `own`.
     pub(super) fn new(env: Env, own: &[SocketAddr]) -> Self {
-        let directory = RecursorAddresses::new(env.clone(), own);
-        Recursors { places: Arc::new(Semaphore::new(CONCURRENT_RECURSIONS_MAX)), directory, env }
+        let directory = Arc::new(RecursorAddresses::new(env.clone(), own));
+        let places = Arc::new(Semaphore::new(CONCURRENT_RECURSIONS_MAX));
+        Recursors { retried: Arc::default(), places, directory, env }
     }
 
     /// Updates the recursor list from a new DNS configuration.
@@ -70,12 +86,43 @@ impl Recursors {
                 continue;
             }
             let limit = Duration::from_millis(config.recursor_timeout_ms.max(1));
-            if let Some(mut reply) = self.query_recursor(&recursor, request, transport, limit).await {
-                reply[..2].copy_from_slice(&request[..2]);
-                return Some(reply);
+            match self.query_recursor(&recursor, request, transport, limit).await {
+                Ok(mut reply) => {
+                    reply[..2].copy_from_slice(&request[..2]);
+                    return Some(reply);
+                }
+                Err(RecursorFailure::NoResponse) => self.retry_while_failing(recursor, request, limit),
+                Err(RecursorFailure::ErrorCode) => {}
             }
         }
         None
+    }
+
+    /// Repeats a query for as long as the recursor is reported as failing and does not respond. Otherwise that report
+    /// would end with the clients' queries, or outlast the failure.
+    fn retry_while_failing(&self, recursor: Recursor, request: &[u8], limit: Duration) {
+        let mut retried = self.retried.lock();
+        if retried.contains(&recursor) || !self.is_reported(&recursor) {
+            return;
+        }
+        retried.push(recursor.clone());
+        let this = self.clone();
+        let request = request.to_vec();
+        spawn(async move {
+            loop {
+                sleep(FAILING_RECURSOR_RETRY_INTERVAL).await;
+                let retry = this.query_recursor(&recursor, &request, Transport::Udp, limit);
+                if !this.is_reported(&recursor) || retry.await != Err(RecursorFailure::NoResponse) {
+                    break;
+                }
+            }
+            this.retried.lock().retain(|other| *other != recursor);
+        });
+    }
+
+    fn is_reported(&self, recursor: &Recursor) -> bool {
+        let name = recursor.to_string();
+        self.env.faults.lasting().iter().any(|fault| fault.kind == FaultKind::Recursor && fault.subject == name)
     }
 
     /// Queries one recursor. If the recursor does not respond, resolves its host name again, in case its address has
@@ -86,7 +133,7 @@ impl Recursors {
         request: &[u8],
         transport: Transport,
         limit: Duration,
-    ) -> Option<Vec<u8>> {
+    ) -> Result<Vec<u8>, RecursorFailure> {
         let (mut tried, mut cause) = (Vec::new(), "it has no usable address".to_owned());
         for _ in 0..2 {
             let mut addresses = self.directory.addresses(recursor, limit).await;
@@ -100,12 +147,12 @@ impl Recursors {
                         self.directory.record_response(recursor, address);
                         if is_noerror_or_nxdomain(&reply) {
                             self.env.faults.clear(FaultKind::Recursor, recursor);
-                            return Some(reply);
+                            return Ok(reply);
                         }
                         let code = ResponseCode::from_low(reply[3] & 0x0f);
                         tracing::debug!(%recursor, %address, "recursor refused a query");
                         self.env.faults.record(FaultKind::Recursor, recursor, &format!("it answers \"{code}\""));
-                        return None;
+                        return Err(RecursorFailure::ErrorCode);
                     }
                     Ok(Err(error)) => cause = error.to_string(),
                     Err(_) => cause = "it does not respond".to_owned(),
@@ -116,7 +163,7 @@ impl Recursors {
             self.directory.record_no_response(recursor);
         }
         self.env.faults.record(FaultKind::Recursor, recursor, &cause);
-        None
+        Err(RecursorFailure::NoResponse)
     }
 
     /// Sends the question with a random ID, and returns the reply.

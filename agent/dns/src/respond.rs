@@ -446,7 +446,12 @@ impl Responder {
                 })
             }
             CatalogBackend::AtServers(asking) => {
-                let contents = asking.servers.current_view(bytes, &self.config.load());
+                let config = self.config.load();
+                let contents = asking.servers.current_view(bytes, &config).or_else(|| {
+                    // A server or a cached response would still list this agent's failed instance.
+                    self.last_known.as_ref()?.service_with_unsynced_failure(bytes, &config)?;
+                    asking.servers.last_view(bytes, &config)
+                });
                 let local = contents.as_ref().and_then(|contents| contents.as_instances_view());
                 let state = local.map_or(&asking.nothing, |local| &local.state);
                 self.with_catalog_view(state, None, seed, &self.nothing_resolved, |view, config| {
@@ -476,7 +481,8 @@ impl Responder {
     /// `out` already holds that response.
     ///
     /// The catalog may wrongly list this agent as failed. A lookup of one of the agent's services would then return
-    /// NXDOMAIN. In that case, this function answers with the agent's own instances instead.
+    /// NXDOMAIN. In that case, this function answers with the agent's own instances instead. It also leaves out the
+    /// agent's instances that have failed, while the catalog still lists them as healthy.
     fn finish_response(
         &self,
         view: AnswerInputs<'_>,
@@ -485,6 +491,14 @@ impl Responder {
         transport: Transport,
         out: &mut Vec<u8>,
     ) -> ResponseOutcome {
+        if let Some(last_known) = &self.last_known
+            && let Some(subject) = last_known.service_with_unsynced_failure(bytes, view.config)
+            && let Some(state) = last_known.without_failed_own_instances(view.state, &subject)
+        {
+            // A further step would answer from the catalog again.
+            let responded = respond(AnswerInputs { state: &state, ..view }, bytes, transport, out);
+            return ResponseOutcome { next: NextStep::Send, ..responded };
+        }
         let responded = match is_cached {
             true => ResponseOutcome { next: NextStep::Send, asked: QueryKind::Domain },
             false => respond(view, bytes, transport, out),

@@ -40,8 +40,8 @@ pub fn is_public(address: IpAddr) -> bool {
 }
 
 /// How an operator admits a public address.
-pub const PUBLIC_ADDRESS_REMEDY: &str = "set the same gossip key (encrypt) on every agent, or list the agents' networks \
-    in serf_lan_allowed_cidrs";
+pub const PUBLIC_ADDRESS_REMEDY: &str = "set the same gossip key (encrypt) on every agent, or list all of the agents' \
+    networks, also the private ones, in serf_lan_allowed_cidrs";
 
 /// The start of [`public_address_refusal`].
 pub const PUBLIC_ADDRESS_REFUSED: &str = "cluster traffic is not accepted from the public address";

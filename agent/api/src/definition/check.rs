@@ -1,11 +1,13 @@
 //! Check definitions.
 //!
 //! Types are validated before values, so a wrong type is reported ahead of a missing field. The kind of a check depends
-//! on which fields are set. If several kinds match, [`RawCheck::kind`] selects the first match, as Consul does.
+//! on which fields are set. If several kinds match, the first gives the main check, as in Consul, and each other one
+//! an extra check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use agent_core::health::extra_checks;
 use agent_core::health::spec::{CheckKind, CheckSpec, TlsOptions};
 use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
@@ -72,6 +74,15 @@ pub(super) const FIELDS: &[&str] = &[
 /// # Errors
 /// Returns a [`DecodeError`] with Consul's message if the definition is invalid.
 pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, DecodeError> {
+    Ok(decode_checks(value, defaults)?.swap_remove(0))
+}
+
+/// Like [`decode_check`], and adds an extra check for each further target.
+///
+/// # Errors
+/// The same as for [`decode_check`].
+#[doc(hidden)]
+pub fn decode_checks(value: &Value, defaults: &Defaults) -> Result<Vec<CheckSpec>, DecodeError> {
     let mut known = FIELDS.to_vec();
     known.extend(["ID", "ServiceID", "Token"]);
     if defaults.source == Source::File {
@@ -90,11 +101,37 @@ pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, Dec
     if raw.sets_tag.is_some() && raw.service_id.is_empty() {
         return Err(validation_error("Invalid check: SetsTag needs ServiceID, because a node has no tags"));
     }
-    let mut spec = raw.into_spec(status)?;
-    if spec.id.is_empty() {
-        spec.id.clone_from(&spec.name);
+    let mut check = raw.into_decoded(status)?;
+    if check.main.id.is_empty() {
+        check.main.id.clone_from(&check.main.name);
     }
-    Ok(spec)
+    Ok(check.into_specs().collect())
+}
+
+/// A valid check definition, whose ID and name may still be missing.
+pub(super) struct DecodedCheck {
+    pub(super) main: CheckSpec,
+    further_targets: Vec<CheckKind>,
+}
+
+impl DecodedCheck {
+    /// Returns the main check, and then the extra checks.
+    pub(super) fn into_specs(self) -> impl Iterator<Item = CheckSpec> {
+        let DecodedCheck { main, further_targets } = self;
+        let extra =
+            |kind: CheckKind| CheckSpec { id: extra_checks::id_of(&main.id, kind.as_str()), kind, ..main.clone() };
+        let extras: Vec<CheckSpec> = further_targets.into_iter().map(extra).collect();
+        std::iter::once(main).chain(extras).map(|mut spec| {
+            spec.plugin_tls.take_if(|_| !matches!(spec.kind, CheckKind::Plugin { .. }));
+            spec
+        })
+    }
+}
+
+impl From<CheckSpec> for DecodedCheck {
+    fn from(main: CheckSpec) -> DecodedCheck {
+        DecodedCheck { main, further_targets: Vec::new() }
+    }
 }
 
 /// Parses a check nested in a service definition, without validating its values.
@@ -217,8 +254,7 @@ impl RawCheck {
     /// Whether a plugin runs the check. If the check also has another target, such as `HTTP` or `Args`, that target
     /// takes precedence over the plugin.
     fn is_plugin_check(&self) -> bool {
-        let others = [&self.http, &self.tcp, &self.udp, &self.grpc, &self.h2ping];
-        !self.plugin.is_empty() && self.args.is_empty() && others.iter().all(|target| target.is_empty())
+        !self.plugin.is_empty()
     }
 
     /// Rejects invalid combinations of fields.
@@ -228,7 +264,7 @@ impl RawCheck {
         let alias = !self.alias_node.is_empty() || !self.alias_service.is_empty();
         let reason = if let Some(reason) = self.unsupported_reason() {
             // Accept an unsupported check in a file, so that the agent and its other services still start. See
-            // `into_spec`.
+            // `into_decoded`.
             if self.source == Source::File {
                 return Ok(());
             }
@@ -263,13 +299,14 @@ impl RawCheck {
     }
 
     /// Validates the check and applies defaults. The ID stays empty unless the definition sets an ID.
-    pub(super) fn into_spec(self, initial_status: Option<Status>) -> Result<CheckSpec, DecodeError> {
+    pub(super) fn into_decoded(self, initial_status: Option<Status>) -> Result<DecodedCheck, DecodeError> {
         self.validate()?;
         if let Some(reason) = self.unsupported_reason() {
-            return Ok(self.into_always_critical_check(reason));
+            return Ok(self.into_always_critical_check(reason).into());
         }
         let floor = |value: u64, least: u64| if value == 0 { 0 } else { value.max(least) };
-        Ok(CheckSpec {
+        let mut kinds = self.kinds();
+        let main = CheckSpec {
             id: self.id.clone(),
             name: self.name.clone(),
             notes: self.notes.clone(),
@@ -283,11 +320,12 @@ impl RawCheck {
             deregister_critical_service_after_ms: floor(milliseconds(self.deregister_after), DEREGISTER_MS_MIN),
             output_bytes_max: usize::try_from(self.output_size_max).unwrap_or(0),
             token: self.token.clone(),
-            plugin_tls: self.plugin_tls.clone().filter(|_| self.is_plugin_check()),
+            plugin_tls: self.plugin_tls.clone(),
             sets_tag: self.sets_tag.clone(),
-            kind: self.kind(),
+            kind: kinds.remove(0),
             ..CheckSpec::default()
-        })
+        };
+        Ok(DecodedCheck { main, further_targets: kinds })
     }
 
     /// Converts an unsupported check into a check that never runs. The check is critical because the service's health
@@ -305,35 +343,47 @@ impl RawCheck {
         }
     }
 
-    fn kind(self) -> CheckKind {
-        let RawCheck { tls, .. } = self;
+    /// Returns the kind of each target, in Consul's order of precedence. A valid check has at least one.
+    fn kinds(&self) -> Vec<CheckKind> {
+        let tls = || self.tls.clone();
+        let mut kinds = Vec::new();
         if self.ttl > 0 {
-            CheckKind::Ttl { ttl_ms: milliseconds(self.ttl) }
-        } else if !self.http.is_empty() {
-            CheckKind::Http {
-                url: self.http,
-                method: self.method,
-                header: self.header,
-                body: self.body,
-                disable_redirects: self.disable_redirects,
-                tls,
-            }
-        } else if !self.tcp.is_empty() {
-            CheckKind::Tcp { address: self.tcp, use_tls: self.tcp_use_tls, tls }
-        } else if !self.udp.is_empty() {
-            CheckKind::Udp { address: self.udp }
-        } else if !self.grpc.is_empty() {
-            CheckKind::Grpc { target: self.grpc, use_tls: self.grpc_use_tls, tls }
-        } else if !self.h2ping.is_empty() {
-            CheckKind::H2ping { address: self.h2ping, use_tls: self.h2ping_use_tls, tls }
-        } else if !self.args.is_empty() && !self.docker_container_id.is_empty() {
-            CheckKind::Docker { container: self.docker_container_id, args: self.args }
-        } else if !self.args.is_empty() {
-            CheckKind::Script { args: self.args }
-        } else if !self.plugin.is_empty() {
-            CheckKind::Plugin { plugin: self.plugin, config: Value::Object(self.config).to_string() }
-        } else {
-            CheckKind::Alias { node: self.alias_node, service: self.alias_service }
+            kinds.push(CheckKind::Ttl { ttl_ms: milliseconds(self.ttl) });
         }
+        if !self.http.is_empty() {
+            kinds.push(CheckKind::Http {
+                url: self.http.clone(),
+                method: self.method.clone(),
+                header: self.header.clone(),
+                body: self.body.clone(),
+                disable_redirects: self.disable_redirects,
+                tls: tls(),
+            });
+        }
+        if !self.tcp.is_empty() {
+            kinds.push(CheckKind::Tcp { address: self.tcp.clone(), use_tls: self.tcp_use_tls, tls: tls() });
+        }
+        if !self.udp.is_empty() {
+            kinds.push(CheckKind::Udp { address: self.udp.clone() });
+        }
+        if !self.grpc.is_empty() {
+            kinds.push(CheckKind::Grpc { target: self.grpc.clone(), use_tls: self.grpc_use_tls, tls: tls() });
+        }
+        if !self.h2ping.is_empty() {
+            kinds.push(CheckKind::H2ping { address: self.h2ping.clone(), use_tls: self.h2ping_use_tls, tls: tls() });
+        }
+        if !self.args.is_empty() && !self.docker_container_id.is_empty() {
+            kinds.push(CheckKind::Docker { container: self.docker_container_id.clone(), args: self.args.clone() });
+        } else if !self.args.is_empty() {
+            kinds.push(CheckKind::Script { args: self.args.clone() });
+        }
+        if !self.plugin.is_empty() {
+            let config = Value::Object(self.config.clone()).to_string();
+            kinds.push(CheckKind::Plugin { plugin: self.plugin.clone(), config });
+        }
+        if kinds.is_empty() {
+            kinds.push(CheckKind::Alias { node: self.alias_node.clone(), service: self.alias_service.clone() });
+        }
+        kinds
     }
 }

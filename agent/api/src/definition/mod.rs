@@ -17,7 +17,7 @@ mod warnings;
 use agent_http::message::ApiError;
 
 pub use agent_core::health::service_fields::{decode_meta, tag_own_address};
-pub use check::{decode_check, is_check_field};
+pub use check::{decode_check, decode_checks, is_check_field};
 pub use duration::{lacks_unit, milliseconds};
 pub use fields::Fields;
 pub use listeners::decode_listeners;

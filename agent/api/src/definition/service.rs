@@ -10,7 +10,7 @@ use agent_core::state::catalog::ServiceListeners;
 use agent_core::state::tables::{Service, ServiceAddress, Weights};
 use serde_json::Value;
 
-use super::check::{RawCheck, parse_nested_check};
+use super::check::{DecodedCheck, RawCheck, parse_nested_check};
 use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_listeners, validation_error};
 
 pub(super) const FIELDS: &[&str] = &[
@@ -112,7 +112,7 @@ impl RawService {
         Ok(())
     }
 
-    pub(super) fn into_records(self) -> Result<(Service, Vec<CheckSpec>), DecodeError> {
+    pub(super) fn into_records(self) -> Result<(Service, Vec<DecodedCheck>), DecodeError> {
         let mut service = self.service;
         service.meta = decode_meta(self.meta)
             .map_err(|reason| validation_error(format!("Invalid Service Meta: {reason}")))?
@@ -130,7 +130,7 @@ impl RawService {
         let wrong = "Status for checks must 'passing', 'warning', 'critical'";
         let judge = |check: RawCheck| {
             let status = check.parse_initial_status().ok_or_else(|| validation_error(wrong))?;
-            check.into_spec(status)
+            check.into_decoded(status)
         };
         Ok((service, self.checks.into_iter().map(judge).collect::<Result<_, _>>()?))
     }
@@ -227,9 +227,9 @@ fn nested_checks<'a>(fields: &Fields<'a>, source: Source) -> Result<Vec<&'a Valu
 }
 
 /// Assigns default IDs and names to the checks of a service.
-pub(super) fn assign_default_check_names(mut checks: Vec<CheckSpec>, service: &Service) -> Vec<CheckSpec> {
+pub(super) fn assign_default_check_names(mut checks: Vec<DecodedCheck>, service: &Service) -> Vec<CheckSpec> {
     let several = checks.len() > 1;
-    for (place, check) in checks.iter_mut().enumerate() {
+    for (place, DecodedCheck { main: check, .. }) in checks.iter_mut().enumerate() {
         if check.id.is_empty() {
             check.id = match several {
                 true => format!("service:{}:{}", service.id, place + 1),
@@ -241,5 +241,5 @@ pub(super) fn assign_default_check_names(mut checks: Vec<CheckSpec>, service: &S
         }
         check.service_id.clone_from(&service.id);
     }
-    checks
+    checks.into_iter().flat_map(DecodedCheck::into_specs).collect()
 }

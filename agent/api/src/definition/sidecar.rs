@@ -100,12 +100,14 @@ fn decode_sidecar(
         let address = format!("{host}:{}", own.port);
         let listens = CheckKind::Tcp { address, use_tls: false, tls: agent_core::health::spec::TlsOptions::default() };
         let alias = CheckKind::Alias { node: String::new(), service: parent.id.clone() };
-        checks = vec![
-            CheckSpec { interval_ms: DEFAULT_CHECK_INTERVAL_MS, ..CheckSpec::new("", listens) },
-            CheckSpec::new("", alias),
-        ];
-        checks[0].name = "Connect Sidecar Listening".to_owned();
-        checks[1].name = format!("Connect Sidecar Aliasing {}", parent.id);
+        let listening = CheckSpec {
+            name: "Connect Sidecar Listening".to_owned(),
+            interval_ms: DEFAULT_CHECK_INTERVAL_MS,
+            ..CheckSpec::new("", listens)
+        };
+        let aliasing =
+            CheckSpec { name: format!("Connect Sidecar Aliasing {}", parent.id), ..CheckSpec::new("", alias) };
+        checks = vec![listening.into(), aliasing.into()];
     }
     let token = match Fields::open_any(written, source, "")?.string("Token")? {
         empty if empty.is_empty() => service.token.clone(),

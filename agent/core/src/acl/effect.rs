@@ -165,6 +165,7 @@ impl<'a> WriteAuthorizer<'a> {
             | Input::ProbeDone { .. }
             | Input::ProbeOverdue { .. }
             | Input::AliasNode { .. }
+            | Input::AliasNodeUnreadable(_)
             | Input::Adjust { .. }
             | Input::Plugins(_)
             | Input::Policy(_)

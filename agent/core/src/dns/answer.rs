@@ -48,6 +48,12 @@ impl AnswerInputs<'_> {
     pub(super) fn can_read(&self, resource: Resource<'_>) -> bool {
         self.rights.is_none_or(|rights| rights.allows(Access::Read, resource))
     }
+
+    fn can_read_nothing(&self) -> bool {
+        self.rights.is_some_and(|rights| {
+            !rights.reads_any(|name| Resource::Service(name)) && !rights.reads_any(|name| Resource::Node(name))
+        })
+    }
 }
 
 /// The parameters and limits of one lookup.
@@ -122,7 +128,16 @@ pub fn answer_with_size_limit(
         QueryType::Soa => answer_soa_question(view),
         QueryType::Ns => answer_ns_question(view),
         QueryType::A | QueryType::Aaaa | QueryType::Any | QueryType::Srv | QueryType::Txt | QueryType::Other => {
-            lookup(view, question, scope)
+            let needs_permissions = matches!(
+                question,
+                Question::Node { .. } | Question::Service { .. } | Question::Connect { .. } | Question::Ingress { .. }
+            );
+            let answer = lookup(view, question, scope);
+            // NXDOMAIN would claim that the name does not exist, which this token cannot tell.
+            match answer.code == ResponseCode::NxDomain && needs_permissions && view.can_read_nothing() {
+                true => Answer::empty(ResponseCode::Refused),
+                false => answer,
+            }
         }
     })
 }

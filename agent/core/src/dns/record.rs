@@ -38,7 +38,7 @@ pub enum ResponseCode {
     NxDomain,
     /// The lookup failed.
     ServFail,
-    /// The name is outside the served domains, and there are no recursors.
+    /// The DNS token can read nothing, or the name is outside the served domains and there are no recursors.
     Refused,
     /// Not implemented.
     NotImp,

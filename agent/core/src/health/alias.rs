@@ -39,6 +39,11 @@ pub fn compute_outcome<'a>(
     CheckOutcome::new(worst.map_or(Status::Passing, |worst| worst.status), output)
 }
 
+/// Returns the check that decides the health of a node for every alias. It can stand for all of `checks`.
+pub fn worst_node_check<'a>(checks: impl Iterator<Item = &'a Check>) -> Option<&'a Check> {
+    checks.filter(|check| is_aliased_check("", "", check)).min_by_key(|check| std::cmp::Reverse(check.status))
+}
+
 fn is_aliased_check(own_id: &str, service_id: &str, check: &Check) -> bool {
     let of_node = check.service_id.is_empty() && check.kind != ALIAS_CHECK_KIND;
     let of_service = !service_id.is_empty() && check.service_id == service_id && check.id != own_id;

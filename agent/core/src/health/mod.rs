@@ -5,7 +5,9 @@
 
 pub mod alias;
 pub mod exec_runs;
+pub mod extra_checks;
 pub mod perfdata;
+pub mod probe_budget;
 pub mod schedule;
 pub mod script_memory;
 pub mod service_fields;

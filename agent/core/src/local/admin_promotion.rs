@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 
 use super::ExternalServiceSource;
 use super::machine::LocalState;
-use super::resume::first_probe_window;
 use super::sync_token::SyncToken;
 use super::view::{DefinitionSource, LocalService, LocalView};
 use crate::Instant;
@@ -26,10 +25,6 @@ impl LocalState {
         for spec in view.promotable_checks().filter(|spec| view.registration_token(spec) == token) {
             let is_unprobed = self.unprobed.contains(&spec.id);
             self.put_check(now, CheckSpec { origin, ..spec.clone() }, DefinitionSource::Api);
-            // A changed check starts over, which would cancel its early probe and leave it critical for an interval.
-            if spec.kind.is_probed() {
-                self.schedule_probe_within(now, spec, first_probe_window(view.checks.len()));
-            }
             self.unprobed.extend(is_unprobed.then(|| spec.id.clone()));
         }
     }

@@ -1,6 +1,6 @@
 //! Reevaluates alias checks when their targets change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::anti_entropy::CatalogNodeRecords;
 use super::input::Output;
@@ -10,7 +10,37 @@ use crate::health::alias;
 use crate::health::spec::{CheckKind, CheckOutcome};
 use crate::health::text;
 use crate::origin::{DefinitionAuthor, PrivilegedAction};
-use crate::state::tables::{NodeName, Status};
+use crate::state::tables::{Check, CheckId, NodeName, ServiceId, Status};
+
+/// The alias checks, by their targets. The name of the local node is empty, and so is the service ID of a node.
+#[derive(Debug, Default)]
+pub(super) struct AliasIndex {
+    targets: BTreeMap<CheckId, (NodeName, ServiceId)>,
+    by_node: BTreeMap<NodeName, BTreeSet<(ServiceId, CheckId)>>,
+}
+
+impl AliasIndex {
+    pub(super) fn insert(&mut self, id: &str, node: &str, service: &str) {
+        self.targets.insert(id.to_owned(), (node.to_owned(), service.to_owned()));
+        self.by_node.entry(node.to_owned()).or_default().insert((service.to_owned(), id.to_owned()));
+    }
+
+    pub(super) fn remove(&mut self, id: &str) {
+        let Some((node, service)) = self.targets.remove(id) else { return };
+        let of_node = self.by_node.get_mut(&node).expect("both maps have the same checks");
+        of_node.remove(&(service, id.to_owned()));
+        if of_node.is_empty() {
+            self.by_node.remove(&node);
+        }
+    }
+
+    /// Returns the aliases that a change of `service` affects. A change of a node affects all of its services.
+    fn affected_by<'a>(&'a self, node: &str, service: &'a str) -> impl Iterator<Item = &'a CheckId> {
+        let of_node = self.by_node.get(node).into_iter();
+        let from_service = of_node.flat_map(move |aliases| aliases.range((service.to_owned(), CheckId::new())..));
+        from_service.take_while(move |(target, _)| service.is_empty() || target == service).map(|(_, id)| id)
+    }
+}
 
 impl LocalState {
     /// Records that a local service or one of its checks has changed, so that the alias checks that reflect its health
@@ -19,7 +49,7 @@ impl LocalState {
         self.touched.insert((NodeName::new(), service_id.to_owned()));
     }
 
-    pub(super) fn set_alias_target_records(&mut self, node: NodeName, remote: CatalogNodeRecords) {
+    pub(super) fn set_alias_target_records(&mut self, node: NodeName, remote: Option<CatalogNodeRecords>) {
         self.touched.insert((node.clone(), String::new()));
         self.mirrored.insert(node, remote);
     }
@@ -28,62 +58,76 @@ impl LocalState {
     /// another round. The number of rounds is limited to the number of aliases plus one, so that a cycle of aliases
     /// cannot loop forever.
     pub(super) fn update_alias_checks(&mut self, now: Instant) {
-        for _ in 0..=self.aliases.len() {
+        for _ in 0..=self.aliases.targets.len() {
             let touched = std::mem::take(&mut self.touched);
-            if touched.is_empty() {
+            if touched.is_empty() || self.aliases.targets.is_empty() {
                 return;
             }
-            let results: Vec<_> =
-                self.aliases.iter().filter_map(|id| Some((id.clone(), self.evaluate_alias(id, &touched)?))).collect();
-            for (id, CheckOutcome { status, output, .. }) in results {
+            for (id, CheckOutcome { status, output, .. }) in self.evaluate_aliases_of(&touched) {
                 // Truncate the output. Otherwise, the output of two checks that are aliases of each other would grow
                 // without bound.
                 let output = text::truncate_output(output, self.settings.output_bytes_max);
                 self.set_result(now, &id, CheckOutcome::new(status, output));
+                // The target may be healthy, so an outage of the servers does not count toward a deregistration.
+                if self.aliases.targets.get(&id).is_some_and(|(node, _)| matches!(self.mirrored.get(node), Some(None)))
+                {
+                    self.tracks.entry(id).or_default().critical_since = None;
+                }
             }
         }
         self.touched.clear();
     }
 
-    /// Evaluates the alias check `id`. Returns `None` if its target is unchanged or not yet known.
-    fn evaluate_alias(&self, id: &str, touched: &BTreeSet<(NodeName, String)>) -> Option<CheckOutcome> {
+    /// Evaluates the aliases of the `touched` targets, and those that belong to a touched service and may be new.
+    fn evaluate_aliases_of(&self, touched: &BTreeSet<(NodeName, ServiceId)>) -> Vec<(CheckId, CheckOutcome)> {
+        let mut affected = BTreeSet::new();
+        for (node, service) in touched {
+            affected.extend(self.aliases.affected_by(node, service));
+            if node.is_empty() {
+                let own = self.view.checks_of(service).map(|local| &local.check.id);
+                affected.extend(own.filter(|id| self.aliases.targets.contains_key(*id)));
+            }
+        }
+        if affected.is_empty() {
+            return Vec::new();
+        }
+        let worst_of_node = alias::worst_node_check(self.view.checks_of("").map(|local| &local.check));
+        affected.into_iter().filter_map(|id| Some((id.clone(), self.evaluate_alias(id, worst_of_node)?))).collect()
+    }
+
+    /// Evaluates the alias check `id`. Returns `None` if its target is not yet known.
+    fn evaluate_alias(&self, id: &str, worst_of_node: Option<&Check>) -> Option<CheckOutcome> {
         let local = self.view.checks.get(id)?;
         let CheckKind::Alias { node, service } = &local.spec.kind else { return None };
-        let of_node = (node.clone(), String::new());
-        let is_itself_new = touched.contains(&(NodeName::new(), local.check.service_id.clone()));
-        if !is_itself_new && !touched.contains(&of_node) && !touched.contains(&(node.clone(), service.clone())) {
-            return None;
-        }
         let author = DefinitionAuthor { origin: local.spec.origin, service: &local.check.service_name };
         let copies_output = self.view.policy.allows(author, PrivilegedAction::CopyCheckOutput);
+        let critical = |output: String| Some(CheckOutcome::new(Status::Critical, output));
         if node.is_empty() && local.spec.sets_tag.is_some() && self.has_unverified_checks(service) {
-            Some(CheckOutcome::new(Status::Critical, "an aliased check has no passing result yet".to_owned()))
-        } else if node.is_empty() {
-            let exists = self.view.services.contains_key(service);
-            let checks = self.view.checks.values().map(|c| &c.check);
-            Some(alias::compute_outcome(id, node, service, exists, copies_output, checks))
-        } else {
-            let remote = self.mirrored.get(node)?;
-            let exists = remote.services.contains_key(service);
-            Some(alias::compute_outcome(id, node, service, exists, copies_output, remote.checks.values().map(|c| &**c)))
+            return critical("an aliased check has no passing result yet".to_owned());
         }
+        if node.is_empty() {
+            let exists = self.view.services.contains_key(service);
+            let of_service = (!service.is_empty()).then(|| self.view.checks_of(service)).into_iter().flatten();
+            let checks = of_service.map(|local| &local.check).chain(worst_of_node);
+            return Some(alias::compute_outcome(id, node, service, exists, copies_output, checks));
+        }
+        let Some(remote) = self.mirrored.get(node)? else {
+            return critical(format!("The health of node {node} is unknown, because no server responds"));
+        };
+        if service.is_empty() && remote.node.is_none() {
+            return critical(format!("Node {node} could not be found, or the agent's token cannot read it"));
+        }
+        let exists = remote.services.contains_key(service);
+        Some(alias::compute_outcome(id, node, service, exists, copies_output, remote.checks.values().map(|c| &**c)))
     }
 
     /// Requests a watch on each node that an alias check refers to, and stops watching all other nodes.
     pub(super) fn watch_alias_target_nodes(&mut self) {
-        let wanted: BTreeSet<NodeName> = self.aliases.iter().filter_map(|id| self.alias_target_node(id)).collect();
-        let is_same = wanted.iter().eq(self.watched.iter());
-        if !is_same {
-            self.mirrored.retain(|node, _| wanted.contains(node));
-            self.watched.clone_from(&wanted);
-            self.emit(Output::WatchNodes(wanted.into_iter().collect()));
-        }
-    }
-
-    fn alias_target_node(&self, id: &str) -> Option<NodeName> {
-        match &self.view.checks.get(id)?.spec.kind {
-            CheckKind::Alias { node, .. } if !node.is_empty() => Some(node.clone()),
-            _ => None,
+        let wanted = self.aliases.by_node.keys().filter(|node| !node.is_empty());
+        if !wanted.clone().eq(&self.watched) {
+            self.watched = wanted.cloned().collect();
+            self.mirrored.retain(|node, _| self.watched.contains(node));
+            self.emit(Output::WatchNodes(self.watched.iter().cloned().collect()));
         }
     }
 }

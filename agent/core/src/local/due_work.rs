@@ -9,10 +9,10 @@ use super::input::{LogLine, LogSeverity, Output, SyncId, SyncResult};
 use super::machine::LocalState;
 use super::sync_token::SyncToken;
 use super::timers::TimerId;
-use super::view::{DefinitionSource, LocalCheck};
+use super::view::{DefinitionSource, LocalCheck, key_by_service};
 use crate::Instant;
 use crate::health::spec::CheckOutcome;
-use crate::state::tables::Status;
+use crate::state::tables::{CheckId, ServiceId, Status};
 
 impl LocalState {
     pub(super) fn run_due_work(&mut self, now: Instant) {
@@ -39,6 +39,10 @@ impl LocalState {
         self.sync_with_catalog(now);
         self.finish_check_reruns_if_synced();
         self.end_startup_if_due();
+        if self.view.is_syncing_reload && self.pending.services.is_empty() {
+            self.view.is_syncing_reload = false;
+            self.mark_view_changed();
+        }
     }
 
     fn sync_with_catalog(&mut self, now: Instant) {
@@ -163,6 +167,10 @@ impl LocalState {
             self.view.blocked.remove(&id);
             self.mark_view_changed();
         }
+        let in_catalog = self.view.unsynced_failures.iter().filter(|(_, id)| !self.pending.checks.contains(id));
+        for key in in_catalog.cloned().collect::<Vec<_>>() {
+            self.forget_unsynced_failure(&key);
+        }
         for (id, tags) in tags {
             let defined_tags = self.without_check_tags(&id, &tags);
             if let Some(local) = self.view.services.get_mut(&id).map(Arc::make_mut) {
@@ -170,6 +178,12 @@ impl LocalState {
                 self.mark_view_changed();
                 self.refresh_tags(&id);
             }
+        }
+    }
+
+    fn forget_unsynced_failure(&mut self, key: &(ServiceId, CheckId)) {
+        if self.view.unsynced_failures.remove(key).is_some() {
+            self.mark_view_changed();
         }
     }
 
@@ -287,6 +301,7 @@ impl LocalState {
                     |current: &super::LocalCheck| anti_entropy::same_check(&current.check, &sent.check, is_deferred);
                 if self.view.checks.get(id).is_some_and(|current| is_same(current)) {
                     self.pending.checks.remove(id);
+                    self.forget_unsynced_failure(&key_by_service(&sent.check));
                 }
             }
             RecordToSync::GoneService(id) => {

@@ -176,6 +176,8 @@ pub enum Input {
         /// The catalog's records of `node`.
         remote: Box<CatalogNodeRecords>,
     },
+    /// The catalog's records of a node that is the target of alias checks have been unreadable for too long.
+    AliasNodeUnreadable(NodeName),
     /// Updates the settings that can change at runtime. The current output of each check is kept. Produces a reply.
     Adjust {
         /// The node's metadata.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::alias_checks::AliasIndex;
 use super::anti_entropy::{CatalogNodeRecords, UnsyncedRecords};
 use super::cadence::{SyncSchedule, random_duration_up_to};
 use super::denials::AclFallbackState;
@@ -108,10 +109,11 @@ pub struct LocalState {
     pub(super) has_compared: bool,
     /// The checks loaded at startup that have no result yet.
     pub(super) unprobed: BTreeSet<CheckId>,
-    /// The IDs of the alias checks.
-    pub(super) aliases: BTreeSet<CheckId>,
-    /// The catalog's records of the nodes that are targets of alias checks.
-    pub(super) mirrored: BTreeMap<NodeName, CatalogNodeRecords>,
+    /// When the checks that are waiting for their first probe will all have had it.
+    pub(super) first_probes_end: Instant,
+    pub(super) aliases: AliasIndex,
+    /// The catalog's records of the nodes that are targets of alias checks; `None` while they cannot be read.
+    pub(super) mirrored: BTreeMap<NodeName, Option<CatalogNodeRecords>>,
     /// The nodes that are targets of alias checks, as last sent in `Output::WatchNodes`.
     pub(super) watched: BTreeSet<NodeName>,
     /// The alias targets that have changed. Each is a node name and a service ID; the ID is empty if the target is a
@@ -146,7 +148,8 @@ impl LocalState {
             was_in_catalog: false,
             has_compared: false,
             unprobed: BTreeSet::new(),
-            aliases: BTreeSet::new(),
+            first_probes_end: Instant::from_start(Duration::ZERO),
+            aliases: AliasIndex::default(),
             mirrored: BTreeMap::new(),
             watched: BTreeSet::new(),
             touched: BTreeSet::new(),
@@ -237,7 +240,8 @@ impl LocalState {
             Input::Recheck(plugins) => self.schedule_check_reruns(now, &plugins),
             Input::ProbeOverdue { id, run, output } => self.expire_status(now, &id, run, output),
             Input::ProbeDone { id, run, outcome } => self.apply_probe_result(now, &id, run, outcome),
-            Input::AliasNode { node, remote } => self.set_alias_target_records(node, *remote),
+            Input::AliasNode { node, remote } => self.set_alias_target_records(node, Some(*remote)),
+            Input::AliasNodeUnreadable(node) => self.set_alias_target_records(node, None),
             Input::Plugins(plugins) => {
                 self.settings.plugins = plugins;
                 self.reply(Ok(()));

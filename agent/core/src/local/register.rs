@@ -11,12 +11,12 @@ use super::damaged_checks::damaged_file_of;
 use super::input::{Definitions, LogLine, LogSeverity, Output, PersistedRecord, PersistedState, Refusal};
 use super::machine::{CheckTracker, LocalState};
 use super::origin_authorization::ProxyAddresses;
-use super::resume::first_probe_window;
 use super::sidecar::PROXY_SERVICE_KIND;
 use super::timers::TimerId;
-use super::view::{DefinitionSource, DeniedUpdate, LocalCheck, LocalService};
+use super::view::{DefinitionSource, DeniedUpdate, LocalCheck, LocalService, key_by_service};
 use super::{CHECKS_MAX, ExternalServiceSource, SERVICES_MAX, tag_checks};
 use crate::Instant;
+use crate::health::extra_checks;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use crate::origin::{Denial, Origin};
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
@@ -91,14 +91,16 @@ impl LocalState {
     /// Registers a persisted check. If the check is no longer permitted or lacks its plugin, it stays registered and
     /// reports a failure. Without the check, its service would appear healthy without being checked.
     fn restore_check(&mut self, now: Instant, spec: CheckSpec) -> Result<(), Refusal> {
-        match self.add_check(now, spec.clone(), DefinitionSource::Api) {
-            Err(
+        let service = self.view.services.get(&spec.service_id).map(|local| &local.service);
+        match self.admit_check(&spec, service, DefinitionSource::Api) {
+            Ok(())
+            | Err(
                 Refusal::NotPermitted(_)
                 | Refusal::ScriptsDisabled(_)
                 | Refusal::UnknownPlugin(_)
                 | Refusal::PluginConfig { .. },
             ) => self.put_check(now, spec, DefinitionSource::Api),
-            result => result?,
+            Err(refusal) => return Err(refusal),
         }
         Ok(())
     }
@@ -126,7 +128,12 @@ impl LocalState {
             .collect();
         gone_services.iter().for_each(|id| self.remove_service(id));
         gone_checks.iter().for_each(|id| self.remove_check(id));
-        self.register_definitions(now, definitions)
+        let result = self.register_definitions(now, definitions);
+        // A denied service is sent again, because its token may have gained the permission.
+        self.pending.services.extend(self.view.blocked.iter().cloned());
+        self.view.is_syncing_reload = true;
+        self.mark_view_changed();
+        result
     }
 
     /// Sets the node metadata, and marks the node for syncing if the metadata changed.
@@ -175,7 +182,7 @@ impl LocalState {
         self.assign_sidecar_port(&mut spec)?;
         for check in &mut spec.checks {
             (check.service_id, check.origin) = (id.clone(), spec.origin);
-            self.admit_check(check, Some(&spec.service), source)?;
+            self.admit_or_disable_check(check, Some(&spec.service), source)?;
         }
         if !self.view.services.contains_key(&id) && self.view.services.len() >= SERVICES_MAX {
             return Err(Refusal::TooMany);
@@ -183,12 +190,12 @@ impl LocalState {
         let kept: BTreeSet<_> = spec.checks.iter().map(|c| c.id.clone()).collect();
         let checks = std::mem::take(&mut spec.checks);
         self.put_service(spec, source);
-        if replace {
-            let is_kept = |check_id: &str| kept.contains(check_id) || check_id.starts_with(SERVICE_MAINTENANCE_PREFIX);
-            let replaced: Vec<_> =
-                self.view.checks_of(&id).map(|c| c.check.id.clone()).filter(|c| !is_kept(c)).collect();
-            replaced.iter().for_each(|check_id| self.remove_check(check_id));
-        }
+        let is_kept = |check_id: &str| kept.contains(check_id) || check_id.starts_with(SERVICE_MAINTENANCE_PREFIX);
+        let is_replaced =
+            |check_id: &str| replace || extra_checks::main_check_of(check_id).is_some_and(|main| kept.contains(main));
+        let replaced: Vec<_> =
+            self.view.checks_of(&id).map(|c| c.check.id.clone()).filter(|c| is_replaced(c) && !is_kept(c)).collect();
+        replaced.iter().for_each(|check_id| self.remove_check(check_id));
         checks.into_iter().for_each(|check| self.put_check(now, check, source));
         Ok(())
     }
@@ -216,9 +223,27 @@ impl LocalState {
             return Err(Refusal::MissingService(spec.service_id));
         }
         spec.origin = source.effective_origin(spec.origin);
-        self.admit_check(&spec, service, source)?;
+        self.admit_or_disable_check(&mut spec, service, source)?;
         self.put_check(now, spec, source);
         Ok(())
+    }
+
+    /// Like [`LocalState::admit_check`]. An extra check that cannot run becomes a warning with the reason, so that the
+    /// rest of its definition still applies.
+    fn admit_or_disable_check(
+        &self,
+        spec: &mut CheckSpec,
+        service: Option<&Service>,
+        source: DefinitionSource,
+    ) -> Result<(), Refusal> {
+        match self.admit_check(spec, service, source) {
+            Err(refusal) if extra_checks::main_check_of(&spec.id).is_some() && spec.sets_tag.is_none() => {
+                spec.notes = format!("This {} check cannot run: {refusal}", spec.kind.as_str());
+                spec.kind = CheckKind::Fixed;
+                self.admit_check(spec, service, source)
+            }
+            admitted => admitted,
+        }
     }
 
     fn admit_check(
@@ -332,7 +357,12 @@ impl LocalState {
         }
         self.pending.gone_checks.remove(&id);
         let spec = Arc::new(spec);
-        self.view.checks.insert(id, Arc::new(LocalCheck { spec: spec.clone(), check, source }));
+        let is_maintenance = spec.kind == CheckKind::Fixed && check.status == Status::Critical && starts_over;
+        let key = key_by_service(&check);
+        self.view.insert_check(Arc::new(LocalCheck { spec: spec.clone(), check, source }));
+        if is_maintenance && self.pending.checks.contains(&id) {
+            self.view.unsynced_failures.insert(key);
+        }
         self.mark_view_changed();
         self.schedule_check(now, &spec, starts_over);
         for spec in previous.iter().map(|previous| &previous.spec).chain([&spec]).filter(|spec| spec.sets_tag.is_some())
@@ -364,6 +394,9 @@ impl LocalState {
             // give the reason.
             _ if matches!(spec.kind, CheckKind::Fixed) && spec.origin == Origin::Container => {
                 (Status::Critical, spec.notes.clone())
+            }
+            _ if spec.kind == CheckKind::Fixed && extra_checks::main_check_of(&spec.id).is_some() => {
+                (Status::Warning, spec.notes.clone())
             }
             (Some(previous), _) => (previous.check.status, previous.check.output.clone()),
             (None, Some(restored)) => (restored.status, restored.output.clone()),
@@ -400,9 +433,7 @@ impl LocalState {
             CheckKind::Ttl { ttl_ms } => {
                 self.timers.set(TimerId::Expire(spec.id.clone()), now + Duration::from_millis(*ttl_ms));
             }
-            CheckKind::Alias { .. } => {
-                self.aliases.insert(spec.id.clone());
-            }
+            CheckKind::Alias { node, service } => self.aliases.insert(&spec.id, node, service),
             CheckKind::Fixed => {}
             CheckKind::Http { .. }
             | CheckKind::Tcp { .. }
@@ -413,9 +444,8 @@ impl LocalState {
             | CheckKind::Docker { .. }
             | CheckKind::Plugin { .. } => {
                 if starts_over {
-                    // A tag is missing until its check has run.
-                    let spread = spec.sets_tag.as_ref().map(|_| first_probe_window(self.view.checks.len()));
-                    self.schedule_probe_within(now, spec, spread.unwrap_or(Duration::MAX));
+                    let spread = self.reserve_first_probe_window(now);
+                    self.schedule_probe_within(now, spec, spread);
                 }
             }
         }
@@ -463,7 +493,7 @@ impl LocalState {
     }
 
     pub(super) fn remove_check(&mut self, id: &str) {
-        let Some(check) = self.view.checks.remove(id) else { return };
+        let Some(check) = self.view.remove_check(id) else { return };
         self.unschedule_check(id);
         self.watch_alias_target_nodes();
         self.timers.cancel(&TimerId::Flush(id.to_owned()));

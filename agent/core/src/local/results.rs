@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::input::{LogLine, LogSeverity, Output, PersistedRecord, Refusal, RunId, TtlCheckUpdate};
 use super::machine::LocalState;
 use super::timers::TimerId;
+use super::view::key_by_service;
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckOutcome};
 use crate::health::text;
@@ -98,9 +99,13 @@ impl LocalState {
         if !self.schedule.is_current_run(id, run) {
             return;
         }
-        self.log_status(id, Status::Critical, Some(output.clone()));
-        self.set_result(now, id, CheckOutcome::new(Status::Critical, output));
-        self.pending.checks.insert(id.to_owned());
+        // During a large outage, many failing checks wait for their turn. They keep the reason of their failure.
+        let is_failing = self.tracks.get(id).is_some_and(|track| track.logged == Some(Status::Critical));
+        if !is_failing {
+            self.log_status(id, Status::Critical, Some(output.clone()));
+            self.set_result(now, id, CheckOutcome::new(Status::Critical, output));
+            self.pending.checks.insert(id.to_owned());
+        }
         // The service may be healthy, and must return by itself, so this time does not count toward its deregistration.
         self.tracks.entry(id.to_owned()).or_default().critical_since = None;
     }
@@ -128,6 +133,14 @@ impl LocalState {
         let is_new_status =
             local.check.status != status || is_loading || local.check.output == text::PLUGIN_LOADING_OUTPUT;
         let has_flipped = local.check.status != status && !is_first && local.spec.sets_tag.is_none();
+        if local.check.status != status {
+            match status {
+                Status::Critical => _ = self.view.unsynced_failures.insert(key_by_service(&local.check)),
+                Status::Passing | Status::Warning => {
+                    _ = self.view.unsynced_failures.remove(&key_by_service(&local.check))
+                }
+            }
+        }
         let check = &mut Arc::make_mut(local).check;
         check.status = status;
         check.output = output;

@@ -1,9 +1,8 @@
 //! Keeps healthy services available across a restart of their agent.
 //!
-//! A check starts as critical, and its first probe would normally run up to a whole interval later. Syncing the
-//! critical status would remove a healthy service from DNS and templates. To avoid this, the agent schedules an early
-//! probe for each check that it loads at startup. Until the early probe runs, the check takes its status from the
-//! catalog. The early probe ignores the failure thresholds, because the service may have stopped together with the
+//! A check starts as critical, and has its first probe within seconds. Syncing the critical status would remove a healthy
+//! service from DNS and templates. A check that the agent loads at startup therefore takes its status from the catalog
+//! until that probe. The probe ignores the failure thresholds, because the service may have stopped together with the
 //! agent.
 //!
 //! If the agent left the cluster before the restart, the catalog has no statuses to restore. The agent's templates wait
@@ -21,21 +20,27 @@ use crate::Instant;
 use crate::health::spec::CheckOutcome;
 use crate::state::tables::{Service, Status};
 
-/// The minimum period over which the first probes after a start are spread.
+/// The minimum period over which first probes are spread.
 const FIRST_PROBE_WINDOW_MIN: Duration = Duration::from_secs(2);
 
-/// The first probes after a start are spread over a period that grows by this much for each check. With a fixed period,
+/// First probes are spread over a period that grows by this much for each check that waits for one. With a fixed period,
 /// a large number of probes could overload the host and time out.
 const FIRST_PROBE_WINDOW_PER_CHECK: Duration = Duration::from_millis(10);
 
 /// The maximum duration of the agent's startup phase. The limit is needed because the servers may be unreachable.
 const AGENT_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn first_probe_window(checks: usize) -> Duration {
+fn first_probe_window(checks: usize) -> Duration {
     FIRST_PROBE_WINDOW_MIN.max(FIRST_PROBE_WINDOW_PER_CHECK.saturating_mul(u32::try_from(checks).unwrap_or(u32::MAX)))
 }
 
 impl LocalState {
+    /// Returns the time within which a new or changed check has its first probe.
+    pub(super) fn reserve_first_probe_window(&mut self, now: Instant) -> Duration {
+        self.first_probes_end = self.first_probes_end.max(now) + FIRST_PROBE_WINDOW_PER_CHECK;
+        self.first_probes_end.saturating_since(now).max(FIRST_PROBE_WINDOW_MIN)
+    }
+
     /// Schedules an early first probe for each check that was loaded at startup.
     pub(super) fn schedule_first_probes(&mut self, now: Instant) {
         let is_tag_probe = |local: &LocalCheck| local.spec.sets_tag.is_some() && local.spec.kind.is_probed();

@@ -100,6 +100,13 @@ pub struct LocalView {
     pub services: OrdMap<ServiceId, Arc<LocalService>>,
     /// Checks by ID.
     pub checks: OrdMap<CheckId, Arc<LocalCheck>>,
+    /// The ID of each check, after that of its service. The service ID of a node check is empty.
+    pub checks_by_service: OrdSet<(ServiceId, CheckId)>,
+    /// The checks that have become critical, and that the catalog may still list with their previous status. The keys
+    /// are those of `checks_by_service`.
+    pub unsynced_failures: OrdSet<(ServiceId, CheckId)>,
+    /// Whether a service of the last reload has yet to be sent to the catalog.
+    pub is_syncing_reload: bool,
     /// The services whose last registration in the catalog was denied by ACLs.
     pub blocked: OrdSet<ServiceId>,
     /// The catalog updates that ACLs denied at the last attempt, each with the reason.
@@ -124,6 +131,38 @@ pub struct LocalView {
 impl LocalView {
     /// Returns the checks of a service instance, ordered by ID, or the node checks if `service_id` is empty.
     pub fn checks_of<'a>(&'a self, service_id: &'a str) -> impl Iterator<Item = &'a Arc<LocalCheck>> {
-        self.checks.values().filter(move |c| c.check.service_id == service_id)
+        entries_of(&self.checks_by_service, service_id).filter_map(|id| self.checks.get(id))
     }
+
+    /// Whether a service instance has failed, although the catalog may still list it as healthy.
+    pub fn has_unsynced_failure(&self, service_id: &str) -> bool {
+        ["", service_id].into_iter().any(|owner| entries_of(&self.unsynced_failures, owner).next().is_some())
+    }
+
+    /// Adds or replaces a check.
+    pub(crate) fn insert_check(&mut self, local: Arc<LocalCheck>) {
+        let key = key_by_service(&local.check);
+        if self.checks.get(&local.check.id).is_some_and(|previous| previous.check.service_id != key.0) {
+            self.remove_check(&local.check.id);
+        }
+        self.checks.insert(local.check.id.clone(), local);
+        self.checks_by_service.insert(key);
+    }
+
+    pub(super) fn remove_check(&mut self, id: &str) -> Option<Arc<LocalCheck>> {
+        let local = self.checks.remove(id)?;
+        let key = key_by_service(&local.check);
+        self.checks_by_service.remove(&key);
+        self.unsynced_failures.remove(&key);
+        Some(local)
+    }
+}
+
+pub(super) fn key_by_service(check: &Check) -> (ServiceId, CheckId) {
+    (check.service_id.clone(), check.id.clone())
+}
+
+fn entries_of<'a>(set: &'a OrdSet<(ServiceId, CheckId)>, service_id: &'a str) -> impl Iterator<Item = &'a CheckId> {
+    let from_first = set.range((service_id.to_owned(), CheckId::new())..);
+    from_first.take_while(move |(owner, _)| owner == service_id).map(|(_, id)| id)
 }

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use agent_cluster::ca::reenrollment::Reenrollment;
 use agent_cluster::gossip::{GossipHandle, RetryJoin};
 use agent_compat::goflag::ParsedFlags;
+use agent_core::health::probe_budget::ProbeBudget;
 use agent_fleet_rules::release::LaunchMode;
-use agent_local::checks::SystemProber;
+use agent_local::checks::{HiddenHost, SystemProber};
 use agent_local::plugin::Plugins;
 use agent_raft::disk::open::OnDamage;
 use agent_runtime::durable_file::is_disk_shortage;
@@ -19,7 +20,7 @@ use agent_runtime::env::{Env, ListenAddress, SystemClock};
 use agent_runtime::notify::{ServiceManager, ServiceState};
 use agent_runtime::telemetry::LogStream;
 use agent_runtime::unit_sandbox::explain_failed_write;
-use agent_runtime::{crash_guard, crash_log, exhaustion, host_memory, open_files, reexec};
+use agent_runtime::{crash_guard, crash_log, exhaustion, host_memory, open_files, reexec, unit_sandbox};
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
@@ -347,6 +348,7 @@ fn system_dependencies(
 ) -> AgentDependencies {
     let plugins = Plugins::new(settings::plugin_host_options(config), config.plugins.declared.clone());
     let prober = SystemProber::default().with_plugins(Arc::clone(&plugins));
+    let prober = prober.with_budget(probe_budget(config)).with_hidden_host(hidden_host());
     let prober = prober.with_container_engine_socket(config.containers.socket.clone());
     let notification_sender = Some(Arc::clone(&plugins) as _);
     AgentDependencies {
@@ -358,6 +360,23 @@ fn system_dependencies(
         updates: Some(updates),
         measures_memory: true,
     }
+}
+
+fn hidden_host() -> Option<HiddenHost> {
+    // `lictor grant` changes only the packaged unit. The sandbox of any other is its author's choice.
+    std::env::var_os(unit_control::SOCKET_VARIABLE)?;
+    let obstacle = unit_sandbox::hiding_of_host()?;
+    // A release from the hub cannot change its sandbox, and must not take a whole fleet's services out of DNS.
+    let runs_scripts = Handover::current().is_some_and(|handover| handover.launch.selection.name().is_some());
+    let message = format!("{obstacle}: enable script checks in a file in /etc/lictor.d, and {}", unit_sandbox::REMEDY);
+    Some(HiddenHost { message, runs_scripts })
+}
+
+fn probe_budget(config: &Config) -> ProbeBudget {
+    let host = host_memory::read();
+    let memory_bytes = host.limit(config.limits.memory_bytes_max).or(host.total).unwrap_or(u64::MAX);
+    let open_files_max = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    ProbeBudget::new(memory_bytes, open_files_max.unwrap_or(u64::MAX))
 }
 
 /// Joins the addresses of `start_join`, if there are any.

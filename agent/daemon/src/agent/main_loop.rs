@@ -137,7 +137,8 @@ impl MainLoop {
         reenrollment: Option<Reenrollment>,
         restart: &Notify,
     ) -> ExitReason {
-        let (arguments, network) = (self.source.given.clone(), self.config.network.clone());
+        let arguments = self.source.given.clone();
+        let network = self.config.network.clone();
         let mut joining =
             std::pin::pin!(retry_join_until_exhausted(agent.gossip().clone(), retry_join, network.is_fallback));
         let mut other_address = std::pin::pin!(address::wait_for_new_address(
@@ -302,7 +303,7 @@ impl MainLoop {
         self.config = config;
         self.repair.iter().for_each(|repair| repair.set_config(&self.config));
         self.files = ConfigFileWatcher::start(&self.source.given, &self.config);
-        Ok(())
+        agent.confirm_registrations().await.map_err(|error| error.to_string())
     }
 
     async fn stop(&mut self, agent: &Agent, signal: &str, graceful: bool) -> ExitReason {

@@ -45,7 +45,7 @@ mod token_check;
 pub mod unit_control;
 mod unix_socket;
 mod validate;
-pub mod watches;
+mod watches;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,12 +63,10 @@ use agent_local::plugin::Plugins;
 use agent_local::sync::LocalHandle;
 use agent_runtime::control::ControlRequest;
 use agent_runtime::env::{BoxFuture, ListenAddress};
-use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::{LogStream, Metrics};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
-use crate::agent::watches::run_watch;
+use crate::agent::watches::RunningWatches;
 use crate::release::UpdaterDependencies;
 use disks::Disks;
 
@@ -108,7 +106,7 @@ pub struct Agent {
     api: Arc<Api>,
     prober: Arc<dyn Prober>,
     discovery: Discovery,
-    watches: JoinSet<()>,
+    watches: RunningWatches,
     templates: Option<Templates>,
     hub: Arc<fleet::HubDefinitions>,
     running: BackgroundTasks,
@@ -186,10 +184,7 @@ impl Agent {
 
     /// Replaces the running watches.
     pub(crate) fn replace_watches(&mut self, watches: Vec<Watch>) {
-        self.watches = JoinSet::new();
-        for watch in watches {
-            self.watches.spawn_boxed(run_watch(Arc::clone(&self.api), Arc::clone(&self.prober), watch));
-        }
+        self.watches.replace(watches, &self.api, &self.prober);
     }
 
     /// Stops updating rendered files. Otherwise a leaving agent would render them again with its own services missing.

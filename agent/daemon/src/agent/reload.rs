@@ -3,9 +3,10 @@
 //! Every field of [`ReloadableConfig`] is applied here. [`crate::config`] decides which settings are reloadable.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_core::doctor::ConfigSummary;
-use agent_core::local::{Definitions, Input};
+use agent_core::local::{DefinitionSource, Definitions, Input};
 use agent_endpoints::ReloadableSettings;
 use agent_local::sync::LocalStateError;
 use agent_runtime::crash_log;
@@ -24,7 +25,17 @@ pub(super) enum ReloadError {
     /// A service or check was rejected.
     #[error(transparent)]
     Definitions(#[from] LocalStateError),
+    /// The configuration is applied, but these services are not in the catalog.
+    #[error(
+        "ACLs keep these services out of the catalog: {}. Give each a `token` with service:write, or set \
+         acl.tokens.config_file_service_registration. The rest of the configuration is applied",
+        .0.join(", ")
+    )]
+    Denied(Vec<String>),
 }
+
+/// How long a reload waits for the servers' decision on its services.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Agent {
     /// Replaces the settings `old` with `new`, and applies the service and check definitions.
@@ -94,6 +105,29 @@ impl Agent {
         }
         self.replace_discoverers(discover).await;
         Ok(())
+    }
+
+    /// Waits until the services of the last reload have been sent to the catalog. Succeeds if no server responds,
+    /// because the agent keeps trying.
+    ///
+    /// # Errors
+    /// ACLs have denied a service of a configuration file.
+    pub(super) async fn confirm_registrations(&self) -> Result<(), ReloadError> {
+        if !self.api.access.settings.enabled {
+            return Ok(());
+        }
+        let synced = async {
+            let mut view = self.local().view();
+            while view.is_syncing_reload {
+                view = self.local().wait_for_view_change(view.version).await;
+            }
+            view
+        };
+        let Ok(view) = tokio::time::timeout(REGISTRATION_TIMEOUT, synced).await else { return Ok(()) };
+        let is_configured =
+            |id: &&String| view.services.get(*id).is_some_and(|it| it.source == DefinitionSource::Config);
+        let denied: Vec<String> = view.blocked.iter().filter(is_configured).map(|id| format!("{id:?}")).collect();
+        if denied.is_empty() { Ok(()) } else { Err(ReloadError::Denied(denied)) }
     }
 
     async fn set_diagnostics_allowed(&self, is_allowed: bool) {

@@ -1,8 +1,10 @@
 //! Decides what a process does when its agent cannot start.
 //!
 //! A site's server stays, so that the hub can reach it, and tries again. So does a confirmed release for a while,
-//! because a supervisor of version 0.8 gives up on it within seconds. Any other process exits.
+//! because a supervisor of version 0.8 gives up on it within seconds. Any process waits for a configured address that
+//! its host lacks. Any other process exits.
 
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use agent_cluster::gossip;
@@ -10,6 +12,8 @@ use agent_compat::goflag::ParsedFlags;
 use agent_core::backoff::Backoff;
 use agent_fleet_rules::release::LaunchMode;
 use agent_runtime::crash_guard;
+use agent_runtime::dial::is_local;
+use agent_runtime::env::ListenAddress;
 use agent_runtime::notify::ServiceManager;
 use agent_runtime::task::spawn_blocking;
 use rustix::process::Signal;
@@ -24,6 +28,8 @@ use crate::release::handover::Handover;
 use crate::repair::Repair;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
+
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Each attempt reads all Raft data, and damage does not pass.
 const BACKOFF_FOR_DATA: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
@@ -112,6 +118,9 @@ impl StartRetries<'_> {
             Some(repair) => repair.report_failed_start(&message, concerns_data).await,
             None => false,
         };
+        if let Some(address) = self.missing_address() {
+            return Ok(self.wait_for_address(address, signals).await);
+        }
         let has_fallback = launch.selection.name().is_some();
         let stays = is_reachable && (concerns_data || !has_fallback || launch.has_damaged_files);
         if !stays && (!has_fallback || self.began.elapsed() >= RELEASE_PATIENCE) {
@@ -127,6 +136,33 @@ impl StartRetries<'_> {
             tracing::error!(error = %message, "Error starting agent; retrying");
         }
         Ok(self.wait(delay, signals).await)
+    }
+
+    /// An address to listen on that the host does not have yet, or that is still tentative.
+    fn missing_address(&self) -> Option<IpAddr> {
+        let config = &self.loaded.config;
+        let of_api = config.network.http.iter().chain(&config.network.https).filter_map(|address| match address {
+            ListenAddress::Tcp(address) => Some(address),
+            ListenAddress::Unix(_) => None,
+        });
+        let of_clients = of_api.chain(&config.network.dns).map(SocketAddr::ip);
+        [config.network.bind].into_iter().chain(config.gossip.bind).chain(of_clients).find(|it| !is_local(*it))
+    }
+
+    /// Returns `Some` if the process must end.
+    async fn wait_for_address(&self, address: IpAddr, signals: &mut Signals) -> Option<ExitReason> {
+        let message = format!(
+            "waiting until this host has the address {address}. If that address is wrong, correct bind_addr, \
+             client_addr or addresses"
+        );
+        tracing::warn!("{message}");
+        self.manager.notify_status(&format!("The agent is {message}"));
+        while !is_local(address) {
+            if let Some(end) = self.wait(ADDRESS_POLL_INTERVAL, signals).await {
+                return Some(end);
+            }
+        }
+        None
     }
 
     async fn wait(&self, delay: Duration, signals: &mut Signals) -> Option<ExitReason> {

@@ -108,7 +108,7 @@ impl Agent {
             api,
             prober: parts.prober,
             discovery: Discovery::default(),
-            watches: JoinSet::new(),
+            watches: Default::default(),
             templates: None,
             hub,
             running,

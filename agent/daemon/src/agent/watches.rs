@@ -1,4 +1,4 @@
-//! Runs one configured watch against the agent's own API. Dropping the future stops the watch.
+//! Runs the configured watches against the agent's own API.
 //!
 //! A handler's output may repeat the watched data, so it reaches neither the log nor a finding.
 
@@ -12,7 +12,41 @@ use agent_endpoints::Api;
 use agent_endpoints::in_process_api::InProcessApi;
 use agent_local::checks::Prober;
 use agent_runtime::faults::{FaultKind, Faults};
+use agent_runtime::task::SpawnBoxed;
 use serde_json::Value;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+/// The running watches. Dropping this value kills their handlers.
+#[derive(Default)]
+pub(super) struct RunningWatches {
+    /// A watch stops when its sender is dropped.
+    configured: Vec<(Watch, oneshot::Sender<()>)>,
+    tasks: JoinSet<()>,
+}
+
+impl RunningWatches {
+    /// Starts the new watches, and leaves the unchanged ones alone unless their handler has failed. Any other stops once
+    /// its handler has finished.
+    pub(super) fn replace(&mut self, watches: Vec<Watch>, agent: &Arc<Api>, prober: &Arc<dyn Prober>) {
+        while self.tasks.try_join_next().is_some() {}
+        let mut previous = std::mem::take(&mut self.configured);
+        let faults = agent.env.faults.lasting();
+        previous.retain(|(watch, _)| {
+            let name = command_without_credentials(&watch.handler.name());
+            !faults.iter().any(|fault| fault.kind == FaultKind::WatchHandler && name.starts_with(&fault.subject))
+        });
+        for watch in watches {
+            if let Some(unchanged) = previous.iter().position(|(running, _)| *running == watch) {
+                self.configured.push(previous.swap_remove(unchanged));
+                continue;
+            }
+            let (stop, stopped) = oneshot::channel();
+            self.tasks.spawn_boxed(run_watch(Arc::clone(agent), Arc::clone(prober), watch.clone(), stopped));
+            self.configured.push((watch, stop));
+        }
+    }
+}
 
 /// Reports the last result of a handler, for as long as its watch runs.
 struct HandlerStatus<'a> {
@@ -35,8 +69,7 @@ impl Drop for HandlerStatus<'_> {
     }
 }
 
-/// Runs a watch until the future is dropped.
-pub async fn run_watch(agent: Arc<Api>, prober: Arc<dyn Prober>, watch: Watch) {
+async fn run_watch(agent: Arc<Api>, prober: Arc<dyn Prober>, watch: Watch, mut stopped: oneshot::Receiver<()>) {
     let Watch { plan, handler } = watch;
     let status = HandlerStatus { faults: &agent.env.faults, name: command_without_credentials(&handler.name()) };
     let api = InProcessApi::new(Arc::clone(&agent));
@@ -47,6 +80,7 @@ pub async fn run_watch(agent: Arc<Api>, prober: Arc<dyn Prober>, watch: Watch) {
     loop {
         let answered = tokio::select! {
             biased;
+            _ = &mut stopped => return,
             // Restart the watch, because a new default token may see different records at the same index.
             () = &mut token_changed, if plan.token.is_empty() => {
                 (progress, token_changed) = (WatchState::default(), api.wait_for_default_token_change());

@@ -1,7 +1,7 @@
 //! Fallbacks for configured addresses that the host does not have yet.
 //!
 //! With the fallbacks, a device that boots without a network can still serve its local processes. On a host with a
-//! network, a missing address is an error, which is reported when the agent tries to bind the address.
+//! network, the agent waits for a missing address before it starts.
 
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -11,6 +11,7 @@ mod backup;
 mod block_keys;
 mod build;
 mod containers;
+mod definitions;
 mod discover;
 mod fallback;
 mod files;
@@ -406,9 +407,7 @@ fn decode_merged_document(
     let config = build::build_config(document, dev, host, &mut warnings)?;
     let templates = templates::read_template_settings(document, &config, host, &mut warnings)?;
     unsupported::reject_unenforced_restrictions(document, &config, templates.as_ref())?;
-    let services =
-        decode_definitions_at_key(document, "services", definition::decode_services)?.into_iter().flatten().collect();
-    let checks = decode_definitions_at_key(document, "checks", definition::decode_check)?;
+    let definitions = definitions::decode(document, &mut warnings)?;
     let watches = decode_definitions_at_key(document, "watches", |written, _| Watch::parse(written))?;
     warnings.extend(gossip::join_entry_warnings(document));
     for (name, plugin) in &config.plugins.declared {
@@ -419,7 +418,7 @@ fn decode_merged_document(
     warnings.extend(ignored.iter().map(|path| format!("key {path:?} is accepted but not implemented yet: ignored")));
     let written = (document.definitions("services"), document.definitions("checks"));
     warnings.extend(definition::warnings_of(&written.0, &written.1, Source::File));
-    let (definitions, invalid_sidecars) = (Definitions { services, checks }, definition::invalid_sidecars(&written.0));
+    let invalid_sidecars = definition::invalid_sidecars(&written.0);
     let connection = ConnectionSettings::of(document);
     Ok(LoadedConfig {
         startup: StartupSettings::of(document, &config),

@@ -134,13 +134,19 @@ impl LoadedConfig {
         for check in of_services.chain(&self.definitions.checks) {
             if let CheckKind::Script { args } = &check.kind {
                 needs.add_command(args, "a script check");
-                needs.add(Need::WholeHost, "a script check");
             } else if matches!(check.kind, CheckKind::Docker { .. }) && config.containers.socket.is_none() {
                 needs.add(Need::Socket(DOCKER_SOCKET.into()), "a Docker check");
             }
         }
-        if config.checks.scripts_from_http {
-            needs.add(Need::Programs, "enable_script_checks");
+        // A script check can also come from the API, from a hub, or with a later reload.
+        if config.checks.scripts_from_files {
+            let setting =
+                if config.checks.scripts_from_http { "enable_script_checks" } else { "enable_local_script_checks" };
+            needs.add(Need::Programs, setting);
+            needs.add(Need::WholeHost, setting);
+        }
+        if !config.fleet.commands.is_empty() {
+            needs.add(Need::WholeHost, "fleet.commands");
         }
         needs
     }

@@ -1,9 +1,10 @@
 //! `/v1/agent/check`: local check registration and TTL updates.
 
-use agent_api::definition::{Defaults, Fields, Source, decode_check, warnings_of};
+use agent_api::definition::{Defaults, Fields, Source, decode_checks, warnings_of};
 use agent_core::acl::DefaultPolicy;
 use agent_core::acl::record::ANONYMOUS_SECRET;
 use agent_core::filter::{Filter, FilterError, RecordKind};
+use agent_core::health::extra_checks;
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::{Input, Refusal};
 use agent_core::state::tables::{Check, Status};
@@ -56,11 +57,17 @@ async fn list_local_checks(api: &Api, request: &Request) -> Result<Response, Api
 async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let body = parse_json_body(&request.body)?;
-    let mut spec = decode_check(&body, &Defaults::http())?;
-    reject_command_from_stranger(api, request, &spec)?;
-    (spec.token, spec.origin) = (token_for_catalog_sync(spec.token, request), registration_origin(api, request));
-    let source = agent_core::local::DefinitionSource::Api;
-    api.local.send(attach_request_permissions(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
+    let specs = decode_checks(&body, &Defaults::http())?;
+    specs.iter().try_for_each(|spec| reject_command_from_stranger(api, request, spec))?;
+    let mut outdated = registered_extra_checks(api, &specs[0].id);
+    for mut spec in specs {
+        outdated.retain(|id| *id != spec.id);
+        spec.token = token_for_catalog_sync(spec.token, request);
+        spec.origin = registration_origin(api, request);
+        let source = agent_core::local::DefinitionSource::Api;
+        api.local.send(attach_request_permissions(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
+    }
+    remove_checks(api, request, outdated).await?;
     for warning in warnings_of(&[], std::slice::from_ref(&body), Source::Http) {
         tracing::warn!("{warning}");
     }
@@ -93,10 +100,22 @@ async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> 
     if request.path_after_route().is_empty() {
         return Err(ApiError::internal("CheckID missing"));
     }
-    api.local
-        .send(attach_request_permissions(request, Input::RemoveCheck { id: request.path_after_route().to_owned() })?)
-        .await?;
+    let mut ids = vec![request.path_after_route().to_owned()];
+    ids.extend(registered_extra_checks(api, request.path_after_route()));
+    remove_checks(api, request, ids).await?;
     Ok(Response::empty(hyper::StatusCode::OK))
+}
+
+fn registered_extra_checks(api: &Api, main: &str) -> Vec<String> {
+    let view = api.local.view();
+    extra_checks::possible_ids(main).filter(|id| view.checks.contains_key(id)).collect()
+}
+
+async fn remove_checks(api: &Api, request: &Request, ids: Vec<String>) -> Result<(), ApiError> {
+    for id in ids {
+        api.local.send(attach_request_permissions(request, Input::RemoveCheck { id })?).await?;
+    }
+    Ok(())
 }
 
 async fn set_ttl_check_passing(api: &Api, request: &Request) -> Result<Response, ApiError> {

@@ -86,13 +86,13 @@ fn one_flag_gives_dns_a_token_on_every_agent_of_a_federation() {
     let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
     let [dc1, dc2, client] =
         [("m1", 2), ("m2", 3), ("m3", 4)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
-    assert!(!dc1.run_ok("lictor init -start -allow-dns").contains("NXDOMAIN"));
+    assert!(!dc1.run_ok("lictor init -start -allow-dns").contains("DNS refuses"));
     let join = format!("lictor init -start -datacenter=dc2 -join={}", dc1.run_ok("lictor invite -wan"));
     assert!(dc2.run_ok(&format!("! {join} -allow-dns 2>&1")).contains("only to a server of the primary"));
     dc2.run_ok(&join);
     let template = r#"template { destination = "/var/lib/lictor/nodes" contents = "{{ range nodes \"@dc1\" }}{{ .Node }}{{ end }}" }"#;
     let printed = client.run_ok(&format!("lictor init -start -hcl='{template}' -join={}", dc2.run_ok("lictor invite")));
-    assert!(!printed.contains("NXDOMAIN"), "{printed}");
+    assert!(!printed.contains("DNS refuses"), "{printed}");
     let finds_remote_node = "dig @127.0.0.1 -p 8600 +short m1.node.dc1.consul | grep 10.88.0.2";
     retry_script_until_success(&client, finds_remote_node);
     wait_for_file(&client, "nodes", "m1");

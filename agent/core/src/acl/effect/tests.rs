@@ -269,7 +269,7 @@ fn local_view() -> LocalView {
     }
     for check in [test_check("disk", ""), test_check("db-check", "db-1")] {
         let local = LocalCheck { spec: Arc::default(), check, source: DefinitionSource::Api };
-        view.checks.insert(local.check.id.clone(), Arc::new(local));
+        view.insert_check(Arc::new(local));
     }
     view
 }

@@ -227,3 +227,51 @@ fn the_first_failure_after_a_plugin_has_loaded_reaches_the_catalog_at_once() {
         assert_eq!(world.catalog_check("c"), Some((Critical, failure.into())));
     }
 }
+
+#[test]
+fn an_alias_of_a_node_that_is_missing_or_unknown_is_critical() {
+    let mut world = world_without_acls();
+    world.add_check(alias_check_spec("a", "n2", ""));
+    let present = || Box::new(CatalogNodeRecords { node: Some(Default::default()), ..CatalogNodeRecords::default() });
+    for absent in
+        [Input::AliasNode { node: "n2".into(), remote: Box::default() }, Input::AliasNodeUnreadable("n2".into())]
+    {
+        world.step(Input::AliasNode { node: "n2".into(), remote: present() });
+        assert_eq!(world.status_and_output_of_check("a").0, Passing);
+        world.step(absent);
+        assert_eq!(world.status_and_output_of_check("a").0, Critical);
+    }
+}
+
+#[test]
+fn a_new_or_corrected_hourly_check_runs_within_seconds() {
+    let mut world = world_without_acls();
+    for (timeout_ms, result) in [(1, Critical), (5_000, Passing)] {
+        world.add_check(CheckSpec { interval_ms: 3_600_000, timeout_ms, ..tcp_check_spec("c") });
+        world.advance_time(3 * SECOND);
+        world.finish_run(result, "ran");
+        assert_eq!(world.status_and_output_of_check("c"), (result, "ran".into()));
+    }
+}
+
+#[test]
+fn an_outage_of_the_servers_deregisters_no_service_through_its_alias() {
+    let mut world = world_without_acls();
+    let check = CheckSpec { deregister_critical_service_after_ms: 60_000, ..alias_check_spec("a", "n2", "") };
+    let spec = Box::new(crate::health::spec::ServiceSpec::new(service("web", &[]), vec![check]));
+    world.step(Input::AddService { spec, source: DefinitionSource::Api, replace_existing_checks: false });
+    world.step(Input::AliasNodeUnreadable("n2".into()));
+    world.advance_time(600 * SECOND);
+    assert_eq!(world.status_and_output_of_check("a").0, Critical);
+}
+
+#[test]
+fn an_extra_check_leaves_with_its_target() {
+    let mut world = world_without_acls();
+    for ids in [&["c", "c:also-tcp"][..], &["c"]] {
+        let checks = ids.iter().map(|id| tcp_check_spec(id)).collect();
+        let spec = Box::new(crate::health::spec::ServiceSpec::new(service("web", &[]), checks));
+        world.step(Input::AddService { spec, source: DefinitionSource::Api, replace_existing_checks: false });
+        assert_eq!(Vec::from_iter(world.local.view().checks.keys()), ids);
+    }
+}

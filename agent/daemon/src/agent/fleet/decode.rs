@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use agent_api::definition::{Defaults, decode_check, decode_services};
+use agent_api::definition::{Defaults, decode_checks, decode_services};
 use agent_core::acl::{Access, Resource};
 use agent_core::fleet::applied::NamedDefinition;
 use agent_core::fleet::applied::limits::HubPermissions;
@@ -19,10 +19,11 @@ use crate::config::FleetLimits;
 
 /// A definition that is ready to run.
 pub(super) enum DecodedDefinition {
-    Plugin(PluginSettings),
+    Plugin(Box<PluginSettings>),
     /// A service, and its sidecar proxy if it has one.
     Services(Vec<ServiceSpec>),
-    Check(CheckSpec),
+    /// A check and its extra checks.
+    Check(Vec<CheckSpec>),
     Template(Box<TemplateSettings>),
 }
 
@@ -35,6 +36,7 @@ pub(super) fn decode(
     let body = Some(&named.definition.body).filter(|body| body.is_object()).ok_or("the definition is not a block")?;
     match named.kind {
         ItemKind::Plugin => restrict_plugin(decode_plugin(body).map_err(|error| error.to_string())?, limits)
+            .map(Box::new)
             .map(DecodedDefinition::Plugin),
         ItemKind::Service => {
             let services = decode_services(body, &Defaults::file()).map_err(|error| error.to_string())?;
@@ -45,10 +47,10 @@ pub(super) fn decode(
                 .map(DecodedDefinition::Services)
         }
         ItemKind::Check => {
-            let spec = decode_check(body, &Defaults::file()).map_err(|error| error.to_string())?;
+            let specs = decode_checks(body, &Defaults::file()).map_err(|error| error.to_string())?;
             // For a service check, require write access to all services. The check names only a service ID, and only
             // the node can map that ID to a service name.
-            match spec.service_id.is_empty() {
+            match specs[0].service_id.is_empty() {
                 true => hub
                     .require_wildcard_access(Access::Write, |name| Resource::Node(name), "write on all nodes")
                     .map_err(|error| error.to_string())?,
@@ -56,7 +58,8 @@ pub(super) fn decode(
                     .require_wildcard_access(Access::Write, |name| Resource::Service(name), "write on all services")
                     .map_err(|error| error.to_string())?,
             }
-            restrict_check(spec, limits).map(DecodedDefinition::Check)
+            let restricted = specs.into_iter().map(|spec| restrict_check(spec, limits));
+            restricted.collect::<Result<_, _>>().map(DecodedDefinition::Check)
         }
         ItemKind::Template => {
             // A template reads with the agent's token, and its error messages go back to the hub and can quote what it

@@ -130,16 +130,18 @@ impl NodePlan {
         // Pass the default `HubPermissions` instead of those from `wan.hub_policy`. Only the servers know that setting,
         // and the leader has already enforced it.
         match decode(named, &config.limits, &HubPermissions::default())? {
-            DecodedDefinition::Plugin(settings) => self.add_plugin(config, received, &named.name, settings)?,
+            DecodedDefinition::Plugin(settings) => self.add_plugin(config, received, &named.name, *settings)?,
             DecodedDefinition::Services(mut services) => {
                 for check in services.iter_mut().flat_map(|spec| &mut spec.checks) {
                     self.prepare_health_check(check, &plugin_for)?;
                 }
                 Arc::make_mut(&mut self.definitions).services.extend(services);
             }
-            DecodedDefinition::Check(mut check) => {
-                self.prepare_health_check(&mut check, &plugin_for)?;
-                Arc::make_mut(&mut self.definitions).checks.push(check);
+            DecodedDefinition::Check(mut checks) => {
+                for check in &mut checks {
+                    self.prepare_health_check(check, &plugin_for)?;
+                }
+                Arc::make_mut(&mut self.definitions).checks.extend(checks);
             }
             DecodedDefinition::Template(mut template) => {
                 if config.template_destinations.iter().any(|own| own == Path::new(&template.destination)) {

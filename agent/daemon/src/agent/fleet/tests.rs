@@ -109,7 +109,7 @@ fn a_command_name_from_the_hub_is_replaced_by_the_command_line_in_the_fleet_bloc
     assert_eq!(template.check.unwrap(), r"'tillctl' 'it'\''s {{.src}}'");
     assert_eq!(template.exec.unwrap().command, limits().commands["test"]);
     let Ok(DecodedDefinition::Check(check)) = decoded(Check, json!({"args": ["test"]})) else { panic!() };
-    assert_eq!(check.kind, CheckKind::Script { args: limits().commands["test"].clone() });
+    assert_eq!(check[0].kind, CheckKind::Script { args: limits().commands["test"].clone() });
 }
 
 #[test]

@@ -16,7 +16,7 @@ the API ignores it if its value is empty.
 
 A dotted name is a field in a block: write `weights.passing` as `weights { passing = 10 }`. A duration is a string such
 as `\"30s\"`. A check needs one of the [types](#check-types) `http`, `tcp`, `udp`, `grpc`, `h2ping`, `ttl`, `args`,
-`plugin`, `alias_service` or `alias_node`.
+`plugin`, `alias_service` or `alias_node`. See [shared IDs and several targets](../services.md#shared-ids-and-several-targets).
 ";
 
 pub(super) fn page() -> String {
