@@ -456,6 +456,8 @@ finish() {
   [ $init != none ] || echo "No service was installed, because there is no systemd, OpenRC or procd."
   find_running_service
   if [ -n "$restart" ]; then
+    # A new version may need other grants. Without them the agent still starts, and says what it lacks.
+    [ "$init" != systemd ] || usr/bin/lictor grant -no-restart || true
     $restart || fail "lictor is upgraded, but the agent did not restart: read its log, and then run: $restart"
     echo "Restarted the agent."
   elif [ -n "$root" ]; then

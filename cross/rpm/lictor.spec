@@ -27,6 +27,8 @@ getent passwd lictor >/dev/null || useradd --system --user-group --no-create-hom
 install -d -o lictor -g lictor -m 0700 /var/lib/lictor
 if [ -d /run/systemd/system ]; then
   systemctl --system daemon-reload || true
+  # A new version may need other grants. Without them the agent still starts, and says what it lacks.
+  [ "$1" -lt 2 ] || lictor grant -no-restart || true
   # Only an agent that runs; a new one is for the operator to configure and enable.
   [ "$1" -lt 2 ] || systemctl try-restart lictor.service || true
 fi

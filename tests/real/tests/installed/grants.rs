@@ -88,7 +88,9 @@ fn a_check_sees_the_host_or_names_the_sandbox() {
 #[test]
 fn the_configuration_decides_what_the_unit_permits() {
     let (mut host, _network) = installed_host(&[]);
-    host.run_ok("sudo sed -i 's|/var/lib/lictor|/srv/my data|' /etc/lictor.d/lictor.hcl; sudo lictor init");
+    host.run_ok("sudo sed -i 's|/var/lib/lictor|/srv/my data|' /etc/lictor.d/lictor.hcl");
+    assert_contains_all(&host.run_ok("sudo lictor init"), &["+ keep its data in /srv/my data"]);
+    host.run_ok("sudo lictor grant -revoke");
     host.run_failing("sudo systemctl enable --now lictor");
     let cause = "systemd sandbox makes /srv/my data read-only: run `lictor grant` as root";
     host.wait_for_output("sudo journalctl -u lictor -p err", cause);
@@ -135,6 +137,28 @@ fn the_configuration_decides_what_the_unit_permits() {
     assert_service_cannot_widen_its_grants(&host);
     host.run_ok("sudo sh dist/install.sh --uninstall");
     host.run_failing("ls -d /etc/systemd/system/lictor*");
+}
+
+#[test]
+fn a_script_check_from_the_api_is_critical_until_it_may_see_the_host() {
+    let (host, _network) = installed_host(&[]);
+    host.write("/etc/lictor.d/own.hcl", "server = true bootstrap = true enable_script_checks = true");
+    host.run_ok("sudo systemctl start lictor; touch /tmp/alarm");
+    host.run_ok(
+        r#"curl -sf -X PUT localhost:8500/v1/agent/check/register \
+           -d '{"Name": "alarm", "Args": ["sh", "-c", "! ls /tmp/alarm"], "Interval": "1s"}'"#,
+    );
+    let wait_for = |part: &str| {
+        let script = format!(
+            "timeout 60 sh -c 'until curl -s localhost:8500/v1/agent/checks | grep \"{part}\"; do sleep 0.2; done'"
+        );
+        host.run_ok(&script)
+    };
+    assert_contains_all(&wait_for("did not run"), &["critical", "sandbox hides /tmp", "lictor grant"]);
+
+    host.run_ok("sudo lictor grant");
+
+    assert_contains_all(&wait_for("/tmp/alarm"), &["warning"]);
 }
 
 #[test]

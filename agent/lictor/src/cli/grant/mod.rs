@@ -42,12 +42,13 @@ pub const COMMANDS: &[Command] = &[Command {
         host's /home and /tmp, groups, ping, serial ports, and the units that commands reload. Takes back\n\
         what is no longer needed. Prints each change, and then restarts a running agent if its sandbox\n\
         has changed, or if a changed restriction needs a restart. Otherwise reloads the agent. Requires\n\
-        root. `lictor init -start` grants the same.\n\n\
+        root. `lictor init` and an upgrade of the package grant the same.\n\n\
         Nothing that comes from the API or from a hub is granted. Exits with 1 if a need cannot be granted.",
     examples: &["grant -dry-run", "grant"],
     http: RequestScope::NoRequests,
     flags: &[
         FlagSpec::bool("dry-run", "Print the changes, and make none."),
+        FlagSpec::bool("no-restart", "Leave a running agent alone. It gets the grants at its next start."),
         FlagSpec::bool("revoke", "Take back every grant, as the removal of the package does."),
     ],
     run: Some(run),
@@ -104,7 +105,7 @@ fn grant_and_restart(invocation: &mut Invocation) -> Result<(), GrantError> {
     if plan.keeps_agent_from_starting {
         return Err(GrantError::WouldNotStart);
     }
-    if !is_dry && is_systemd_running() {
+    if !is_dry && !invocation.flags.bool("no-restart") && is_systemd_running() {
         let message = systemctl::put_into_effect(&plan, !invocation.flags.bool("revoke"))?;
         message.into_iter().for_each(|message| invocation.print_line(&message));
     }

@@ -88,10 +88,7 @@ pub const COMMANDS: &[Command] = &[Command {
             "On the first server: give DNS a token for all services and nodes, on every agent that joins.",
         ),
         FlagSpec::value("hcl", "text", "Further settings in HCL, which are written to init.local.hcl."),
-        FlagSpec::bool(
-            "start",
-            "Grant the service what it needs, enable and start it, and wait until the agent is ready.",
-        ),
+        FlagSpec::bool("start", "Enable and start the service, and wait until the agent is ready."),
     ],
     run: Some(run),
     ..COMMAND_DEFAULTS
@@ -128,8 +125,8 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
     // A host that boots from a disk image runs `init` at each boot, for as long as the invitation file exists. So erase
     // that file only after the agent's service is enabled. If `init` is interrupted earlier, the next boot runs it
     // again.
+    grant_sandbox(invocation, &host);
     if options.starts {
-        grant_sandbox(invocation, &host);
         invocation.print_line(&service::start(&host)?);
     }
     if let Some(Err(error)) = options.invitation_file.as_deref().map(directories::erase_secret_file) {

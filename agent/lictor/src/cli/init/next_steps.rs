@@ -39,9 +39,6 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
     if !is_started {
         let mut commands: Vec<String> =
             ServiceManagerKind::detect(host).commands().iter().map(|words| words.join(" ")).collect();
-        if ServiceManagerKind::detect(host) == ServiceManagerKind::Systemd {
-            commands.insert(0, "lictor grant".to_owned());
-        }
         if commands.is_empty() {
             commands.push(format!("lictor agent -config-dir={}", shell_quote(&host.config_dir)));
         }
