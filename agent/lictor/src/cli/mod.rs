@@ -90,7 +90,9 @@ pub fn run(args: &[String], shell: &CliEnvironment, out: &mut dyn Write, err: &m
         }
         RequestedAction::Help(command) => (0, help::command_help(program, command)),
         RequestedAction::Group(group) => {
-            (1, typos::with_command_hint(help::command_help(program, group), group.name, args))
+            // As a script check, a mistyped `plugin run` must be critical. Exit code 1 is only a warning.
+            let code = if group.name == "plugin" && args.len() > 1 { 2 } else { 1 };
+            (code, typos::with_command_hint(help::command_help(program, group), group.name, args))
         }
         RequestedAction::EarlyFlags(command) => (1, help::misplaced_flags_error(program, command)),
         RequestedAction::Run(command, rest) => return execute_command(command, rest, shell, out, err),

@@ -17,20 +17,34 @@ const CACHE_BYTES_MAX: u64 = 512 << 20;
 
 const STICKY_BIT: u32 = 0o1000;
 
-/// Returns this user's cache directory, which is created if needed. The user of a service often has no writable home,
-/// and then gets a directory among the temporary files.
+/// Returns this user's cache directory, which is created if needed.
 pub(super) fn prepare_directory(variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
-    let path = |name: &str| variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let home = path("HOME").filter(|home| home.is_dir());
-    let own = path("XDG_CACHE_HOME").or(home.map(|home| home.join(".cache")));
-    let temporary = path("TMPDIR").unwrap_or_else(|| "/tmp".into());
-    let candidates = [
-        own.map(|cache| cache.join("lictor/compiled-plugins")),
-        Some(temporary.join(format!("lictor-compiled-plugins-{}", geteuid().as_raw()))),
-    ];
-    let directory = candidates.iter().flatten().find_map(|candidate| create_private_directory(candidate))?;
+    let directory = prepare_user_directory(variable, "XDG_CACHE_HOME", ".cache", "compiled-plugins")?;
     remove_oldest_code(&directory, CACHE_BYTES_MAX);
     Some(directory)
+}
+
+/// Returns the directory for the states of this user's checks, which is created if needed.
+pub(super) fn prepare_state_directory(variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
+    prepare_user_directory(variable, "XDG_STATE_HOME", ".local/state", "plugin-states")
+}
+
+/// The user of a service often has no writable home, and then gets a directory among the temporary files.
+fn prepare_user_directory(
+    variable: &dyn Fn(&str) -> Option<String>,
+    base_variable: &str,
+    base_in_home: &str,
+    name: &str,
+) -> Option<PathBuf> {
+    let path = |name: &str| variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let home = path("HOME").filter(|home| home.is_dir());
+    let own = path(base_variable).or(home.map(|home| home.join(base_in_home)));
+    let temporary = path("TMPDIR").unwrap_or_else(|| "/tmp".into());
+    let candidates = [
+        own.map(|base| base.join("lictor").join(name)),
+        Some(temporary.join(format!("lictor-{name}-{}", geteuid().as_raw()))),
+    ];
+    candidates.iter().flatten().find_map(|candidate| create_private_directory(candidate))
 }
 
 /// Returns the path without symbolic links, or `None` if the directory is not private or not writable.

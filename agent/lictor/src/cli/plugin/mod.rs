@@ -14,6 +14,8 @@ mod package;
 pub mod push;
 mod retry;
 pub mod run;
+mod run_secrets;
+mod run_state;
 pub mod script_file;
 pub mod show;
 pub mod sign;
@@ -169,6 +171,10 @@ struct StderrPluginLog;
 
 impl PluginLog for StderrPluginLog {
     fn line(&self, line: &LogLine<'_>) {
-        eprintln!("{:?}: {}", line.level, agent_cli::terminal::escape_text(line.message));
+        eprintln!(
+            "{:?}: {}",
+            line.level,
+            agent_cli::terminal::escape_text(&run_secrets::hide(line.message.to_owned()))
+        );
     }
 }

@@ -22,8 +22,9 @@ use agent_local::plugin::settings::{self, PluginSettings};
 use agent_wasm::{Host, Limits, MetricKind, Plugin, RenderRequest, ResourceUsage, RunReport, WitWorld};
 use serde_json::{Map, Value, json};
 
+use super::run_secrets::hide;
 use super::watch::{self, WatchedInputs};
-use super::{code_cache, script_file};
+use super::{code_cache, run_secrets, run_state, script_file};
 
 pub(super) const MEMORY_FLAG: FlagSpec = FlagSpec::value(
     "memory",
@@ -69,7 +70,8 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value("allow-unix", "path", "Allow connections to a Unix socket.").repeated(),
     FlagSpec::value("allow-disk", "path", "Allow reading the disk usage of a mount point.").repeated(),
     FlagSpec::bool("allow-system", "Allow reading the host's memory, load, uptime, CPU use, mounts and processes."),
-    FlagSpec::bool("allow-state", "Allow saving state. The state is discarded when the command exits."),
+    FlagSpec::bool("allow-state", "Allow saving state, which the next run with the same plugin and config gets."),
+    FlagSpec::value("secret", "name=file", "File with the value of ${secret:NAME} in the config.").repeated(),
     FlagSpec::bool("allow-proxy", "Send HTTPS requests through the proxy in HTTPS_PROXY."),
     FlagSpec::value("tls-pin", "fingerprint", "Accept only the certificates with these SHA-256 fingerprints.")
         .repeated(),
@@ -104,7 +106,9 @@ pub(super) const EXIT_CRITICAL: u8 = 2;
 
 /// Runs `plugin run`.
 pub fn run(call: &mut Invocation) -> Result<(), Failure> {
-    watch::run_or_watch(call, run_once)
+    watch::run_or_watch(call, |call, inputs| {
+        run_once(call, inputs).map_err(|failure| Failure { message: hide(failure.message), ..failure })
+    })
 }
 
 fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Failure> {
@@ -166,6 +170,7 @@ fn prepare(call: &mut Invocation, inputs: &mut WatchedInputs, may_be_check: &mut
         _ if call.flags.last("config").is_some() => return Err(Failure::new("Give either -config or arguments.")),
         _ => json!({"args": args}).to_string(),
     };
+    let config = run_secrets::resolve(call, config)?;
     let judged = serde_json::from_str(&config)
         .map_err(|error| vec![format!("invalid JSON: {error}")])
         .and_then(|value| plugin.description().schema.check(&value).map_err(|violations| violations.messages));
@@ -192,12 +197,16 @@ fn run_check_plugin(
     settings: &PluginSettings,
     config: &str,
 ) -> Result<(), Failure> {
-    let ran = client.block_on(plugin.check(&settings.grants, &settings.limits, "run", config));
+    let critical = |message: String| Failure { message, code: EXIT_CRITICAL };
+    let file = settings.grants.state.then(|| run_state::StateFile::open(call, plugin, config));
+    let file = file.transpose().map_err(critical)?;
+    let ran = client.block_on(plugin.check(&settings.grants, &settings.limits, run_state::SUBJECT, config));
     print_run_report(call, &ran);
-    let found = ran.result.map_err(|failure| Failure { message: failure.to_string(), code: EXIT_CRITICAL })?;
+    file.map(|file| file.save(plugin, config)).transpose().map_err(critical)?;
+    let found = ran.result.map_err(|failure| critical(failure.to_string()))?;
     call.print_line(found.status.as_str());
     if !found.output.is_empty() {
-        call.print_line(&found.output);
+        call.print_line(&hide(found.output));
     }
     for metric in found.metrics {
         let kind = match metric.kind {
@@ -205,9 +214,9 @@ fn run_check_plugin(
             MetricKind::Counter => "counter",
         };
         let labels: String = metric.labels.iter().map(|(label, value)| format!(" {label}={value:?}")).collect();
-        call.print_line(&format!("{kind} {} {}{labels}", metric.name, metric.value));
+        call.print_line(&format!("{kind} {} {}{}", metric.name, metric.value, hide(labels)));
     }
-    found.metric_errors.iter().for_each(|error| call.eprint_line(error));
+    found.metric_errors.iter().for_each(|error| call.eprint_line(&hide(error.clone())));
     match found.status {
         Status::Passing => Ok(()),
         Status::Warning => Err(Failure { message: String::new(), code: 1 }),
@@ -247,7 +256,7 @@ fn run_discoverer_plugin(
         call.eprint_line("The plugin found no services.");
     }
     for service in services {
-        call.print_line(&format_service(service));
+        call.print_line(&hide(format_service(service)));
     }
     Ok(())
 }
@@ -346,7 +355,7 @@ fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<Result<T, agent_wa
         memory_bytes_peak >> 10
     ));
     for denied in &ran.denied {
-        call.eprint_line(&format!("The plugin {denied}"));
+        call.eprint_line(&hide(format!("The plugin {denied}")));
     }
     if let Some(failure) = ran.result.as_ref().err().filter(|failure| !failure.backtrace.is_empty()) {
         call.eprint_line("backtrace, innermost function first:");
