@@ -162,7 +162,9 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
             Failure::new(format!("Error reading {what}: open {file}: {}", go::format_io_error(&error)))
         })
     };
-    let authority = SigningCa::read(&read("CA", &ca)?, &read("CA key", &ca_key)?);
+    let ca_pem = read("CA", &ca)?;
+    let authority = SigningCa::read(&ca_pem, &read("CA key", &ca_key)?);
+    let validity = limit_to_ca(run, validity, &ca, &ca_pem)?;
     let names = CertificateNames { common_name, dns_names, addresses, uris: Vec::new() };
     let made = authority.map_err(IssuanceError::from).and_then(|authority| authority.issue(&names, validity));
     let made = made.map_err(|why| Failure::new(format!("{why} ({ca}, {ca_key})")))?;
@@ -173,6 +175,21 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     run.print_line(&format!("==> Using {ca} and {ca_key}"));
     let (certificate, key) = unused_file_names(&format!("{datacenter}-{kind}-{domain}"));
     save_certificate_and_key(run, &made, &certificate, &key)
+}
+
+/// Ends a certificate with its CA, because nothing accepts it after that, and monitors read only its own date.
+fn limit_to_ca(run: &mut Invocation, validity: Validity, file: &str, pem: &[u8]) -> Result<Validity, Failure> {
+    let of_ca = agent_compat::text::decode(pem).ok().and_then(|pem| agent_tls::validity_of(&pem));
+    let Some((_, until_ms)) = of_ca.filter(|(_, until_ms)| *until_ms < validity.until_ms) else { return Ok(validity) };
+    let remedy = "Create a new one with `lictor tls ca create`.";
+    let Some(left_ms) = until_ms.checked_sub(SystemClock.wall_ms()) else {
+        return Err(Failure::new(format!("The CA in {file} has expired. {remedy}")));
+    };
+    run.eprint_line(&format!(
+        "Warning: the certificate is valid for only {} days, because the CA in {file} expires then. {remedy}",
+        left_ms / DAY_MS
+    ));
+    Ok(Validity { until_ms, ..validity })
 }
 
 /// Returns the first unused pair of certificate and key file names.
