@@ -127,10 +127,16 @@ reproduce *ARCHITECTURES:
 notices:
     cross/notices/generate
 
-# Run the slow checks that CI omits: edge lints, the remaining real tests, all simulator seeds, disk faults, fuzzing.
+# Run the slow checks that CI omits: edge lints, all real tests on the static binary, all seeds, disk faults, fuzzing.
 [group("release")]
-release-check: _api _lint-edge plugins (real "--ignore-default-filter" "-E" "not default()") sim-all disk-faults fuzz
+release-check: _api _lint-edge plugins real-static sim-all disk-faults fuzz
     tests/run
+
+# Run the tests of real processes against the static binary, whose C library differs. LICTOR=path skips its build.
+[group("release")]
+real-static *ARGS: plugins build
+    LICTOR="${LICTOR:-$(cross/binary "$(uname -m)" full)}" cargo nextest run --workspace --test suite \
+        --ignore-default-filter -E "$(tests/runnable) and not test(real_vault::)" "$@"
 
 # Check the dependencies for security advisories. Downloads the advisory database; not part of `just ci`.
 [group("release")]

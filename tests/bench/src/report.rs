@@ -56,6 +56,8 @@ pub const ANONYMOUS_MEMORY_PER_WATCHER: Metric = metric("anonymous memory", "KiB
 pub const ERRORS: Metric = metric("errors", "clients");
 /// The maximum latency.
 pub const WORST_LATENCY: Metric = metric("worst latency", "ms");
+/// How much longer than configured the interval of a check is.
+pub const DELAY_PERCENT: Metric = metric("longer interval", "%");
 /// The growth of anonymous memory from start to end.
 pub const MEMORY_GROWTH: Metric = metric("anonymous memory's growth", "%");
 

@@ -3,14 +3,15 @@
 use crate::benchmarks::churn::{deployment, edge, reads};
 use crate::benchmarks::instructions::{INSTRUCTIONS, SMALL_SERVICE_HEALTH_LABEL};
 use crate::benchmarks::{
-    backup, catalog, cluster, dns, failover, federation, federation_scale, fleet, idle, key, mesh, mesh_http, ping,
-    plugin, pool, register, restart, script, sites, size, snapshot, soak, start, streams, template, tls, token, watch,
+    backup, catalog, checks, cluster, dns, failover, federation, federation_scale, fleet, idle, key, mesh, mesh_http,
+    ping, plugin, pool, register, restart, script, sites, size, snapshot, soak, start, streams, template, tls, token,
+    watch,
 };
 use crate::options::{RELEASE_BENCHMARK_SITES, SITES_DEFAULT, SystemKind};
 use crate::report::{
-    ANONYMOUS_MEMORY, CONNECTION_COUNT, CPU_PER_REQUEST, CPU_PERCENT, DISK_BYTES_PER_REQUEST, DISK_USAGE, ERRORS,
-    MEMORY_GROWTH, MEMORY_PER_ITEM, Metric, P50, P99, RATE, RESIDENT_MEMORY, Report, TIME, TOTAL_WRITTEN,
-    WORST_LATENCY, format_number, print_table,
+    ANONYMOUS_MEMORY, CONNECTION_COUNT, CPU_PER_REQUEST, CPU_PERCENT, DELAY_PERCENT, DISK_BYTES_PER_REQUEST,
+    DISK_USAGE, ERRORS, MEMORY_GROWTH, MEMORY_PER_ITEM, Metric, P50, P99, RATE, RESIDENT_MEMORY, Report, TIME,
+    TOTAL_WRITTEN, WORST_LATENCY, format_number, print_table,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -148,6 +149,19 @@ const OTHER_TARGETS: &[(&str, Metric, TargetBound)] = &[
     (plugin::TCP_CHECK_JITTER_LABEL, WORST_LATENCY, TargetBound::AtMost(100.0)),
     (plugin::PLUGIN_LOAD_TIME_LABEL, TIME, TargetBound::AtMost(20.0)),
     (plugin::LOADED_PLUGIN_MEMORY_LABEL, MEMORY_PER_ITEM, TargetBound::AtMost(2048.0)),
+    (checks::COST_LABELS[0][0], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::COST_LABELS[0][1], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::COST_LABELS[1][0], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::COST_LABELS[1][1], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::COST_LABELS[2][0], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::COST_LABELS[2][1], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::COST_LABELS[3][0], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::COST_LABELS[3][1], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::COST_LABELS[4][0], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::COST_LABELS[4][1], CPU_PER_REQUEST, TargetBound::Share(0.5)),
+    (checks::OUTAGE_LABEL, DELAY_PERCENT, TargetBound::AtMost(10.0)),
+    (checks::EDGE_OUTAGE_LABEL, DELAY_PERCENT, TargetBound::AtMost(10.0)),
+    (checks::EDGE_OUTAGE_LABEL, RESIDENT_MEMORY, TargetBound::AtMost(64.0)),
     (ping::PING_CHECKS_LABEL, CPU_PERCENT, TargetBound::Share(0.1)),
     (ping::PING_CHECKS_LABEL, RESIDENT_MEMORY, TargetBound::AtMost(ping::RESIDENT_MIB_MAX)),
     (script::SCRIPT_CHECKS_LABEL, CPU_PER_REQUEST, TargetBound::AtMost(2500.0)),

@@ -13,6 +13,7 @@ mod boot;
 mod build_cache;
 mod cases;
 mod certificates;
+mod check_status;
 mod cli;
 mod client;
 mod clients;

@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod catalog;
+pub mod checks;
 pub mod churn;
 pub mod clients;
 pub mod cluster;
@@ -228,6 +229,8 @@ pub const PARTS: &[BenchmarkPart] = &[
         ONLY_CONSUL,
         ping::measure_ping_checks,
     ),
+    define_benchmark("checks", "the CPU time of each type of check", ONLY_CONSUL, checks::measure_check_cost),
+    define_benchmark("outage", "5,000 checks, of which 80% begin to hang", ONLY_CONSUL, checks::measure_outage),
     define_benchmark("script", "100 JavaScript checks every 10 s", NO_REFERENCE_SYSTEMS, script::measure_script_checks),
     define_benchmark(
         "proxies",
