@@ -157,8 +157,9 @@ fn a_watched_plugin_is_rerun_after_each_change_even_after_a_broken_build() {
     let plugin = write_file(folder.path(), "plugin.wasm", &guest_component("devices"));
     let config = write_file(folder.path(), "config.json", br#"{"use": "state", "with": "a"}"#);
     let config_flag = format!("-config=@{config}");
-    let watcher =
-        Watcher::start(lictor_command(&["plugin", "run", "-watch", "-cpu=2s", "-allow-state", &config_flag, &plugin]));
+    let mut command = lictor_command(&["plugin", "run", "-watch", "-cpu=2s", "-allow-state", &config_flag, &plugin]);
+    command.env("XDG_STATE_HOME", folder.path());
+    let watcher = Watcher::start(command);
     watcher.wait_for_line("previous=");
 
     // Replace the file by renaming a draft over it, as editors do.
@@ -167,7 +168,7 @@ fn a_watched_plugin_is_rerun_after_each_change_even_after_a_broken_build() {
     fs::write(&plugin, "half a build").unwrap();
     watcher.wait_for_line("not a WebAssembly component");
     fs::write(&plugin, guest_component("devices")).unwrap();
-    watcher.wait_for_line("run 1");
+    watcher.wait_for_line("run 2");
 }
 
 #[test]

@@ -267,6 +267,7 @@ fn the_snmp_plugin_reads_a_v3_table_when_compiled_for_the_portable_target() {
     });
     let mut run = lictor_command(&["plugin", "run", "-allow-state", &format!("-allow-network={address}")]);
     run.args(["-allow-environment=SNMP_AUTH", "-allow-environment=SNMP_PRIVACY", &format!("-config={config}")]);
+    run.env("XDG_STATE_HOME", directory.path());
     let output = expect_success(run.arg(portable).envs(SECRETS).output().unwrap());
     assert!(output.contains("ifOperStatus of lo is 1"), "{output}");
 }
