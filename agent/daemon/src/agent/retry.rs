@@ -1,8 +1,8 @@
 //! Decides what a process does when its agent cannot start.
 //!
 //! A site's server stays, so that the hub can reach it, and tries again. So does a confirmed release for a while,
-//! because a supervisor of version 0.8 gives up on it within seconds. Any process waits for a configured address that
-//! its host lacks. Any other process exits.
+//! because a supervisor of version 0.8 gives up on it within seconds. Any other process exits, unless its host lacks
+//! a configured address. It then waits for that address.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -118,12 +118,13 @@ impl StartRetries<'_> {
             Some(repair) => repair.report_failed_start(&message, concerns_data).await,
             None => false,
         };
-        if let Some(address) = self.missing_address() {
-            return Ok(self.wait_for_address(address, signals).await);
-        }
         let has_fallback = launch.selection.name().is_some();
         let stays = is_reachable && (concerns_data || !has_fallback || launch.has_damaged_files);
-        if !stays && (!has_fallback || self.began.elapsed() >= RELEASE_PATIENCE) {
+        if !stays && !has_fallback {
+            let address = self.missing_address().ok_or(message)?;
+            return Ok(self.wait_for_address(address, signals).await);
+        }
+        if !stays && self.began.elapsed() >= RELEASE_PATIENCE {
             return Err(message);
         }
         if launch.mode != LaunchMode::Confirmed && self.began.elapsed() >= FALLBACK_PATIENCE {

@@ -127,6 +127,9 @@ async fn spawn_isolated(args: &[String]) -> io::Result<(ProcessGroup, Child, pip
     let runtime = Handle::current();
     let owned = args.to_vec();
     let start = move || {
+        // Wait here, and not in the child, which until its start keeps all of the agent's connections and files open.
+        // The start reports any error.
+        let _ = std::fs::metadata(&owned[0]);
         let _entered = runtime.enter();
         spawn(&owned)
     };

@@ -55,8 +55,11 @@ fn without_a_quorum_dns_omits_the_own_instance_whose_check_has_failed() {
 
     for (agent, own) in [(&server, "10.0.0.0"), (&client, "10.0.0.2")] {
         assert_eq!(request(agent.address, "PUT", "/v1/agent/check/fail/service:web", b"").status, 200);
-        let (code, found) = look_up(agent.address, "web");
-        assert!(code == ResponseCode::NoError && found.len() == 2 && !found.contains(&own.to_owned()), "{found:?}");
+        // The client's subscription to the service may still be under way.
+        poll_until(AGENT_TIMEOUT, "only the other instances", || {
+            let (code, found) = look_up(agent.address, "web");
+            (code == ResponseCode::NoError && found.len() == 2 && !found.contains(&own.to_owned())).then_some(())
+        });
     }
 }
 

@@ -85,11 +85,11 @@ fn init_and_doctor_give_the_commands_for_a_dns_token_that_survives_a_restart() {
     let printed = server.run_ok("lictor init -start");
     let commands = Vec::from_iter(printed.lines().skip_while(|line| !line.contains("builtin/dns")).take(2)).join("\n");
     let report = server.run_ok("lictor doctor -skip=disk -skip=failure-tolerance 2>&1");
-    assert!(report.contains("NXDOMAIN") && report.contains(&commands), "{report}");
+    assert!(report.contains("DNS refuses lookups") && report.contains(&commands), "{report}");
 
     server.run_ok(&format!("export CONSUL_HTTP_TOKEN_FILE=/etc/lictor.d/management.token\n{commands}"));
     kill_agent(&server);
     server.run_ok("lictor init -start");
     retry_script_until_success(&server, "dig @127.0.0.1 -p 8600 +short consul.service.consul SRV | grep 8300");
-    assert!(!server.run_ok("lictor doctor -skip=disk -skip=failure-tolerance 2>&1").contains("NXDOMAIN"));
+    assert!(!server.run_ok("lictor doctor -skip=disk -skip=failure-tolerance 2>&1").contains("DNS refuses lookups"));
 }
