@@ -107,7 +107,7 @@ fn a_mount_that_hangs_fails_only_its_own_checks() {
         register(&agent, "check", script);
     }
     for number in 0..20 {
-        wait_for_check(&agent, &format!("nas{number}"), "critical", "1s");
+        wait_for_check(&agent, &format!("nas{number}"), "critical", "did not finish");
         wait_for_check(&agent, &format!("script{number}"), "critical", "did not respond");
     }
 
