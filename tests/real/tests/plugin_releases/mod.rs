@@ -85,7 +85,8 @@ impl Site {
 
     /// Writes the configuration of the agent `name`, and returns its path.
     fn write_config(&self, name: &str, lines: &[&str]) -> String {
-        let is_edge_build = std::env::var_os("LICTOR").is_some();
+        // An edge build needs another one that compiles its plugins.
+        let is_edge_build = std::env::var_os("LICTOR_PEER").is_some();
         let text = format!(
             "node_name = {name:?} data_dir = {:?} bind_addr = \"127.0.0.1\" plugin_dir = {:?} plugin_compile = {}
              performance {{ raft_multiplier = 1 }}
