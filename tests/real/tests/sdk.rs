@@ -433,6 +433,9 @@ impl Example {
             if self.language == "rust" {
                 lock.lock().expect("a file lock");
             }
+            // Cargo would take files from before the previous project's build for that project's, and build nothing.
+            let parent = tempfile::tempdir().expect("a temporary folder");
+            let written = self.create(parent.path());
             self.build(&written);
             // Remove any components that were cached for earlier versions of the project's files.
             let _ = fs::remove_dir_all(&folder);
