@@ -251,10 +251,10 @@ impl RawCheck {
         (!self.os_service.is_empty()).then_some(reason)
     }
 
-    /// Whether a plugin runs the check. If the check also has another target, such as `HTTP` or `Args`, that target
-    /// takes precedence over the plugin.
+    /// Whether a plugin runs the whole check, which has no other target such as `HTTP` or `Args`.
     fn is_plugin_check(&self) -> bool {
-        !self.plugin.is_empty()
+        let others = [&self.http, &self.tcp, &self.udp, &self.grpc, &self.h2ping];
+        !self.plugin.is_empty() && self.args.is_empty() && others.iter().all(|target| target.is_empty())
     }
 
     /// Rejects invalid combinations of fields.
