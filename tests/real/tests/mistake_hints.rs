@@ -51,6 +51,8 @@ fn kv_import_names_the_bad_entry() {
     for (data, expected) in [
         (r#"[{"key": "a"}, {"key": "b", "flags": -1}]"#, r#"(entry 2 of 2, key "b")"#),
         (r#"[{"key": "a"}, {"name": "b"}]"#, "(entry 2 of 2)"),
+        (r#"[{"key": "a", "namespace": "staging", "value": ""}]"#, r#"namespace "staging" is not supported"#),
+        (r#"[{"key": "a", "partition": "default", "vaule": "eA=="}]"#, r#""vaule" is unknown"#),
         ("[\n{\"key\": \"a\"}\n{\"key\": \"b\"}\n]", "(line 3)"),
     ] {
         let (succeeded, text) = run(Some(&agent), &["kv", "import", data]);

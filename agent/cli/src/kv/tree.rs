@@ -111,6 +111,7 @@ fn entry_location(index: usize, count: usize, key: Option<&str>) -> String {
 fn parse_entry(value: &Value) -> Result<Entry, String> {
     let members = value.as_object().ok_or_else(|| json_type_error(value, "impexp.Entry"))?;
     let mut entry = Entry::default();
+    let has_value = members.keys().any(|name| name.eq_ignore_ascii_case("value"));
     for (name, value) in members {
         let wrong = |field: &str, wanted: &str| format_json_field_error(value, &format!("Entry.{field}"), wanted);
         // As in Go's decoder, names are case-insensitive and null leaves a field unchanged.
@@ -119,6 +120,14 @@ fn parse_entry(value: &Value) -> Result<Entry, String> {
             ("key", value) => entry.key = value.as_str().ok_or_else(|| wrong("key", "string"))?.to_owned(),
             ("flags", value) => entry.flags = value.as_u64().ok_or_else(|| wrong("flags", "uint64"))?,
             ("value", value) => entry.value = value.as_str().ok_or_else(|| wrong("value", "string"))?.to_owned(),
+            ("namespace" | "partition", scope) if scope == "" || scope == "default" => {}
+            ("namespace" | "partition", scope) => {
+                return Err(format!(
+                    "the {name} {scope} is not supported: remove the field, and keep the keys apart with -prefix"
+                ));
+            }
+            // A misspelled value would empty the key.
+            _ if !has_value => return Err(format!("the field {name:?} is unknown: use key, flags and value")),
             _ => {}
         }
     }
