@@ -14,8 +14,18 @@ const SECRET_FUNCTIONS: [&str; 8] = [
     "sprig_genSignedCert",
 ];
 
-const SECRET_NAME_SUFFIXES: [&str; 8] =
-    ["token", "secret", "secretid", "secretkey", "password", "passwd", "privatekey", "apikey"];
+const SECRET_NAME_SUFFIXES: [&str; 10] = [
+    "token",
+    "secret",
+    "secretid",
+    "secretkey",
+    "secretaccesskey",
+    "secretkeybase",
+    "password",
+    "passwd",
+    "privatekey",
+    "apikey",
+];
 
 /// Whether the name of a key, a file or an environment variable says that its value is a secret.
 #[must_use]
@@ -61,6 +71,7 @@ mod tests {
     #[test]
     fn only_the_end_of_a_name_marks_a_secret() {
         assert!(["VAULT_TOKEN", "db/password", "app/api-key", "/run/secret_id"].into_iter().all(is_secret_name));
+        assert!(["AWS_SECRET_ACCESS_KEY", "SECRET_KEY_BASE"].into_iter().all(is_secret_name));
         assert!(!["app/token_ttl", "secret/color", "ssh/public_key"].into_iter().any(is_secret_name));
     }
 }
