@@ -116,13 +116,15 @@ pub fn measure_check_cost(options: &Options, kind: SystemKind) -> io::Result<Vec
         0 => json!([{"http": format!("http://{}/", device.address), "interval": "1s"}]),
         1 => json!([{"tcp": device.address, "interval": "1s"}]),
         2 => json!([{"args": ["/bin/true"], "interval": "1s"}]),
-        3 => json!([{"id": format!("ttl{number}"), "ttl": "1h"}]),
-        _ => json!([{"id": format!("ttl{number}"), "ttl": "1h"}, {"alias_service": format!("s{number}")}]),
+        _ if number < COST_CHECKS => json!([{"id": format!("ttl{number}"), "ttl": "1h"}]),
+        // In Consul, an alias of its own service stays critical.
+        _ => json!([{"alias_service": format!("s{}", number - COST_CHECKS)}]),
     };
     let mut figures = Vec::new();
     for (place, labels) in COST_LABELS.into_iter().enumerate() {
         let directory = tempfile::tempdir()?;
-        let checks = services((0..COST_CHECKS).map(|number| definition(place, number)));
+        let count = if place == 4 { 2 * COST_CHECKS } else { COST_CHECKS };
+        let checks = services((0..count).map(|number| definition(place, number)));
         let flag = config_flag(&directory, &json!({"enable_local_script_checks": true, "services": checks}))?;
         let is_ttl = place > 2;
         let mut alone = start(options, kind, Role::AloneWithArgs(vec![flag]))?;
