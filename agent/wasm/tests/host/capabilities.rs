@@ -203,7 +203,10 @@ async fn a_serial_port_has_only_one_user_at_a_time() {
 
     let flags = rustix::fs::OFlags::RDWR | rustix::fs::OFlags::NOCTTY;
     let other_program = rustix::fs::open(&port.path, flags, rustix::fs::Mode::empty()).unwrap();
-    rustix::fs::flock(&other_program, rustix::fs::FlockOperation::LockExclusive).unwrap();
+    // The last run closes the port in a task, which needs this thread.
+    let lock =
+        move || rustix::fs::flock(&other_program, rustix::fs::FlockOperation::LockExclusive).map(|()| other_program);
+    let other_program = tokio::task::spawn_blocking(lock).await.unwrap().unwrap();
     assert_report_contains(
         &devices.run(&aliased, impatient).await,
         &["Critical", "another check or process is using the port"],
