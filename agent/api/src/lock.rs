@@ -6,18 +6,21 @@
 //!
 //! A session can end at any time, for example because gossip reports its node as failed. What keeps a successor away is
 //! the lock delay, which starts no earlier than the last successful renewal. A holder therefore gives up when its
-//! renewals have failed for most of that delay. A contender whose requests are slow asks for a longer delay.
+//! renewals have failed for most of that delay. A contender whose requests are slow asks for a longer delay, and so
+//! does a holder whose link becomes slow later (`handover`).
+
+mod handover;
+mod session;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use agent_runtime::silence::ordinary_pause;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use self::session::{HOLD_TIME, LockSession, RENEW_INTERVAL, STOP_TIME, hold_time_for};
 use crate::kv::{Condition, KvEntry};
 use crate::session::{Behavior, NewSession};
 use crate::{Client, Error, Request};
@@ -31,34 +34,11 @@ const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 /// The wait time of blocking queries.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(15);
 
-/// The retry delay when a lock is free but cannot be acquired, for example during a lock delay.
-const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// How often the session is renewed.
-const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// The retry delay after a failed request, and when a lock is free but cannot be acquired, as during a lock delay.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The part of the hold time that must be left when the holder starts its work.
 const RENEW_RESERVE: Duration = Duration::from_secs(6);
-
-/// Enough to start a renewal on time throughout `HOLD_TIME`.
-const RENEWALS_IN_FLIGHT_MAX: usize = 7;
-
-const RENEW_RETRY_DELAY: Duration = Duration::from_millis(250);
-
-/// How long the lock counts as held after a successful renewal was sent. It outlasts an election.
-const HOLD_TIME: Duration = Duration::from_secs(14);
-
-/// If writes take this long, retransmissions or an election can outlast `HOLD_TIME`.
-const SLOW_WRITE_TIME: Duration = Duration::from_secs(1);
-
-/// The hold time at the longest lock delay that servers apply, which is a minute.
-const HOLD_TIME_MAX: Duration = Duration::from_secs(54);
-
-/// The time that a holder has to stop its work after that.
-const STOP_TIME: Duration = Duration::from_secs(5);
-
-/// Extends the session's TTL and lock delay, to allow for clocks that run at different rates.
-const CLOCK_MARGIN: Duration = Duration::from_secs(1);
 
 /// Why a lock operation failed. Messages match those of Consul's Go client.
 #[derive(Debug, thiserror::Error)]
@@ -121,13 +101,14 @@ pub struct Lock {
     client: Client,
     prefix: String,
     limit: usize,
-    session: String,
-    /// How long the lock counts as held after a successful renewal was sent.
-    hold_time: Duration,
-    /// When the request that created the session was sent.
-    opened: Instant,
-    /// When the last successful renewal was sent, in milliseconds after `opened`.
-    renewed_ms: AtomicU64,
+    /// The name and the behavior of the sessions.
+    settings: NewSession,
+    /// The session that acquires the lock.
+    first_session: LockSession,
+    /// The session that takes over if the link becomes slow.
+    second_session: OnceLock<LockSession>,
+    /// Whether the second session is known to have taken over.
+    is_handed_over: AtomicBool,
     is_held: AtomicBool,
 }
 
@@ -137,45 +118,31 @@ impl Lock {
     /// # Errors
     /// Returns [`LockError::Session`] if the session cannot be created.
     pub async fn open(client: &Client, prefix: &str, limit: usize, name: &str) -> Result<Lock, LockError> {
-        let mut lock = Lock::without_session(client.clone(), prefix, limit);
-        lock.create_session(name).await?;
-        let first_write = lock.opened.elapsed();
-        if first_write >= SLOW_WRITE_TIME {
+        // Each contender for a semaphore creates its own key, which must be deleted when the session ends.
+        let behavior = if limit > 1 { Behavior::Delete } else { Behavior::Release };
+        let settings = NewSession { name: name.to_owned(), behavior, ..NewSession::default() };
+        let mut session = LockSession::create(client, &settings, HOLD_TIME).await.map_err(LockError::Session)?;
+        if !session.suits(session.creation_time) {
             // A session's times cannot change, so replace it. That also shows whether only one write was slow.
             let started = Instant::now();
-            lock.client.sessions().destroy(&lock.session).await.map_err(LockError::Session)?;
-            lock.hold_time = hold_time_for(first_write.min(started.elapsed()));
-            lock.create_session(name).await?;
+            session.destroy().await.map_err(LockError::Session)?;
+            let hold_time = hold_time_for(session.creation_time.min(started.elapsed()));
+            session = LockSession::create(client, &settings, hold_time).await.map_err(LockError::Session)?;
         }
-        Ok(lock)
+        Ok(Lock::with_session(client.clone(), prefix, limit, settings, session))
     }
 
-    fn without_session(client: Client, prefix: &str, limit: usize) -> Lock {
+    fn with_session(client: Client, prefix: &str, limit: usize, settings: NewSession, session: LockSession) -> Lock {
         Lock {
             client,
             prefix: prefix.trim_end_matches('/').to_owned(),
             limit,
-            session: String::new(),
-            hold_time: HOLD_TIME,
-            opened: Instant::now(),
-            renewed_ms: AtomicU64::new(0),
+            settings,
+            first_session: session,
+            second_session: OnceLock::new(),
+            is_handed_over: AtomicBool::new(false),
             is_held: AtomicBool::new(false),
         }
-    }
-
-    async fn create_session(&mut self, name: &str) -> Result<(), LockError> {
-        // Each contender for a semaphore creates its own key, which must be deleted when the session ends.
-        let behavior = if self.limit > 1 { Behavior::Delete } else { Behavior::Release };
-        let session = NewSession {
-            name: name.to_owned(),
-            ttl: Some(self.hold_time + CLOCK_MARGIN),
-            lock_delay: Some(self.hold_time + STOP_TIME + CLOCK_MARGIN),
-            behavior,
-            ..NewSession::default()
-        };
-        self.opened = Instant::now();
-        self.session = self.client.sessions().create(&session).await.map_err(LockError::Session)?;
-        Ok(())
     }
 
     /// The key that records the holders.
@@ -184,85 +151,58 @@ impl Lock {
     }
 
     /// Renews the session for as long as the future is polled. Returns when the servers report that the session has
-    /// ended, or when the lock is held and no renewal has succeeded for 14 seconds. That time is up to 54 seconds if
-    /// writes were slow when the session was created.
+    /// ended, or when the lock is held and no renewal has succeeded for [`Lock::hold_time`].
     pub async fn keep_alive(&self) {
-        // A renewal starts on time even if the previous one is still under way, so that one late response costs nothing.
-        // The first one is due at once: the agent opens a connection for it, which a link that slows down would delay.
-        let renewals = async {
-            let (mut running, mut due) = (FuturesUnordered::new(), Instant::now());
-            loop {
-                tokio::select! {
-                    biased;
-                    Some(exists) = running.next() => match exists {
-                        Some(true) => {}
-                        Some(false) => return,
-                        None => due = due.min(Instant::now() + RENEW_RETRY_DELAY),
-                    },
-                    () = sleep_until(due) => {
-                        if running.len() < RENEWALS_IN_FLIGHT_MAX {
-                            running.push(self.try_renew());
-                        }
-                        due = Instant::now() + RENEW_INTERVAL;
-                    }
-                }
-            }
-        };
         tokio::select! {
             biased;
             () = self.wait_until_hold_time_ends() => {}
-            () = renewals => {}
+            () = self.renew_sessions() => {}
         }
+    }
+
+    /// How long the lock counts as held without a renewal: 14 seconds, or up to 54 seconds on a slow link.
+    pub fn hold_time(&self) -> Duration {
+        self.sessions().map(|session| session.hold_time).min().unwrap_or_default()
     }
 
     /// How long the protected work may still run after the lock is lost: 5 seconds, or less if this process was paused.
     pub fn time_to_stop(&self) -> Duration {
-        (self.hold_time + STOP_TIME).saturating_sub(self.renewed_at().elapsed()).min(STOP_TIME)
+        (self.held_until() + STOP_TIME).saturating_duration_since(Instant::now()).min(STOP_TIME)
     }
 
-    fn renewed_at(&self) -> Instant {
-        self.opened + Duration::from_millis(self.renewed_ms.load(Ordering::Acquire))
+    /// The sessions that may hold the lock, oldest first.
+    fn sessions(&self) -> impl Iterator<Item = &LockSession> {
+        let first = (!self.is_handed_over.load(Ordering::Acquire)).then_some(&self.first_session);
+        first.into_iter().chain(self.second_session.get())
     }
 
-    /// Repeats a renewal until the servers respond. Returns whether the session exists.
-    async fn renew(&self) -> bool {
-        loop {
-            match self.try_renew().await {
-                Some(exists) => return exists,
-                None => sleep(RENEW_RETRY_DELAY).await,
-            }
-        }
-    }
-
-    /// Sends one renewal. Returns whether the session exists, or `None` if the request has failed.
-    async fn try_renew(&self) -> Option<bool> {
-        let sent_ms = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let session = timeout(self.hold_time, self.client.sessions().renew(&self.session)).await.ok()?.ok()?;
-        if session.is_some() {
-            self.renewed_ms.fetch_max(sent_ms, Ordering::AcqRel);
-        }
-        Some(session.is_some())
+    fn held_until(&self) -> Instant {
+        self.sessions().map(LockSession::held_until).min().expect("a handover needs a second session")
     }
 
     async fn wait_until_hold_time_ends(&self) {
-        loop {
-            match (self.is_held.load(Ordering::Acquire), self.hold_time.saturating_sub(self.renewed_at().elapsed())) {
-                (true, Duration::ZERO) => return,
-                (true, left) => sleep(left).await,
-                (false, _) => sleep(RENEW_INTERVAL).await,
-            }
+        while !self.is_held.load(Ordering::Acquire) {
+            sleep(RENEW_INTERVAL).await;
+        }
+        while Instant::now() < self.held_until() {
+            sleep_until(self.held_until()).await;
         }
     }
 
     /// Starts holding the lock. The reply that granted it may be old, so this needs a recent renewal.
     async fn start_holding(&self) -> Result<(), LockError> {
-        while self.renewed_at().elapsed() > self.hold_time - RENEW_RESERVE {
-            if !self.renew().await {
+        while self.held_until() < Instant::now() + RENEW_RESERVE {
+            if !self.session().renew().await {
                 return Err(Error::Transport("the lock's session expired or was destroyed".to_owned()).into());
             }
         }
         self.is_held.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// The session with which the lock is acquired.
+    fn session(&self) -> &LockSession {
+        self.sessions().next().expect("a handover needs a second session")
     }
 
     /// Waits until the lock is acquired. Once it is waiting, it outlasts an outage of the agent or the servers, unless its
@@ -272,9 +212,9 @@ impl Lock {
     /// A request failed, or the existing key has another use, a different semaphore limit or an invalid value.
     pub async fn acquire(&self) -> Result<(), LockError> {
         if self.limit > 1 {
-            self.kv_put_request(&self.contender_key(), Vec::new(), Condition::Acquire(&self.session)).await?;
+            self.acquire_key(&self.contender_key(self.session())).await?;
         }
-        let mut query = self.list_entries_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
+        let mut query = self.list_entries_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| RETRY_DELAY);
         let mut is_waiting = false;
         loop {
             let attempt = match query.next_response().await {
@@ -286,7 +226,7 @@ impl Lock {
                 Ok(AcquireOutcome::Acquired) => return self.start_holding().await,
                 Ok(AcquireOutcome::Contended) => {}
                 Ok(AcquireOutcome::Delayed) => query.retry(),
-                Err(LockError::Request(error)) if is_waiting && is_outage(&error) && self.renew().await => {
+                Err(LockError::Request(error)) if is_waiting && is_outage(&error) && self.session().renew().await => {
                     query.retry()
                 }
                 Err(error) => return Err(error),
@@ -306,13 +246,22 @@ impl Lock {
     }
 
     async fn watch_holder(&self, retries: u32) {
-        let mut query =
-            self.list_entries_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| Duration::from_secs(1));
+        let mut query = self.list_entries_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| RETRY_DELAY);
         while query.failures() <= retries {
-            if query.next_response().await.is_ok_and(|keys| !self.is_held_by_this_session(&keys.value)) {
+            if query.next_response().await.is_ok_and(|keys| !self.confirm_holder(&keys.value)) {
                 return;
             }
         }
+    }
+
+    /// Whether `keys` show this contender as a holder. Notes a handover that they show.
+    fn confirm_holder(&self, keys: &[KvEntry]) -> bool {
+        if self.second_session.get().is_some_and(|second| self.is_held_by(second, keys)) {
+            self.is_handed_over.store(true, Ordering::Release);
+            return true;
+        }
+        // The keys may have been read before a handover that is known by now.
+        self.is_held_by(&self.first_session, keys)
     }
 
     /// Gives up acquiring the lock and ends the session. Also releases the lock, in case it has just been acquired.
@@ -333,8 +282,15 @@ impl Lock {
     /// A request failed, or the key is being used for another purpose. After a failed request, the lock is freed when
     /// the session expires.
     pub async fn release(&self) -> Result<(), LockError> {
-        let released = if self.limit == 1 { self.release_lock().await } else { self.leave_semaphore().await };
-        released.and(self.end_session().await)
+        // Once the first session has let go, a handover that is still under way cannot succeed.
+        let mut result = Ok(());
+        for session in self.sessions() {
+            let released =
+                if self.limit == 1 { self.release_lock(session).await } else { self.leave_semaphore(session).await };
+            let ended = session.destroy().await.map_err(LockError::Request);
+            result = result.and(released).and(ended);
+        }
+        result
     }
 
     /// Deletes the lock's key if the lock has no holder. Returns whether the key is gone.
@@ -351,21 +307,21 @@ impl Lock {
         Ok(!is_in_use && self.client.kv().delete_cas(&entry.key, entry.modify_index).await?)
     }
 
-    /// Releases the lock's key. Has no effect unless this session holds the lock.
-    async fn release_lock(&self) -> Result<(), LockError> {
-        self.kv_put_request(&self.key(), Vec::new(), Condition::Release(&self.session)).await?;
+    /// Releases the lock's key. Has no effect unless `session` holds the lock.
+    async fn release_lock(&self, session: &LockSession) -> Result<(), LockError> {
+        self.kv_put_request(&self.key(), Vec::new(), Condition::Release(&session.id)).await?;
         Ok(())
     }
 
-    async fn end_session(&self) -> Result<(), LockError> {
-        Ok(self.client.sessions().destroy(&self.session).await?)
+    fn acquire_key(&self, key: &str) -> Request<bool> {
+        self.kv_put_request(key, Vec::new(), Condition::Acquire(&self.session().id))
     }
 
     async fn try_lock(&self, keys: &[KvEntry]) -> Result<AcquireOutcome, LockError> {
         if let Some(holder) = self.find_lock_entry(keys)?.and_then(|entry| entry.session.as_ref()) {
-            return Ok(if *holder == self.session { AcquireOutcome::Acquired } else { AcquireOutcome::Contended });
+            return Ok(if *holder == self.session().id { AcquireOutcome::Acquired } else { AcquireOutcome::Contended });
         }
-        let is_acquired = self.kv_put_request(&self.key(), Vec::new(), Condition::Acquire(&self.session)).await?;
+        let is_acquired = self.acquire_key(&self.key()).await?;
         Ok(if is_acquired { AcquireOutcome::Acquired } else { AcquireOutcome::Delayed })
     }
 
@@ -375,7 +331,7 @@ impl Lock {
             return Err(LockError::LimitConflict { stored: holders.limit, requested: self.limit });
         }
         // An earlier attempt may have succeeded without a response.
-        if self.is_held_by_this_session(keys) {
+        if self.is_held_by(self.session(), keys) {
             return Ok(AcquireOutcome::Acquired);
         }
         let mut is_delayed = false;
@@ -390,7 +346,7 @@ impl Lock {
             return Ok(if is_delayed { AcquireOutcome::Delayed } else { AcquireOutcome::Contended });
         }
         holders.limit = self.limit;
-        holders.holders.insert(self.session.clone(), true);
+        holders.holders.insert(self.session().id.clone(), true);
         Ok(if self.write_semaphore_holders(keys, &holders).await? {
             AcquireOutcome::Acquired
         } else {
@@ -398,15 +354,15 @@ impl Lock {
         })
     }
 
-    async fn leave_semaphore(&self) -> Result<(), LockError> {
+    async fn leave_semaphore(&self, session: &LockSession) -> Result<(), LockError> {
         loop {
             let keys = self.list_entries_request().await?;
             let mut holders = self.decode_semaphore_holders(&keys)?;
-            if holders.holders.remove(&self.session).is_none() || self.write_semaphore_holders(&keys, &holders).await? {
+            if holders.holders.remove(&session.id).is_none() || self.write_semaphore_holders(&keys, &holders).await? {
                 break;
             }
         }
-        self.client.kv().delete(&self.contender_key()).await?;
+        self.client.kv().delete(&self.contender_key(session)).await?;
         Ok(())
     }
 
@@ -415,19 +371,20 @@ impl Lock {
         Ok(self.kv_put_request(&self.key(), serde_json::to_vec(holders)?, Condition::Cas(index)).await?)
     }
 
-    fn is_held_by_this_session(&self, keys: &[KvEntry]) -> bool {
+    fn is_held_by(&self, session: &LockSession, keys: &[KvEntry]) -> bool {
+        let holds = |key: &str| find_entry(keys, key).is_some_and(|entry| entry.session.as_ref() == Some(&session.id));
         if self.limit == 1 {
-            return find_entry(keys, &self.key()).is_some_and(|entry| entry.session.as_ref() == Some(&self.session));
+            return holds(&self.key());
         }
-        find_entry(keys, &self.contender_key()).is_some_and(|entry| entry.session.as_ref() == Some(&self.session))
-            && self.decode_semaphore_holders(keys).is_ok_and(|holders| holders.holders.contains_key(&self.session))
+        holds(&self.contender_key(session))
+            && self.decode_semaphore_holders(keys).is_ok_and(|holders| holders.holders.contains_key(&session.id))
     }
 
     /// Whether a former holder of the semaphore has had time to stop. The end of its session has put its own key under a
     /// lock delay, so the test is to lock that key.
     async fn has_lock_delay_ended(&self, session: &str) -> Result<bool, LockError> {
         let key = format!("{}/{session}", self.prefix);
-        let has_ended = self.kv_put_request(&key, Vec::new(), Condition::Acquire(&self.session)).await?;
+        let has_ended = self.acquire_key(&key).await?;
         if has_ended {
             self.client.kv().delete(&key).await?;
         }
@@ -455,8 +412,8 @@ impl Lock {
         if self.limit == 1 { LOCK_FLAGS } else { SEMAPHORE_FLAGS }
     }
 
-    fn contender_key(&self) -> String {
-        format!("{}/{}", self.prefix, self.session)
+    fn contender_key(&self, session: &LockSession) -> String {
+        format!("{}/{}", self.prefix, session.id)
     }
 
     fn kv_put_request(&self, key: &str, value: Vec<u8>, condition: Condition<'_>) -> Request<bool> {
@@ -466,11 +423,6 @@ impl Lock {
     fn list_entries_request(&self) -> Request<Vec<KvEntry>> {
         self.client.kv().list(&format!("{}/", self.prefix)).consistent()
     }
-}
-
-fn hold_time_for(write_time: Duration) -> Duration {
-    let slack = if write_time >= SLOW_WRITE_TIME { ordinary_pause(write_time) } else { Duration::ZERO };
-    Duration::from_secs((HOLD_TIME + slack).min(HOLD_TIME_MAX).as_secs())
 }
 
 fn is_outage(error: &Error) -> bool {
@@ -484,6 +436,7 @@ fn find_entry<'k>(keys: &'k [KvEntry], key: &str) -> Option<&'k KvEntry> {
 #[cfg(test)]
 mod tests {
     use agent_runtime::env::BoxFuture;
+    use tokio::time::timeout;
 
     use super::*;
     use crate::{Call, RawResponse, Transport};
@@ -499,7 +452,9 @@ mod tests {
     }
 
     fn lock_with_unreachable_agent(limit: usize) -> Lock {
-        Lock { session: "ours".to_owned(), ..Lock::without_session(Client::new(OfflineTransport), "jobs", limit) }
+        let client = Client::new(OfflineTransport);
+        let session = LockSession::new(client.clone(), "ours".to_owned(), HOLD_TIME, Instant::now());
+        Lock::with_session(client, "jobs", limit, NewSession::default(), session)
     }
 
     fn kv_entry_with_flags(key: &str, flags: u64) -> KvEntry {
@@ -551,16 +506,32 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_holder_that_cannot_renew_stops_within_the_lock_delay() {
+        let opened = Instant::now();
         let lock = lock_with_unreachable_agent(1);
         lock.is_held.store(true, Ordering::Release);
         timeout(LOCK_DELAY, async { tokio::join!(lock.lost(u32::MAX), lock.keep_alive()) }).await.unwrap();
-        assert_eq!((lock.opened.elapsed(), lock.time_to_stop()), (HOLD_TIME, STOP_TIME));
-        sleep_until(lock.opened + LOCK_DELAY).await;
+        assert_eq!((opened.elapsed(), lock.time_to_stop()), (HOLD_TIME, STOP_TIME));
+        sleep_until(opened + LOCK_DELAY).await;
         assert_eq!(lock.time_to_stop(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_waiting_contender_keeps_trying_to_renew() {
         assert!(timeout(10 * LOCK_DELAY, lock_with_unreachable_agent(1).keep_alive()).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_longer_hold_time_counts_only_once_the_handover_is_known() {
+        let lock = lock_with_unreachable_agent(1);
+        let second = LockSession::new(lock.client.clone(), "second".to_owned(), 2 * HOLD_TIME, Instant::now());
+        lock.second_session.get_or_init(|| second);
+        let held_by = |id: &str| [KvEntry { session: Some(id.to_owned()), ..kv_entry_with_flags("jobs/.lock", 0) }];
+
+        assert!(lock.confirm_holder(&held_by("ours")));
+        assert_eq!(lock.held_until(), Instant::now() + HOLD_TIME);
+        assert!(lock.confirm_holder(&held_by("second")));
+        assert!(lock.confirm_holder(&held_by("ours")), "an earlier read can arrive later");
+        assert_eq!(lock.held_until(), Instant::now() + 2 * HOLD_TIME);
+        assert!(!lock.confirm_holder(&held_by("rival")));
     }
 }

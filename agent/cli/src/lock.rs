@@ -52,9 +52,6 @@ pub const COMMANDS: &[Command] = &[Command {
     ..COMMAND_DEFAULTS
 }];
 
-/// How long `lock` tries to release the lock. The agent may hang, and the session then expires by itself.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
-
 /// The interval for polling whether the child's descendants have exited, after the child itself has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -134,12 +131,13 @@ async fn run_child_under_lock(run: &mut Invocation<'_>, client: &Client, wish: &
     print_verbose(run, wish, "Attempting lock acquisition");
     if let Err(failure) = acquire(&keys, &mut signals, wish.timeout).await {
         // Ignore a failure to abandon the lock, because the session then expires after its TTL.
-        let _ = timeout(RELEASE_TIMEOUT, keys.abandon()).await;
+        let _ = timeout(keys.hold_time(), keys.abandon()).await;
         return Err(failure);
     }
     let has_failed = run_child(run, &keys, &mut signals, wish).await;
     let timed_out = |_| Failure::new("Lock release failed: the agent or the servers do not respond");
-    timeout(RELEASE_TIMEOUT, release(run, &keys, wish)).await.map_err(timed_out)??;
+    // The agent may hang, and the session then expires by itself.
+    timeout(keys.hold_time(), release(run, &keys, wish)).await.map_err(timed_out)??;
     Ok(has_failed)
 }
 

@@ -2,8 +2,8 @@
 
 use sim::agents::slow_links::LinkConditions;
 use sim::operating_range::{
-    Plan, run, run_beyond_the_range, run_interrupted_blocking_queries, run_late_connections, run_leadership_changes,
-    run_lock_holder, run_narrow_links, run_readers_beyond_the_memory, run_renewals_beside_bulk_data,
+    Plan, locks, run, run_beyond_the_range, run_interrupted_blocking_queries, run_late_connections,
+    run_leadership_changes, run_narrow_links, run_readers_beyond_the_memory, run_renewals_beside_bulk_data,
 };
 use sim::seeds::Seeds;
 
@@ -19,14 +19,22 @@ fn a_client_agent_uses_a_connection_that_opens_while_it_tries_other_servers() {
 
 #[test]
 fn a_lock_holder_keeps_its_lock_on_the_worst_uplink_and_stops_before_its_successor_starts() {
-    Seeds { ci: 2, all: 40 }.assert_all_pass(|seed| run_lock_holder(seed, false));
+    Seeds { ci: 2, all: 40 }.assert_all_pass(locks::run_on_a_slow_uplink);
 }
 
 #[test]
 fn a_lock_holder_keeps_its_lock_when_its_uplink_gets_slow_later() {
-    Seeds { ci: 1, all: 20 }.assert_all_pass(|seed| run_lock_holder(seed, true));
-    // With this seed, a connection that is opened on the slow link takes longer than the hold time.
-    run_lock_holder(2, true).assert_passed();
+    Seeds { ci: 3, all: 20 }.assert_all_pass(|seed| locks::run_on_an_uplink_that_gets_slow(seed, 1));
+}
+
+#[test]
+fn a_semaphore_holder_keeps_its_place_when_its_uplink_gets_slow_later() {
+    Seeds { ci: 1, all: 20 }.assert_all_pass(|seed| locks::run_on_an_uplink_that_gets_slow(seed, 2));
+}
+
+#[test]
+fn a_lock_holder_keeps_its_short_session_through_an_election() {
+    Seeds { ci: 2, all: 20 }.assert_all_pass(locks::run_through_an_election);
 }
 
 #[test]

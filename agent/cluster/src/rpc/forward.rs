@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use agent_compat::go::escape_path;
 use agent_core::dns::MESSAGE_BYTES_MAX;
+use agent_core::forwarding::timeouts::RENEWAL_RACE_DELAY;
 use agent_core::forwarding::{Policy, Urgency};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::request::{Delivery, format_wait};
@@ -17,6 +18,7 @@ use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode, Uri};
 
+use super::calls::RpcResponse;
 use super::frame::{DnsAnswer, DnsQuestion, HttpHead, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 use super::pool::{CallError, Pool, TrafficLane};
 use crate::load_shedding::{ResponseBudget, STREAM_WINDOW_BYTES};
@@ -225,7 +227,12 @@ impl Pool {
         body: Bytes,
     ) -> Result<Response, CallError> {
         tracing::debug!(server = %to, "forwarding to a server");
-        let mut answer = self.call(to, lane, head, body).await?;
+        let mut answer = match lane {
+            TrafficLane::Urgent => Box::pin(self.call_with_second_copy(to, head, body)).await?,
+            TrafficLane::Bulk | TrafficLane::Requests | TrafficLane::ProbedRequests => {
+                self.call(to, lane, head, body).await?
+            }
+        };
         let pieces = answer.pieces.take();
         let (status, mut headers, body) = match answer.head_and_payload()? {
             (ReplyHead::Http { status, headers }, body) => (status, header_map(&headers, answer.message()), body),
@@ -239,6 +246,25 @@ impl Pool {
             Content::Stream(pieces.into_chunks().with_sizes(take_length(&mut headers), STREAM_WINDOW_BYTES))
         });
         Ok(Response { status, headers, body })
+    }
+
+    /// Sends a renewal. If its response is late, also sends it on the connection for other requests, because a lost packet
+    /// holds up only one connection, and there may be no other server to ask.
+    async fn call_with_second_copy(
+        &self,
+        to: SocketAddr,
+        head: &RequestHead<'_>,
+        body: Bytes,
+    ) -> Result<RpcResponse, CallError> {
+        let second_copy = async {
+            tokio::time::sleep(self.round_trip(to).unwrap_or_default() + RENEWAL_RACE_DELAY).await;
+            self.call(to, TrafficLane::Requests, head, body.clone()).await
+        };
+        tokio::select! {
+            biased;
+            answer = self.call(to, TrafficLane::Urgent, head, body.clone()) => answer,
+            Ok(answer) = second_copy => Ok(answer),
+        }
     }
 
     /// Forwards a DNS question to a server. Includes the token unless the token is empty.

@@ -41,7 +41,7 @@ pub const SLOW_DNS_SERVER_SILENCE: Duration = Duration::from_secs(1);
 /// follower knows by then whether the leader is gone.
 pub const SLOW_SERVER_SILENCE: Duration = Duration::from_secs(2);
 
-/// How much later than expected the response to a renewal may be, before the other servers are asked too.
+/// How much later than expected the response to a renewal may be, before it is also sent on other connections.
 pub const RENEWAL_RACE_DELAY: Duration = Duration::from_secs(1);
 
 /// When a caller asks whether the server is still working on its request.

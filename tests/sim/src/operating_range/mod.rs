@@ -3,26 +3,25 @@
 //! Other simulations check that agents recover once a fault has ended. Here the conditions never improve, and the work
 //! must still complete. While the cluster has a leader, a request must succeed at its first attempt.
 
+pub mod locks;
 pub mod uneven;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use agent_api::{Client, Lock};
 use agent_raft::Consensus;
 use agent_runtime::env::Random;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use tokio::task::JoinHandle;
 
 use crate::agents::hosts::SharedEnvironment;
 use crate::agents::slow_links::LinkConditions;
 use crate::client::Response;
 use crate::disk::FlushLatency;
 use crate::environment::SimRandom;
-use crate::federation::api::{AgentTransport, Api, ROOT_TOKEN};
+use crate::federation::api::{Api, ROOT_TOKEN};
 use crate::federation::driver::{self, STEP_MS, SimulationDriver};
 use crate::federation::host::{Host, HostId};
 use crate::world::Report;
@@ -162,50 +161,6 @@ pub fn run_interrupted_blocking_queries(seed: u64) -> Report {
         }
         Ok(())
     })
-}
-
-/// Holds a lock as `lictor lock` does, behind the worst uplink, which may get so slow only after the lock was taken. When
-/// that uplink fails, the holder must stop before a rival gets the lock. Call outside a runtime.
-pub fn run_lock_holder(seed: u64, slows_later: bool) -> Report {
-    let first = if slows_later { Plan { uplink: GOOD_LINK, flush_ms: 1, ..Plan::WORST } } else { Plan::WORST };
-    World::simulate(seed, first, |world| {
-        world.run_for(Duration::from_secs(30))?;
-        let lock = world.open_lock(CLIENT)?;
-        let lock = world.complete(acquire(lock))?;
-        if slows_later {
-            world.ground.net.set_link(&[CLIENT.ip()], &SERVERS.map(Node::ip), LinkConditions::WORST_UPLINK);
-        }
-        let holder: JoinHandle<()> = world.users.spawn(async move {
-            tokio::select! {
-                biased;
-                () = lock.keep_alive() => {}
-                () = lock.lost(15) => {}
-            }
-            tokio::time::sleep(lock.time_to_stop()).await;
-        });
-        world.run_for(if slows_later { 2 * SHORT } else { SHORT })?;
-        if holder.is_finished() {
-            return Err("lock: the holder has given up without a fault".to_owned());
-        }
-
-        let rival = world.open_lock(SERVERS[0])?;
-        let all = [0, 1, 2, 3].map(|number| Node(number).ip());
-        world.ground.net.set_partitions(&all, |from, to| (from == CLIENT.ip()) != (to == CLIENT.ip()));
-        let rival = world.users.spawn(acquire(rival));
-        world.run_until("succession", SHORT, |_| rival.is_finished())?;
-        let has_stopped = holder.is_finished();
-        world.complete(async { rival.await.expect("users do not panic") })?;
-        if has_stopped { Ok(()) } else { Err("lock: there are two holders".to_owned()) }
-    })
-}
-
-async fn acquire(lock: Lock) -> Result<Lock, String> {
-    tokio::select! {
-        biased;
-        acquired = lock.acquire() => acquired.map_err(|error| format!("lock: {error}"))?,
-        () = lock.keep_alive() => return Err("lock: the session has ended".to_owned()),
-    }
-    Ok(lock)
 }
 
 /// Sends more large reads over a slow uplink than the agents have memory for. A slow link must not count as a stalled
@@ -351,11 +306,6 @@ impl World {
         let session = self.call(CLIENT, "PUT session/create", "")?.json()["ID"].as_str().unwrap_or_default().to_owned();
         self.expect_text(CLIENT, &format!("PUT kv/lock?acquire={session}"), "true")?;
         self.call(CLIENT, &format!("PUT session/renew/{session}"), "").map(|_| session)
-    }
-
-    fn open_lock(&mut self, node: Node) -> Result<Lock, String> {
-        let client = Client::new(AgentTransport(Api::new(&self.ground).with_timeout(LONG), node));
-        self.complete(async move { Lock::open(&client, "job", 1, "").await.map_err(|error| format!("lock: {error}")) })
     }
 
     fn verify_lock(&mut self, session: &str) -> Result<(), String> {
