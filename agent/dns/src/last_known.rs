@@ -16,9 +16,11 @@ use agent_core::dns::{AnswerInputs, DnsConfig};
 use agent_core::last_known::{ResponseOrder, SavedResultKind};
 use agent_core::local::LocalView;
 use agent_core::mesh::gateway::TERMINATING_SERVICE_KIND;
-use agent_core::state::State;
+use agent_core::query::Query;
 use agent_core::state::catalog::{HealthInstance, SERF_HEALTH};
+use agent_core::state::command::{CatalogVerb, TxnOp};
 use agent_core::state::tables::{Check, Node, Service, Status, fold_case};
+use agent_core::state::{Command, Proposal, State, apply};
 use agent_core::subscription::view::View as Instances;
 use agent_core::subscription::{Cursor, InstanceRecords, Subject, Update, UpdateBase};
 use hickory_proto::op::ResponseCode;
@@ -156,27 +158,19 @@ impl LastKnownDns {
         }
     }
 
-    /// Returns the service that `request` looks up, if this agent has an instance of it whose failure the catalog may
-    /// not show yet. Without a quorum, that lasts until the quorum returns.
-    pub(super) fn service_with_unsynced_failure(&self, request: &[u8], config: &DnsConfig) -> Option<Subject> {
-        let local = self.local.get()?();
-        if local.unsynced_failures.is_empty() {
-            return None;
-        }
-        let subject = queried_service(request, config, &self.datacenter)?;
-        let has_failed = own_instances(&local, &subject).any(|service| local.has_unsynced_failure(&service.id));
-        has_failed.then_some(subject)
-    }
-
-    /// Returns the instances of `subject` in `state`, without those of this agent that have failed.
-    pub(super) fn without_failed_own_instances(&self, state: &State, subject: &Subject) -> Option<Arc<State>> {
-        let local = self.local.get()?();
-        let has_failed = |one: &HealthInstance| {
-            one.node.name.eq_ignore_ascii_case(&self.node.name) && local.has_unsynced_failure(&one.service.id)
+    /// Returns this agent's failed checks that bear on `request`, and that the catalog may not show yet. Without a quorum,
+    /// that lasts until the quorum returns. `state` has the prepared queries, if this agent is a server.
+    pub(super) fn unsynced_failures(&self, request: &[u8], config: &DnsConfig, state: &State) -> Vec<Check> {
+        let Some(local) = self.local.get().map(|view| view()).filter(|local| !local.unsynced_failures.is_empty())
+        else {
+            return Vec::new();
         };
-        let others = instances_of(state, subject).into_iter().filter(|one| !has_failed(one));
-        let records = others.map(|HealthInstance { node, service, checks }| InstanceRecords { node, service, checks });
-        catalog_of(subject, records.collect())
+        let subject = queried_service(request, config, &self.datacenter);
+        let Some(subject) = subject.or_else(|| service_of_prepared_query(request, config, state)) else {
+            return Vec::new();
+        };
+        let owners = own_instances(&local, &subject).flat_map(|service| ["", &service.id]).collect::<BTreeSet<_>>();
+        owners.into_iter().flat_map(|owner| local.unsynced_failures_of(owner)).cloned().collect()
     }
 
     /// Builds a new response to `request` from `view`. If that response is NOERROR, it replaces the one in `out`.
@@ -268,6 +262,25 @@ impl LastKnownDns {
         });
         healthy.collect()
     }
+}
+
+/// Returns `state` as it will be when `checks` have reached the catalog.
+pub(super) fn with_checks(state: &State, checks: Vec<Check>) -> State {
+    let mut state = state.clone();
+    for check in checks {
+        // A check whose service is not in the catalog is refused, and must not take the others with it.
+        let command = Command::Txn(vec![TxnOp::Check { verb: CatalogVerb::Set, check }]);
+        let index = state.index + 1;
+        apply(&mut state, index, &Proposal { id: 0, now_ms: 0, command });
+    }
+    state
+}
+
+fn service_of_prepared_query(request: &[u8], config: &DnsConfig, state: &State) -> Option<Subject> {
+    let request = decode(request).ok()?;
+    let Question::Query { name, .. } = parse(&request.name, request.kind, config) else { return None };
+    let wanted = Query::find(state, name).ok()??.service;
+    Subject::new(&wanted.service, wanted.connect)
 }
 
 fn own_instances<'a>(local: &'a LocalView, subject: &'a Subject) -> impl Iterator<Item = &'a Service> {

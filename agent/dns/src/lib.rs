@@ -19,6 +19,7 @@
 //! catalog questions it returns SERVFAIL, because resolvers would cache NXDOMAIN. An answer is sent from the address
 //! that was queried. Buffers, connections and recursions all have limits.
 
+mod agent_responder;
 mod cache;
 #[cfg(test)]
 mod client_tests;
@@ -58,8 +59,8 @@ use arc_swap::ArcSwap;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+use agent_responder::Responder;
 use recursor::Recursors;
-use respond::Responder;
 use socket::Socket;
 use stream::StreamHandler;
 

@@ -23,10 +23,11 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::agent_responder::Responder;
 use super::forward::Forwarder;
 use super::packet;
 use super::recursor_addresses::RecursorAddresses;
-use super::respond::{NextStep, QueryKind, Responder, Transport, write_servfail};
+use super::respond::{NextStep, QueryKind, Transport, write_servfail};
 
 /// The maximum number of concurrent recursions.
 const CONCURRENT_RECURSIONS_MAX: usize = 512;

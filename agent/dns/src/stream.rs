@@ -7,8 +7,9 @@ use std::time::Duration;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::agent_responder::Responder;
 use super::recursor::{Recursors, finish_pending_request, try_acquire_query_permit};
-use super::respond::{NextStep, Responder, Transport};
+use super::respond::{NextStep, Transport};
 
 /// The timeout for an idle connection, and for reading or writing one message.
 pub(super) const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(8);

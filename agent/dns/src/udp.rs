@@ -5,9 +5,10 @@ use std::sync::Arc;
 use agent_runtime::env::BoxFuture;
 use tokio::task::JoinSet;
 
+use super::agent_responder::Responder;
 use super::cache::Cache;
 use super::recursor::{Recursors, finish_pending_request, try_acquire_query_permit};
-use super::respond::{NextStep, Responder, Transport};
+use super::respond::{NextStep, Transport};
 use super::socket::Socket;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 

@@ -134,9 +134,9 @@ impl LocalView {
         entries_of(&self.checks_by_service, service_id).filter_map(|id| self.checks.get(id))
     }
 
-    /// Whether a service instance has failed, although the catalog may still list it as healthy.
-    pub fn has_unsynced_failure(&self, service_id: &str) -> bool {
-        ["", service_id].into_iter().any(|owner| entries_of(&self.unsynced_failures, owner).next().is_some())
+    /// The checks of a service, or of the node for an empty ID, whose failure the catalog may not show yet.
+    pub fn unsynced_failures_of<'a>(&'a self, service_id: &'a str) -> impl Iterator<Item = &'a Check> {
+        entries_of(&self.unsynced_failures, service_id).filter_map(|id| Some(&self.checks.get(id)?.check))
     }
 
     /// Adds or replaces a check.

@@ -39,11 +39,12 @@ fn has_result(check: &Value, status: &str, part: &str) -> bool {
 
 /// Returns the response code and the sorted addresses of a service.
 fn look_up(agent: Ipv4Addr, service: &str) -> (ResponseCode, Vec<String>) {
+    look_up_name(agent, &format!("{service}.service.consul."))
+}
+
+fn look_up_name(agent: Ipv4Addr, name: &str) -> (ResponseCode, Vec<String>) {
     let mut query = Message::query();
-    query.add_query(Query::query(
-        Name::from_ascii(format!("{service}.service.consul.")).expect("a working DNS exchange"),
-        RecordType::A,
-    ));
+    query.add_query(Query::query(Name::from_ascii(name).expect("a working DNS exchange"), RecordType::A));
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a working DNS exchange");
     socket.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a working DNS exchange");
     socket.send_to(&query.to_vec().expect("a working DNS exchange"), (agent, 8600)).expect("a working DNS exchange");

@@ -51,6 +51,8 @@ fn without_a_quorum_dns_omits_the_own_instance_whose_check_has_failed() {
     for agent in [&server, &client] {
         poll_until(AGENT_TIMEOUT, "all instances", || (look_up(agent.address, "web").1.len() == 3).then_some(()));
     }
+    let query = br#"{"Name": "nearest", "Service": {"Service": "web"}}"#;
+    assert_eq!(request(server.address, "POST", "/v1/query", query).status, 200);
     other_server.kill();
 
     for (agent, own) in [(&server, "10.0.0.0"), (&client, "10.0.0.2")] {
@@ -61,6 +63,7 @@ fn without_a_quorum_dns_omits_the_own_instance_whose_check_has_failed() {
             (code == ResponseCode::NoError && found.len() == 2 && !found.contains(&own.to_owned())).then_some(())
         });
     }
+    assert_eq!(look_up_name(server.address, "nearest.query.consul.").1, ["10.0.0.1", "10.0.0.2"]);
 }
 
 #[test]
