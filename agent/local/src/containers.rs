@@ -34,6 +34,9 @@ const REREGISTER_DELAY: Duration = Duration::from_secs(1);
 /// is missing.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(30);
 
+/// How long the engine may be unreachable, as during its restart, before its containers no longer count as running.
+const ENGINE_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
 /// The containers that define services or have caused warnings, by ID.
 type KnownContainers = BTreeMap<String, KnownContainer>;
 
@@ -79,26 +82,44 @@ pub struct ContainerWatcher {
 impl ContainerWatcher {
     /// Watches the engine for as long as the future is polled, and reconnects when the engine restarts.
     pub async fn watch_containers(self) {
-        let (mut backoff, mut is_lost) = (RECONNECT_BACKOFF, false);
+        let mut backoff = RECONNECT_BACKOFF;
+        let mut lost_at = None;
         let mut known = KnownContainers::new();
         loop {
             let begun = Instant::now();
-            let Err(error) = self.watch_until_disconnected(&mut known, &mut is_lost).await;
+            let Err(error) = self.watch_until_disconnected(&mut known, &mut lost_at).await;
             if begun.elapsed() > RECONNECT_BACKOFF.maximum() {
                 backoff.reset();
             }
-            if !is_lost {
+            if lost_at.is_none() {
                 tracing::warn!(%error, "could not watch containers: their services will not be updated until the container engine responds");
             }
-            is_lost = true;
+            if lost_at.get_or_insert_with(Instant::now).elapsed() >= ENGINE_GRACE_PERIOD {
+                self.mark_unchecked_services_as_unknown().await;
+            }
             sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Gives a warning to each service that would pass only because its container was running when the engine last
+    /// responded. The next sync of the container removes the warning.
+    async fn mark_unchecked_services_as_unknown(&self) {
+        for (service, _) in self.registered_container_services() {
+            if self.local.view().checks_of(&service).next().is_some() {
+                continue;
+            }
+            let reason = "The container engine does not respond, so it is unknown whether the container runs.";
+            let check = build_container_state_check(&service, Status::Warning, reason);
+            let spec = Box::new(CheckSpec { token: self.token.0.clone(), origin: Origin::Container, ..check });
+            // After an error, the next failed connection tries again.
+            let _ = self.local.send(Input::AddCheck { spec, source: local::DefinitionSource::Api }).await;
         }
     }
 
     async fn watch_until_disconnected(
         &self,
         known: &mut KnownContainers,
-        is_lost: &mut bool,
+        lost_at: &mut Option<Instant>,
     ) -> Result<Infallible, EngineError> {
         // Subscribe before listing, so that no change is missed.
         let mut changes = self.engine.subscribe_to_events().await?;
@@ -109,7 +130,7 @@ impl ContainerWatcher {
             self.sync_container(known, id).await;
         }
         tracing::info!(containers = running.len(), "watching containers for services");
-        *is_lost = false;
+        *lost_at = None;
         loop {
             let id = tokio::select! {
                 biased;
@@ -176,7 +197,8 @@ impl ContainerWatcher {
             if defined_before.contains(&spec.service.id) && !self.local.view().services.contains_key(&spec.service.id) {
                 // The service may have been deregistered because it was failing. Start its checks as critical, so that
                 // the service gets no traffic until they pass.
-                spec.checks.iter_mut().for_each(|check| check.initial_status = Some(Status::Critical));
+                let probed = spec.checks.iter_mut().filter(|check| check.kind != CheckKind::Fixed);
+                probed.for_each(|check| check.initial_status = Some(Status::Critical));
             }
             if let Err(error) = self.register(spec).await {
                 memory.warn_once(id, "could not register a container's service", &error.to_string());
@@ -192,14 +214,19 @@ impl ContainerWatcher {
     /// Returns the valid services that a container defines. Logs a warning about invalid services and ignored check
     /// labels.
     fn services_of(&self, container: &Container, memory: &mut KnownContainer) -> Vec<ServiceSpec> {
-        let unavailability = container.state.unavailable_reason();
+        let label_mistakes = container.describe_ignored_check_labels();
         let mut specs = Vec::new();
         for mut service in container.services(&self.rules) {
             drop_invalid_meta(&mut service);
             match decode_service(&service, &Defaults::http()) {
                 Ok(mut spec) => {
-                    spec.checks
-                        .extend(unavailability.map(|reason| build_container_state_check(&spec.service.id, reason)));
+                    let id = &spec.service.id;
+                    if let Some(reason) = container.state.unavailable_reason() {
+                        spec.checks.push(build_container_state_check(id, Status::Critical, reason));
+                    } else if let (Some(mistake), []) = (label_mistakes.first(), &spec.checks[..]) {
+                        let reason = format!("The service has no check: {mistake}");
+                        spec.checks.push(build_container_state_check(id, Status::Warning, &reason));
+                    }
                     specs.push(ServiceSpec { token: self.token.0.clone(), origin: Origin::Container, ..spec });
                 }
                 Err(error) => {
@@ -208,7 +235,7 @@ impl ContainerWatcher {
             }
         }
         if !specs.is_empty() {
-            for mistake in container.describe_ignored_check_labels() {
+            for mistake in label_mistakes {
                 memory.warn_once(&container.id, "ignored a container's check label", &mistake);
             }
             if let Some(variables) = container.describe_unpublished_variables() {
@@ -266,14 +293,13 @@ fn container_state_check_id(service: &str) -> String {
     format!("container:{service}")
 }
 
-/// Returns a critical check, which is added to a service for as long as the service's container is unavailable for
-/// traffic.
-fn build_container_state_check(service: &str, reason: &str) -> CheckSpec {
+/// Returns the check that a service has while its container is unavailable for traffic, or its health is unknown.
+fn build_container_state_check(service: &str, status: Status, reason: &str) -> CheckSpec {
     CheckSpec {
         name: "Container state".to_owned(),
         notes: reason.to_owned(),
         service_id: service.to_owned(),
-        initial_status: Some(Status::Critical),
+        initial_status: Some(status),
         ..CheckSpec::new(&container_state_check_id(service), CheckKind::Fixed)
     }
 }

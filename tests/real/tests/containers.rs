@@ -28,6 +28,8 @@ struct State {
     ran: Vec<Value>,
     /// Whether a command keeps running instead of ending.
     hangs: bool,
+    /// Whether the engine closes each connection without a response.
+    is_down: bool,
     /// The output streams of the commands that keep running.
     hanging: Vec<UnixStream>,
     exec_inspections: usize,
@@ -108,6 +110,9 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     let mut body = vec![0; length];
     let Ok(()) = reader.read_exact(&mut body) else { return };
     let mut state = state.lock().expect("nobody panicked");
+    if state.is_down {
+        return;
+    }
     let path = line.split(' ').nth(1).expect("a path");
     if path.starts_with("/events?") {
         let head = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n";
@@ -380,6 +385,8 @@ fn a_misspelled_check_label_is_logged_once_with_a_suggested_spelling() {
     engine.start_container(id, "web", &["SERVICE_NAME=web", "SERVICE_80_CHECK_HTPP=/hunter2"], 8001);
     let line = agent.wait_for_line("SERVICE_80_CHECK_HTPP");
     assert!(line.contains("did you mean SERVICE_80_CHECK_HTTP?") && !line.contains("hunter2"), "{line}");
+    let found = get_until(agent.address, "/v1/health/checks/web", |found| found[0]["Status"] == "warning");
+    assert!(found[0]["Output"].to_string().contains("did you mean SERVICE_80_CHECK_HTTP?"), "{found}");
 
     // Trigger an update of the first container. The agent must not repeat the warning. The agent handles events in
     // order, so it has finished the update by the time it warns about the second container.
@@ -387,4 +394,23 @@ fn a_misspelled_check_label_is_logged_once_with_a_suggested_spelling() {
     engine.start_container("bbbbbbbbbbbbbbbb", "db", &["SERVICE_NAME=db", "SERVICE_CHEK_TCP=yes"], 8002);
     agent.wait_for_line("did you mean SERVICE_CHECK_TCP?");
     assert_eq!(agent.output_lines().iter().filter(|line| line.contains("CHECK_HTPP")).count(), 1);
+}
+
+#[test]
+fn a_service_without_a_check_is_a_warning_while_the_engine_stays_unreachable() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = MockContainerEngine::start(folder.path());
+    engine.start_container("aaaaaaaaaaaaaaaa", "web", &["SERVICE_NAME=web"], 8001);
+    let agent = start_agent_with_engine(&engine);
+    get_until(agent.address, "/v1/catalog/service/web", |found| instance_ids(found).len() == 1);
+
+    engine.state().is_down = true;
+    engine.restart();
+    let warning = || Some(get(agent.address, "/v1/health/checks/web")).filter(|found| found[0]["Status"] == "warning");
+    let found = poll_until(4 * AGENT_TIMEOUT, "a warning", warning);
+    assert!(found[0]["Output"].to_string().contains("engine does not respond"), "{found}");
+
+    engine.state().is_down = false;
+    let passing = || get(agent.address, "/v1/health/service/web?passing").get(0).cloned();
+    poll_until(4 * AGENT_TIMEOUT, "a passing service", passing);
 }

@@ -390,11 +390,12 @@ impl LocalState {
         let previous = previous.filter(|it| it.spec.sets_tag.is_none() && spec.sets_tag.is_none() || *it.spec == *spec);
         let (status, output) = match (previous, restored) {
             (None, _) if spec.sets_tag.is_some() => (Status::Passing, tag_checks::INITIAL_OUTPUT.to_owned()),
-            // A container's `Fixed` check never runs. It marks the container's service as unavailable, and its notes
-            // give the reason.
-            _ if matches!(spec.kind, CheckKind::Fixed) && spec.origin == Origin::Container => {
-                (Status::Critical, spec.notes.clone())
-            }
+            // A container's `Fixed` check never runs. It marks the container's service as unavailable or unknown, and
+            // its notes give the reason.
+            _ if matches!(spec.kind, CheckKind::Fixed) && spec.origin == Origin::Container => (
+                spec.initial_status.filter(|status| *status == Status::Warning).unwrap_or(Status::Critical),
+                spec.notes.clone(),
+            ),
             _ if spec.kind == CheckKind::Fixed && extra_checks::main_check_of(&spec.id).is_some() => {
                 (Status::Warning, spec.notes.clone())
             }

@@ -64,8 +64,8 @@ pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Defin
             (name, checks, definition::warnings_of(body, &[], Source::File))
         }
         _ => {
-            let check = definition::decode_check(&body[0], &Defaults::file()).map_err(|error| error.to_string())?;
-            (check.id.clone(), vec![check], definition::warnings_of(&[], body, Source::File))
+            let checks = definition::decode_checks(&body[0], &Defaults::file()).map_err(|error| error.to_string())?;
+            (checks[0].id.clone(), checks, definition::warnings_of(&[], body, Source::File))
         }
     };
     let plugins =

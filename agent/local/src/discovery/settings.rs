@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::definition::{
-    DecodeError, Defaults, Fields, PLUGIN_TLS_KEYS, Source, decode_check, decode_plugin_tls, lacks_unit,
+    DecodeError, Defaults, Fields, PLUGIN_TLS_KEYS, Source, decode_checks, decode_plugin_tls, lacks_unit,
 };
 use agent_cluster::acl::Secret;
 use agent_core::discovery::{AddressRule, CheckTemplate, Policy};
@@ -140,11 +140,12 @@ fn parse_discovery_policy(name: &str, fields: &Fields<'_>) -> Result<Policy, Dec
     }
     let checks = fields.list("checks", "[]check")?.iter().chain(fields.list("check", "[]check")?);
     let checks = checks
-        .map(|block| parse_check_template(block).map_err(|error| invalid_setting_error(format!("check: {error}"))));
+        .map(|block| parse_check_templates(block).map_err(|error| invalid_setting_error(format!("check: {error}"))));
     let checks = checks.collect::<Result<Vec<_>, _>>()?;
     if checks.len() > CHECKS_MAX {
         return Err(invalid_setting_error(format!("at most {CHECKS_MAX} checks are allowed")));
     }
+    let checks = checks.concat();
     Ok(Policy {
         name: name.to_owned(),
         services: parse_allow_list(
@@ -185,7 +186,8 @@ fn parse_name_pattern(text: &str) -> Option<String> {
     is_valid.then(|| text.to_ascii_lowercase())
 }
 
-fn parse_check_template(block: &Value) -> Result<CheckTemplate, DecodeError> {
+/// Returns a check for each target of a `check` block.
+fn parse_check_templates(block: &Value) -> Result<Vec<CheckTemplate>, DecodeError> {
     let fields = Fields::open_any(block, Source::File, "object")?;
     if let Some(key) = RESERVED_CHECK_KEYS.iter().find(|key| fields.get(key).is_some()) {
         return Err(invalid_setting_error(format!("{key} is not supported in a discover block: remove it")));
@@ -194,12 +196,14 @@ fn parse_check_template(block: &Value) -> Result<CheckTemplate, DecodeError> {
     // gets a copy with its own ID.
     let mut named = block.as_object().cloned().unwrap_or_default();
     named.insert("id".to_owned(), "template".into());
-    let mut spec: CheckSpec = decode_check(&Value::Object(named), &Defaults::file())?;
-    // Disable redirects by default: a device could redirect the agent to an address that the block does not allow.
-    if let CheckKind::Http { disable_redirects, .. } = &mut spec.kind {
-        *disable_redirects = fields.flag("disable_redirects")?.unwrap_or(true);
-    }
-    CheckTemplate::new(spec).map_err(|error| invalid_setting_error(error.to_string()))
+    let to_template = |mut spec: CheckSpec| {
+        // Disable redirects by default: a device could redirect the agent to an address that the block does not allow.
+        if let CheckKind::Http { disable_redirects, .. } = &mut spec.kind {
+            *disable_redirects = fields.flag("disable_redirects")?.unwrap_or(true);
+        }
+        CheckTemplate::new(spec).map_err(|error| invalid_setting_error(error.to_string()))
+    };
+    decode_checks(&Value::Object(named), &Defaults::file())?.into_iter().map(to_template).collect()
 }
 
 fn parse_duration_field(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, DecodeError> {
@@ -269,6 +273,13 @@ mod tests {
         };
         assert_eq!(checks(""), checks("disable_redirects = true"));
         assert_ne!(checks(""), checks("disable_redirects = false"));
+    }
+
+    #[test]
+    fn each_target_of_a_check_block_is_checked() {
+        let check = r#"check { http = "http://${address}/" tcp = "${address}:22" interval = "5s" }"#;
+        let declared = parse_hcl_blocks(&format!(r#"discover "a" {{ plugin = "p" {check} }}"#)).unwrap();
+        assert_eq!(declared["a"].policy.checks.len(), 2);
     }
 
     #[test]

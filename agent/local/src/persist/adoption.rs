@@ -169,7 +169,9 @@ impl<'a> ConsulDirectory<'a> {
             for path in record_files(&directory) {
                 match optional(&path, read_bounded)?.and_then(|bytes| parse(&bytes)) {
                     // The time is zero, because Consul's TTL states hold their time of expiry.
-                    Some(Ok(record)) => RecordStore::new(self.own).store(&record, 0)?,
+                    Some(Ok(records)) => {
+                        records.iter().try_for_each(|record| RecordStore::new(self.own).store(record, 0))?
+                    }
                     Some(Err(reason)) => {
                         let path = path.display();
                         return Err(io::Error::other(format!("{path}: {reason}. Correct the file, or move it away")));

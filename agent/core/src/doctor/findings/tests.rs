@@ -9,9 +9,12 @@ fn problem(message: &str) -> Problem {
 
 /// Evaluates as the agent does. Returns the second of each change, and the number of saves.
 fn run(tracker: &mut FindingTracker, seconds: u64, is_present: impl Fn(u64) -> bool) -> (Vec<(u64, bool)>, usize) {
-    let (mut second, mut changes, mut saves) = (0, Vec::new(), 0);
+    let mut second = 0;
+    let mut changes = Vec::new();
+    let mut saves = 0;
     while second < seconds {
-        let (now, text) = (Instant::START + Duration::from_secs(second), format!("{second} failures"));
+        let now = Instant::START + Duration::from_secs(second);
+        let text = format!("{second} failures");
         let found = tracker.update(now, second * 1000, Vec::from_iter(is_present(second).then(|| problem(&text))));
         changes.extend(found.iter().map(|change| (second, matches!(change, FindingChange::Began(_)))));
         if tracker.is_save_due(now) {
