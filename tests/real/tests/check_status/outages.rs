@@ -53,6 +53,9 @@ fn without_a_quorum_dns_omits_the_own_instance_whose_check_has_failed() {
     }
     let query = br#"{"Name": "nearest", "Service": {"Service": "web"}}"#;
     assert_eq!(request(server.address, "POST", "/v1/query", query).status, 200);
+    poll_until(AGENT_TIMEOUT, "the query", || {
+        (look_up_name(server.address, "nearest.query.consul.").1.len() == 3).then_some(())
+    });
     other_server.kill();
 
     for (agent, own) in [(&server, "10.0.0.0"), (&client, "10.0.0.2")] {

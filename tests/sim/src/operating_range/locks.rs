@@ -8,6 +8,7 @@ use tokio::task::JoinHandle;
 use super::{CLIENT, LONG, Node, Plan, SERVERS, SHORT, World};
 use crate::agents::slow_links::LinkConditions;
 use crate::federation::api::{AgentTransport, Api};
+use crate::federation::driver::SimulationDriver;
 use crate::federation::host::HostId;
 use crate::world::Report;
 
