@@ -129,15 +129,15 @@ impl ChangeStreams {
         let query = encode_call_for_stream(&self.transport.with_defaults(call.clone()))?;
         let bytes = encode_query(&[("q".to_owned(), query.clone())]).len() + 1;
         let has_capacity = |members: &StreamQueries| {
-            let used: usize = members.values().map(|member| member.bytes).sum();
-            members.len() < QUERIES_PER_STREAM_MAX && used + bytes <= QUERY_BYTES_MAX
+            let used = || members.values().map(|member| member.bytes).sum::<usize>();
+            members.len() < QUERIES_PER_STREAM_MAX && used() + bytes <= QUERY_BYTES_MAX
         };
         if !has_capacity(&StreamQueries::new()) {
             return None;
         }
         let mut streams = self.streams.lock();
         streams.retain(|stream| stream.strong_count() > 0);
-        let open = streams.iter().filter_map(Weak::upgrade).find(|members| has_capacity(&members.borrow()));
+        let open = streams.iter().rev().filter_map(Weak::upgrade).find(|members| has_capacity(&members.borrow()));
         let members = open.unwrap_or_else(|| {
             let members = Arc::new(watch::Sender::new(StreamQueries::new()));
             streams.push(Arc::downgrade(&members));

@@ -1,9 +1,11 @@
 //! The status of an agent's templates, as `/v1/agent/templates` reports it.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_core::doctor::TemplateReadFailure;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::watch;
 
@@ -79,8 +81,8 @@ impl TemplateState {
 #[derive(Debug, Default)]
 pub struct TemplateStates {
     states: watch::Sender<Vec<TemplateState>>,
-    /// For each template that has read a list which ACLs have emptied, the query of that list.
-    emptied_lists: watch::Sender<BTreeMap<usize, String>>,
+    /// The files of each template's last output.
+    files: Mutex<BTreeMap<usize, Vec<PathBuf>>>,
     is_frozen: AtomicBool,
 }
 
@@ -88,13 +90,13 @@ impl TemplateStates {
     /// Replaces all states.
     pub fn replace(&self, states: Vec<TemplateState>) {
         self.states.send_replace(states);
-        self.emptied_lists.send_replace(BTreeMap::new());
+        self.files.lock().clear();
     }
 
     /// Resets the list of templates to the given `(source, destination)` pairs when a runner starts. Each template
     /// keeps its previous error until it succeeds, so that a fatal error stays visible across restarts of the runner.
     pub fn begin(&self, templates: impl Iterator<Item = (String, String)>) {
-        self.emptied_lists.send_replace(BTreeMap::new());
+        self.files.lock().clear();
         self.states.send_modify(|states| {
             let state = |(source, destination): (String, String)| {
                 let known = states.iter().find(|known| known.source == source && known.destination == destination);
@@ -128,24 +130,16 @@ impl TemplateStates {
         });
     }
 
-    /// Sets or clears the query of a list that ACLs have emptied, for templates that are identified by their index.
+    /// Records the files that the template at position `place` has rendered.
     #[doc(hidden)]
-    pub fn set_emptied_lists(&self, queries: impl IntoIterator<Item = (usize, Option<String>)>) {
-        self.emptied_lists.send_modify(|lists| {
-            for (place, query) in queries {
-                match query {
-                    Some(query) => lists.insert(place, query),
-                    None => lists.remove(&place),
-                };
-            }
-        });
+    pub fn set_rendered_files(&self, place: usize, files: Vec<PathBuf>) {
+        self.files.lock().insert(place, files);
     }
 
-    /// Returns the destination and the query of each template that has read a list which ACLs have emptied.
+    /// Returns the files that all templates have rendered.
     #[doc(hidden)]
-    pub fn emptied_lists(&self) -> Vec<(String, String)> {
-        let (lists, states) = (self.emptied_lists.borrow().clone(), self.all());
-        lists.into_iter().filter_map(|(place, query)| Some((states.get(place)?.destination.clone(), query))).collect()
+    pub fn rendered_files(&self) -> Vec<PathBuf> {
+        self.files.lock().values().flatten().cloned().collect()
     }
 
     /// Records that the template runner stopped. `reason` becomes the error of each template that has no result yet.

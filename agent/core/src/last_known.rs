@@ -35,13 +35,15 @@ pub enum SavedResultKind {
     ProxyInstances,
     /// The instances of a service that was looked up in DNS.
     DnsInstances,
+    /// What a template has read from another datacenter.
+    TemplateData,
 }
 
 impl SavedResultKind {
     fn bytes_max(self) -> usize {
         match self {
             SavedResultKind::Restriction => 4 << 20,
-            SavedResultKind::ProxyInstances | SavedResultKind::DnsInstances => 1 << 20,
+            SavedResultKind::ProxyInstances | SavedResultKind::DnsInstances | SavedResultKind::TemplateData => 1 << 20,
         }
     }
 
@@ -49,7 +51,9 @@ impl SavedResultKind {
     /// agent uptime, because the wall clock may be wrong.
     fn retention(self) -> Duration {
         match self {
-            SavedResultKind::Restriction | SavedResultKind::ProxyInstances => Duration::from_secs(10 * 60),
+            SavedResultKind::Restriction | SavedResultKind::ProxyInstances | SavedResultKind::TemplateData => {
+                Duration::from_secs(10 * 60)
+            }
             SavedResultKind::DnsInstances => Duration::from_secs(7 * 24 * 3600),
         }
     }

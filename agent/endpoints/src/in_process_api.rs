@@ -2,6 +2,7 @@
 //!
 //! Watches, templates and plugins use this module. Dropping a request's future cancels the request.
 
+pub(crate) mod subscription;
 mod template_tokens;
 mod transport;
 
@@ -9,8 +10,9 @@ use std::sync::Arc;
 
 use agent_api::Call;
 use agent_cluster::acl::TokenPurpose;
-use agent_core::store::Watch;
-use agent_core::watch::Topic;
+use agent_cluster::last_known::{SavedResultHandle, digest_of};
+use agent_core::digest::Digest;
+use agent_core::last_known::SavedResultKind;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::plugin::Plugins;
@@ -57,28 +59,11 @@ impl InProcessApi {
         Ok(crate::respond_by_value(&self.api, build_request(Method::GET, path_and_query, token, Bytes::new())?).await)
     }
 
-    /// Subscribes to changes of `topics` and of the token's permissions, from this call on. Returns `None` if this
-    /// agent cannot observe both kinds of change; the caller then uses blocking queries instead.
-    pub fn watch_topics(&self, topics: &[Topic]) -> Option<Watch> {
-        let Api::Server(server) = &*self.api else { return None };
-        if !server.access.settings.enabled {
-            return Some(server.store.watch(topics));
-        }
-        let secret =
-            if self.token.is_empty() { server.access.token(TokenPurpose::Default) } else { self.token.clone() };
-        if server.access.is_resolved_by_primary(&server.store, &secret) {
-            return None;
-        }
-        let token = server.access.resolve_cached(&server.store, &secret).ok().flatten();
-        let permissions =
-            agent_core::acl::resolve::permission_change_topics(token.as_ref().map(|token| token.accessor.as_str()));
-        Some(server.store.watch(&[topics, &permissions].concat()))
-    }
-
-    /// Whether this agent is a server that is still catching up with the Raft log. Such a server has not applied the
-    /// latest changes yet, so [`InProcessApi::watch_topics`] does not report them.
-    pub fn is_server_catching_up(&self) -> bool {
-        matches!(&*self.api, Api::Server(server) if server.store.is_behind_leader())
+    /// Returns the saved result of the query `name`, and the context under which it is valid for this client's token.
+    /// `None` if the agent saves nothing.
+    pub fn saved_template_data(&self, name: &str) -> Option<(SavedResultHandle, Digest)> {
+        let handle = self.api.last_known.as_ref()?.handle_for(SavedResultKind::TemplateData, &[&self.token, name]);
+        Some((handle, digest_of(&[&self.effective_token()])))
     }
 
     /// Resolves when one of the agent's tokens that this client may use is replaced.
@@ -159,11 +144,7 @@ impl InProcessApi {
                 let method = method.parse().map_err(|_| ApiError::bad_request("invalid method"))?;
                 // Writes go through `send_as_agent` below, which skips the `allow_write_http_from` check. That setting
                 // must not restrict the agent's own writes.
-                let token = match self.token.as_str() {
-                    "" => self.api.access.token(TokenPurpose::Default),
-                    token => token.to_owned(),
-                };
-                let request = build_request(method, &target, &token, Bytes::from(call.body))?;
+                let request = build_request(method, &target, &self.effective_token(), Bytes::from(call.body))?;
                 match crate::server::check_body_size(&self.api, &request) {
                     Ok(()) => self.send_as_agent(request).await,
                     Err(error) => Ok(error.response()),

@@ -25,6 +25,7 @@ use hyper::header::HeaderValue;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
+use super::in_process_api::subscription::report_topics;
 use super::lists::ListQuery;
 use super::{AgentApi, ServerApi};
 
@@ -172,6 +173,7 @@ pub async fn read<T>(
     api.metrics.count_read_request();
     let answer = match options.index {
         0 => {
+            report_topics(api, topics);
             barrier(api, options.consistency).await?;
             api.store.read(&ask)
         }

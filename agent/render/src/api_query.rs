@@ -3,15 +3,17 @@
 //! The requests work against both lictor and Consul. The caller resolves anything that takes additional requests, such
 //! as the agent's node name and the reachable datacenters.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use agent_compat::go::{self, escape_path};
 use agent_compat::sort::CompactSort;
+use serde::Deserialize;
 use serde_json::Value as Json;
 
 use super::data_formats::json::json_to_template_value;
 use super::dependency::{Dependency, InstanceSelector};
-use super::language::{Key, Record, RecordShape, Value};
+use super::language::{Key, RecordShape, Text, Value};
 
 /// The Go type of a KV pair, as returned by `ls` and `tree`.
 pub(crate) static KV_PAIR_SHAPE: RecordShape = RecordShape {
@@ -212,6 +214,10 @@ pub fn api_query_for(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
 pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, String> {
     match (status, dependency) {
         (_, Dependency::WithToken { query, .. }) => return response_to_value(query, status, body),
+        (200, Dependency::Key { .. }) => {
+            return parse_response::<Vec<KvPair<'_>>>(body)?.first().map_or(Ok(Value::Nil), KvPair::decoded_value);
+        }
+        (200, Dependency::Keys { prefix, .. }) => return convert_kv_pairs(parse_response(body)?, prefix),
         (200, _) => {}
         (404, Dependency::Key { .. }) => return Ok(Value::Nil),
         (404, Dependency::Keys { .. }) => return Ok(Value::list([])),
@@ -220,18 +226,9 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
             return Err(format!("Unexpected response code: {status} ({})", text.trim_end()));
         }
     }
-    let json: Json =
-        serde_json::from_slice(body).map_err(|error| format!("the response is not valid JSON: {error}"))?;
+    let json: Json = parse_response(body)?;
     let items = || json.as_array().map(Vec::as_slice).unwrap_or_default();
     Ok(match dependency {
-        Dependency::Key { .. } => match items().first() {
-            Some(pair) => decode_kv_value(pair)?,
-            None => Value::Nil,
-        },
-        Dependency::Keys { prefix, .. } => {
-            let pairs: Result<Vec<Value>, String> = items().iter().map(|pair| convert_kv_pair(pair, prefix)).collect();
-            Value::list(pairs?)
-        }
         Dependency::Service(asked) => convert_instances(asked, items()),
         Dependency::Services { .. } => {
             let services = json.as_object().into_iter().flatten();
@@ -271,31 +268,55 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
         }
         Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(convert_ca_root)),
         Dependency::Leaf { .. } => convert_leaf_certificate(&json),
-        Dependency::File { .. } | Dependency::Vault(_) | Dependency::WithToken { .. } => json_to_template_value(&json),
+        Dependency::Key { .. }
+        | Dependency::Keys { .. }
+        | Dependency::File { .. }
+        | Dependency::Vault(_)
+        | Dependency::WithToken { .. } => json_to_template_value(&json),
     })
 }
 
-fn decode_kv_value(pair: &Json) -> Result<Value, String> {
-    let encoded = pair["Value"].as_str().unwrap_or_default();
-    Ok(Value::from(go::base64::decode(encoded.as_bytes())?))
+fn parse_response<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, String> {
+    serde_json::from_slice(body).map_err(|error| format!("the response is not valid JSON: {error}"))
 }
 
-/// Converts a KV pair. Its `Key` field is relative to `prefix`.
-fn convert_kv_pair(pair: &Json, prefix: &str) -> Result<Value, String> {
-    let path = pair["Key"].as_str().unwrap_or_default();
-    let key = path.strip_prefix(prefix).unwrap_or(path).trim_start_matches('/');
-    let index = |name: &str| Value::Uint(pair[name].as_u64().unwrap_or(0));
-    let fields = vec![
-        Value::from(path),
-        Value::from(key),
-        decode_kv_value(pair)?,
-        index("CreateIndex"),
-        index("ModifyIndex"),
-        index("LockIndex"),
-        index("Flags"),
-        convert_string(&pair["Session"]),
-    ];
-    Ok(Value::record(&KV_PAIR_SHAPE, fields))
+/// An entry of a KV response. A list can have very many, so they borrow from the body.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct KvPair<'a> {
+    #[serde(borrow)]
+    key: Cow<'a, str>,
+    value: Option<String>,
+    create_index: u64,
+    modify_index: u64,
+    lock_index: u64,
+    flags: u64,
+    session: Option<String>,
+}
+
+impl KvPair<'_> {
+    fn decoded_value(&self) -> Result<Value, String> {
+        Ok(Value::from(go::base64::decode(self.value.as_deref().unwrap_or_default().as_bytes())?))
+    }
+}
+
+/// Converts KV pairs. Their `Key` field is relative to `prefix`.
+fn convert_kv_pairs(pairs: Vec<KvPair<'_>>, prefix: &str) -> Result<Value, String> {
+    let no_session = Text::default();
+    let convert = |pair: KvPair<'_>| {
+        let fields = vec![
+            Value::from(&*pair.key),
+            Value::from(pair.key.trim_prefix(prefix).trim_start_matches('/')),
+            pair.decoded_value()?,
+            Value::Uint(pair.create_index),
+            Value::Uint(pair.modify_index),
+            Value::Uint(pair.lock_index),
+            Value::Uint(pair.flags),
+            Value::Text(pair.session.map_or_else(|| no_session.clone(), Text::from)),
+        ];
+        Ok(Value::record(&KV_PAIR_SHAPE, fields))
+    };
+    Ok(Value::list(pairs.into_iter().map(convert).collect::<Result<Vec<_>, String>>()?))
 }
 
 fn convert_instances(asked: &InstanceSelector, entries: &[Json]) -> Value {
@@ -483,9 +504,13 @@ fn convert_tagged_addresses(json: &Json) -> Value {
 /// Returns a string field of a struct; empty if there is no such field.
 #[must_use]
 pub(crate) fn field_text(value: &Value, name: &str) -> String {
-    let field = |record: &Record| match record.get(name) {
-        Some(Value::Text(text)) => text.chars().into_owned(),
-        _ => String::new(),
-    };
-    if let Value::Record(record) = value { field(record) } else { String::new() }
+    field_str(value, name).into_owned()
+}
+
+/// Like [`field_text`], without a copy.
+pub(crate) fn field_str<'a>(value: &'a Value, name: &str) -> Cow<'a, str> {
+    match value {
+        Value::Record(record) if let Some(Value::Text(text)) = record.get(name) => text.chars(),
+        _ => Cow::Borrowed(""),
+    }
 }

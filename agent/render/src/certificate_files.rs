@@ -67,9 +67,9 @@ impl CertificateFiles {
         has_failed: bool,
     ) -> CertificateFiles {
         let assumed = [CERTIFICATE_PLACEHOLDER, KEY_PLACEHOLDER].concat().into_bytes();
-        let destination = (&options.destination, if has_failed { &assumed } else { &rendering.printed });
-        let each = rendering.each.iter().flatten().map(|(path, text)| (path, text));
-        let additional = rendering.files.iter().map(|file| (&file.path, &file.text));
+        let destination = (&options.destination, if has_failed { &assumed[..] } else { &rendering.printed[..] });
+        let each = rendering.each.iter().flatten().map(|(path, text)| (path, &text[..]));
+        let additional = rendering.files.iter().map(|file| (&file.path, &file.text[..]));
         let files = [destination].into_iter().chain(each).chain(additional).filter(|(path, _)| !path.is_empty());
         let containing = |part: &str| {
             let found = files.clone().filter(|(_, text)| String::from_utf8_lossy(text).contains(part));

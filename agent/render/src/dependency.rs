@@ -81,6 +81,20 @@ pub enum Dependency {
 }
 
 impl Dependency {
+    /// The datacenter of a query of keys or of the catalog; empty for the agent's own. `None` for any other query.
+    #[must_use]
+    pub fn datacenter(&self) -> Option<&str> {
+        match self.query() {
+            Dependency::Key { datacenter, .. }
+            | Dependency::Keys { datacenter, .. }
+            | Dependency::Services { datacenter }
+            | Dependency::Nodes { datacenter, .. }
+            | Dependency::Node { datacenter, .. } => Some(datacenter),
+            Dependency::Service(selector) => Some(&selector.datacenter),
+            _ => None,
+        }
+    }
+
     /// Returns this dependency as a template with the given token reads it.
     #[must_use]
     pub fn with_token(self, token: Option<usize>) -> Dependency {

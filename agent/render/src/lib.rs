@@ -38,5 +38,12 @@ pub use functions::{
 pub use language::{Delimiters, Template, TemplateError, Value};
 pub use renderer::{DebounceSettings, Renderer, RendererActions, TemplateSpec};
 
+/// Counts a step that allocates nothing, for the tests that compare the work at two sizes.
+#[inline]
+fn count_work() {
+    #[cfg(test)]
+    tests::work::STEPS.set(tests::work::STEPS.get() + 1);
+}
+
 #[cfg(test)]
 mod tests;

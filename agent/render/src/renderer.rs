@@ -14,6 +14,10 @@ use super::dependency::Dependency;
 use super::functions::{DependencyValues, ForEach, RenderHost, RenderOptions, RenderOutput, render};
 use super::language::{Template, TemplateError, Value};
 
+/// How long a template waits for the rest of the data that it has asked for, before it runs with a part. That part can show
+/// that the rest is not needed.
+const PARTIAL_DATA_DELAY: Duration = Duration::from_secs(1);
+
 /// The debounce settings for rerendering a template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DebounceSettings {
@@ -66,6 +70,17 @@ struct TemplateState {
     is_deferred: bool,
     /// When the debounced render is due, and the latest time to which it can be postponed.
     due: Option<(Instant, Instant)>,
+    /// How many dependencies in `used` have no value yet.
+    unanswered: usize,
+    /// When the template runs although some are still unanswered.
+    partial_run_at: Option<Instant>,
+}
+
+impl TemplateState {
+    /// Whether an outdated template should wait for more data.
+    fn waits_for_answers(&mut self, now: Instant) -> bool {
+        self.unanswered > 0 && now < *self.partial_run_at.get_or_insert(now + PARTIAL_DATA_DELAY)
+    }
 }
 
 /// The templates of a process and the current values of their dependencies.
@@ -88,6 +103,8 @@ impl Renderer {
             was_rendered: false,
             is_deferred: false,
             due: None,
+            unanswered: 0,
+            partial_run_at: None,
         };
         Renderer {
             entries: sources.into_iter().map(entry).collect(),
@@ -102,9 +119,19 @@ impl Renderer {
         if self.facts.get(dependency) == Some(&value) {
             return;
         }
-        self.facts.insert(Arc::clone(dependency), value);
+        let is_first = self.facts.insert(Arc::clone(dependency), value).is_none();
         for reader in readers {
-            self.entries[*reader].is_outdated = true;
+            let entry = &mut self.entries[*reader];
+            entry.is_outdated = true;
+            if is_first {
+                entry.unanswered = entry.unanswered.saturating_sub(1);
+            } else if entry.unanswered > 0 {
+                // A change can make the unanswered queries unnecessary.
+                entry.partial_run_at = Some(Instant::START);
+            }
+            if let Some(for_each) = &mut entry.source.for_each {
+                for_each.note_change(dependency);
+            }
         }
     }
 
@@ -123,7 +150,7 @@ impl Renderer {
     /// The next time that [`Renderer::step`] is due even without new values.
     #[must_use]
     pub fn next_step_deadline(&self) -> Option<Instant> {
-        self.entries.iter().filter_map(|entry| entry.due).map(|(at, _)| at).min()
+        self.entries.iter().flat_map(|entry| [entry.due.map(|(at, _)| at), entry.partial_run_at]).flatten().min()
     }
 
     /// Runs the templates that are outdated or due.
@@ -150,21 +177,23 @@ impl Renderer {
         for place in 0..self.entries.len() {
             let entry = &mut self.entries[place];
             let is_due = entry.due.is_some_and(|(at, _)| at <= now);
-            if !entry.is_outdated && !is_due {
+            if !is_due && (!entry.is_outdated || entry.waits_for_answers(now)) {
                 continue;
             }
+            entry.partial_run_at = None;
             let guard = begin(place);
             entry.is_deferred = guard.is_none();
             if entry.is_deferred {
                 continue;
             }
             entry.is_outdated = false;
-            let TemplateSpec { template, for_each, options, .. } = &entry.source;
-            let rendered = render(template, for_each.as_ref(), &self.facts, host, options);
-            let used = match &rendered {
-                Ok(rendering) => rendering.used.clone(),
-                Err((_, used)) => used.clone(),
+            let TemplateSpec { template, for_each, options, .. } = &mut entry.source;
+            let mut rendered = render(template, for_each.as_mut(), &self.facts, host, options);
+            let used = match &mut rendered {
+                Ok(rendering) => std::mem::take(&mut rendering.used),
+                Err((_, used)) => std::mem::take(used),
             };
+            entry.unanswered = used.iter().filter(|dependency| !self.facts.contains_key(*dependency)).count();
             self.set_template_dependencies(place, used, &mut touched);
             let entry = &mut self.entries[place];
             if is_due {
@@ -398,5 +427,37 @@ mod tests {
         assert_eq!((wrong.failed.len(), wrong.rendered.len()), (1, 1), "the other one goes on");
         renderer.set_dependency_value(&key("a"), Value::from("5"));
         assert_eq!(step(&mut renderer, at_second(0)).0, ["0:5", "1:5"]);
+    }
+
+    #[test]
+    fn a_template_runs_once_for_many_answers_unless_one_stays_out() {
+        let mut renderer =
+            renderer(&[r#"{{ key "a" }}{{ key "b" }}{{ if not (key "c") }}{{ key "d" }}{{ end }}"#], None);
+        step(&mut renderer, at_second(0));
+        for name in ["a", "b", "c"] {
+            renderer.set_dependency_value(&key(name), Value::from(name));
+            assert!(renderer.step(at_second(0), &FakeHost).waiting.is_empty(), "it has run after {name}");
+        }
+        assert_eq!(renderer.next_step_deadline(), Some(at_second(1)));
+        assert_eq!(step(&mut renderer, at_second(1)), (vec!["0:ab".to_owned()], String::new(), "kv.get(d)".to_owned()));
+        assert_eq!(renderer.next_step_deadline(), None);
+    }
+
+    #[test]
+    fn for_each_renders_only_the_elements_that_a_change_affects() {
+        let mut renderer = renderer(&[r#"{{ . }}={{ key . }}"#], None);
+        renderer.entries[0].source.for_each = Some(ForEach::parse(r#"key "all" | split ",""#, "/{{ . }}").unwrap());
+        let mut set = |changes: &[(&str, &str)]| {
+            changes.iter().for_each(|(name, value)| renderer.set_dependency_value(&key(name), Value::from(value)));
+            let files = renderer.step(at_second(0), &FakeHost).rendered.pop().and_then(|(_, output)| output.each);
+            Vec::from_iter(files.into_iter().flatten().map(|(_, text)| text))
+        };
+        set(&[]);
+        set(&[("all", "a,b")]);
+        let first = set(&[("a", "1"), ("b", "2")]);
+        let second = set(&[("b", "3")]);
+        assert_eq!(second, ["a=1", "b=3"]);
+        assert_eq!(first[0].as_ptr(), second[0].as_ptr());
+        assert_eq!(set(&[("a", "4")]), ["a=4", "b=3"], "a reused file still follows its data");
     }
 }

@@ -30,8 +30,8 @@ const SECRET_NAME_SUFFIXES: [&str; 10] = [
 /// Whether the name of a key, a file or an environment variable says that its value is a secret.
 #[must_use]
 pub fn is_secret_name(name: &str) -> bool {
-    let name = name.to_ascii_lowercase().replace(['_', '-'], "");
-    SECRET_NAME_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+    let backward = name.bytes().rev().filter(|byte| !b"_-".contains(byte)).map(|byte| byte.to_ascii_lowercase());
+    SECRET_NAME_SUFFIXES.iter().any(|suffix| backward.clone().take(suffix.len()).eq(suffix.bytes().rev()))
 }
 
 /// Whether `content` must be private. `uses_secrets` says whether its template reads a secret.
@@ -41,10 +41,10 @@ pub fn is_secret_content(content: &[u8], uses_secrets: bool) -> bool {
     text.contains("PRIVATE KEY-----") || uses_secrets && !has_only_certificates(&text)
 }
 
-/// Whether any branch of `template` calls a function that returns a secret. A branch that has not run counts, because a
-/// file keeps the mode of its first render.
-pub(crate) fn calls_secret_function(template: &Template) -> bool {
-    SECRET_FUNCTIONS.iter().any(|function| !template.literal_arguments_of(function).is_empty())
+/// Whether any branch of `template` calls a function that returns a secret, or reads a field with the name of one. A
+/// branch that has not run counts, because a file keeps the mode of its first render.
+pub(crate) fn may_print_secret(template: &Template) -> bool {
+    SECRET_FUNCTIONS.iter().any(|function| template.calls(function)) || template.field_names().any(is_secret_name)
 }
 
 fn has_only_certificates(text: &str) -> bool {
@@ -73,5 +73,13 @@ mod tests {
         assert!(["VAULT_TOKEN", "db/password", "app/api-key", "/run/secret_id"].into_iter().all(is_secret_name));
         assert!(["AWS_SECRET_ACCESS_KEY", "SECRET_KEY_BASE"].into_iter().all(is_secret_name));
         assert!(!["app/token_ttl", "secret/color", "ssh/public_key"].into_iter().any(is_secret_name));
+    }
+
+    #[test]
+    fn a_field_with_the_name_of_a_secret_counts_as_one() {
+        let parse =
+            |source| Template::parse("t", source, &Default::default(), &crate::Dialect::ConsulTemplate).unwrap();
+        assert!(may_print_secret(&parse(r#"{{ (key "db" | parseJSON).password }}"#)));
+        assert!(!may_print_secret(&parse(r#"{{ (key "db" | parseJSON).host }}"#)));
     }
 }

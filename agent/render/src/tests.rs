@@ -1,5 +1,7 @@
 //! Loads the cases in `tests/cases/template`, and runs those for consul-template's functions.
 
+pub mod work;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -35,10 +37,30 @@ pub fn parse_cases(text: &str) -> Vec<TemplateTestCase> {
 }
 
 const FUNCTION_CASES: &str = include_str!("../../../tests/cases/template/functions.txt");
-const NEWER_FUNCTION_CASES: &str = include_str!("../../../tests/cases/template/newer.txt");
+const OWN_CASES: &str = include_str!("../../../tests/cases/template/own.txt");
 const CONFD_CASES: &str = include_str!("../../../tests/cases/template/confd.txt");
-const SPRIG_CASES: &str = include_str!("../../../tests/cases/template/sprig.txt");
+const RECORDED_CASES: &str = include_str!("../../../tests/cases/template/recorded.jsonl");
+const DIFFERENCES: &str = include_str!("../../../docs/differences.md");
 const RECORDED_RESPONSES_JSON: &str = include_str!("../../../tests/cases/template/answers.json");
+
+/// A template with the output of consul-template, or `None` if that fails.
+#[derive(serde::Deserialize)]
+pub struct RecordedCase {
+    pub template: String,
+    output: Option<String>,
+    /// The name of a deliberate difference in the manual, and lictor's output.
+    #[serde(default)]
+    difference: Option<(String, Option<String>)>,
+}
+
+pub fn recorded_cases() -> Vec<RecordedCase> {
+    RECORDED_CASES.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
+}
+
+/// The options with which a missing value is printed, as it is in consul-template and confd.
+fn lenient_options() -> RenderOptions {
+    RenderOptions { error_on_missing_key: Some(false), ..RenderOptions::default() }
+}
 
 /// Recorded responses from a real Consul, by path and query.
 struct RecordedResponses(BTreeMap<String, (u16, serde_json::Value)>);
@@ -108,9 +130,7 @@ impl RenderHost for FakeHost {
         path == "/etc/hosts"
     }
 
-    fn print(&self, text: &[u8]) {
-        assert!(!text.is_empty());
-    }
+    fn print(&self, _: &[u8]) {}
 }
 
 /// Renders a template repeatedly until no dependency is missing.
@@ -119,7 +139,7 @@ fn render_until_complete(source: &str, answers: &RecordedResponses) -> Result<St
         .map_err(|error| error.to_string())?;
     let mut facts = DependencyValues::new();
     for _ in 0..10 {
-        let rendering = render(&template, None, &facts, &FakeHost, &RenderOptions::default());
+        let rendering = render(&template, None, &facts, &FakeHost, &lenient_options());
         let rendering = rendering.map_err(|(error, _)| error.to_string())?;
         if rendering.missing.is_empty() {
             return Ok(String::from_utf8_lossy(&rendering.printed).into_owned());
@@ -136,13 +156,50 @@ fn render_until_complete(source: &str, answers: &RecordedResponses) -> Result<St
 fn function_results_match_consul_template() {
     let answers = RecordedResponses::read();
     let mut wrong = Vec::new();
-    for case in [FUNCTION_CASES, NEWER_FUNCTION_CASES, SPRIG_CASES].into_iter().flat_map(parse_cases) {
+    for case in [FUNCTION_CASES, OWN_CASES].into_iter().flat_map(parse_cases) {
         let got = render_until_complete(&case.template, &answers);
         if got != case.expected {
             wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn every_function_gives_the_recorded_output_or_differs_as_the_manual_says() {
+    let answers = RecordedResponses::read();
+    let mut wrong = Vec::new();
+    for RecordedCase { template, output, difference } in recorded_cases() {
+        if let Some((name, own)) = &difference {
+            assert!(DIFFERENCES.contains(&format!("| {name}")) && *own != output, "{template}: {name}");
+        }
+        let expected = difference.map_or(output, |(_, own)| own);
+        let got = render_until_complete(&template, &answers).ok();
+        if got != expected {
+            wrong.push(serde_json::json!({"template": template, "expected": expected, "got": got}).to_string());
+        }
+    }
+    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn printing_a_missing_value_fails_unless_the_template_allows_it() {
+    let key = Arc::new(Dependency::parse_key("db").unwrap());
+    let run = |action: &str, facts: &DependencyValues, options: &RenderOptions| {
+        let source = format!("{{{{ $db := key `db` | parseJSON }}}}{{{{ {action} }}}}");
+        let template = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate).unwrap();
+        render(&template, None, facts, &FakeHost, options).map(|done| done.printed).map_err(|(error, _)| error.0)
+    };
+    let facts = DependencyValues::from([(key, Value::from(r#"{"user": "u"}"#))]);
+    for action in ["$db.password", "index $db `password`", "printf `%s` $db.password", "$db.password | urlquery"] {
+        assert!(run(action, &facts, &RenderOptions::default()).unwrap_err().contains("error_on_missing_key = false"));
+        assert!(run(action, &facts, &lenient_options()).is_ok());
+        assert!(run(action, &DependencyValues::new(), &RenderOptions::default()).is_ok(), "the key may still arrive");
+    }
+    for action in ["or $db.password `none`", "$db.password | sprig_default `none`", "if not $db.password }}none{{ end"]
+    {
+        assert_eq!(run(action, &facts, &RenderOptions::default()).unwrap(), b"none");
+    }
 }
 
 #[test]
@@ -199,7 +256,8 @@ fn confd_templates_render_as_they_do_in_confd() {
     let keys: Keys = keys.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
     let run = |source: &str| {
         let template = Template::parse("t", source, &Delimiters::default(), &Dialect::Confd)?;
-        render_confd_template(&template, &keys, &FakeHost).map(|text| String::from_utf8_lossy(&text).into_owned())
+        render_confd_template(&template, &keys, &FakeHost, &lenient_options())
+            .map(|text| String::from_utf8_lossy(&text).into_owned())
     };
     let mut wrong = Vec::new();
     for case in parse_cases(CONFD_CASES) {

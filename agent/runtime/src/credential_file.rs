@@ -1,12 +1,12 @@
 //! Reads a file that holds one password, token or key.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use agent_core::secret::Secret;
 
-use crate::isolated;
+use crate::{bounded_file, isolated};
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -19,10 +19,7 @@ pub fn read(path: &Path) -> io::Result<Secret> {
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("the path is not a regular file"));
     }
-    let mut bytes = Vec::new();
-    if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
-    }
+    let bytes = bounded_file::read(path, FILE_BYTES_MAX)?;
     let text = agent_compat::text::decode(&bytes).map_err(|_| io::Error::other("the file is not text"))?;
     match text.trim_end_matches(['\r', '\n']) {
         "" => Err(io::Error::other("the file is empty")),

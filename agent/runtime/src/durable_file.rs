@@ -1,7 +1,7 @@
 //! Atomic replacement and bounded reading of small files. All functions block.
 
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -58,11 +58,7 @@ pub fn checksum(bytes: &[u8]) -> u32 {
 
 /// Reads a file of at most [`FILE_BYTES_MAX`] bytes.
 pub fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    if fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
-    }
-    Ok(bytes)
+    crate::bounded_file::read(path, FILE_BYTES_MAX)
 }
 
 /// Removes a file if it exists.

@@ -1,101 +1,132 @@
-//! Detects file changes with inotify. The watch is on the parent directory, so it also detects the replacement of a
-//! file.
+//! Detects that a path has new content.
 //!
-//! An idle watch uses no CPU. Remote changes on a network file system are not detected and require a reload.
+//! A watch covers everything that decides what the path refers to: each symbolic link on the way, each directory, and
+//! the file itself, which a bind mount also shows under other names. An idle watch uses no CPU. Remote changes on a
+//! network file system are not detected.
 
-use std::ffi::{CStr, OsString};
+mod inotify;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs;
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
 
-/// The buffer size for one read of inotify events.
-const BUFFER_BYTES: usize = 4096;
+use self::inotify::{Interest, Registration};
+use crate::isolated;
 
-/// Watches one file.
-pub struct FileWatch {
-    /// The inotify descriptor; `None` if the kernel cannot watch the file.
-    events: Option<AsyncFd<OwnedFd>>,
-    /// The file name; `None` watches the whole directory.
-    name: Option<OsString>,
+/// As in the kernel.
+const LINKS_PER_PATH_MAX: usize = 40;
+
+/// A file needs two, and a link a few more.
+const REGISTRATIONS_MAX: usize = 50_000;
+
+/// How much of a directory is watched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Depth {
+    /// The files in it.
+    Files,
+    /// Also its subdirectories.
+    Tree,
 }
 
-/// The symlink that Kubernetes replaces when a volume's files change. Each file in the volume is itself a symlink that
-/// resolves through `..data`.
-const KUBERNETES_DATA_LINK: &[u8] = b"..data";
+/// Reports the first change after it was started. Start a new watch before reading the files again, because a change
+/// can make the paths lead elsewhere.
+pub struct FileWatch {
+    has_changed: watch::Sender<bool>,
+    registrations: Vec<Registration>,
+}
 
 impl FileWatch {
-    /// Watches the file at `path`. The file need not exist yet, but its directory must.
+    /// Watches a file, which need not exist.
     ///
     /// # Errors
-    /// The directory does not exist or cannot be watched.
-    pub fn new(path: &Path) -> io::Result<FileWatch> {
-        let name = path
-            .file_name()
-            .ok_or_else(|| io::Error::other("cannot watch the path because it does not end in a file name"))?
-            .to_owned();
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        FileWatch::with_name_filter(folder, Some(name))
+    /// The same as for [`FileWatch::of_paths`].
+    pub async fn of_file(path: &Path) -> io::Result<FileWatch> {
+        FileWatch::of_paths(vec![path.to_owned()], Depth::Files).await
     }
 
-    /// Watches all files in a directory.
+    /// Watches files and directories, which need not exist.
     ///
     /// # Errors
-    /// The directory does not exist or cannot be watched.
-    pub fn for_directory(folder: &Path) -> io::Result<FileWatch> {
-        FileWatch::with_name_filter(folder, None)
+    /// A directory is unreadable, or the user has reached the kernel's limit of watches.
+    pub async fn of_paths(paths: Vec<PathBuf>, depth: Depth) -> io::Result<FileWatch> {
+        let first = paths.first().cloned().unwrap_or_default();
+        isolated::run(&first, move || FileWatch::start(paths, depth)).await?
     }
 
-    fn with_name_filter(folder: &Path, name: Option<OsString>) -> io::Result<FileWatch> {
-        let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        let wanted = WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_TO | WatchFlags::DELETE | WatchFlags::MOVED_FROM;
-        inotify::add_watch(&events, folder, wanted)?;
-        #[expect(
-            deprecated,
-            reason = "an owned descriptor stays open while it is registered; what takes its place is unsafe"
-        )]
-        let events = AsyncFd::new(events)?;
-        Ok(FileWatch { events: Some(events), name })
+    /// Resolves once a file has been written, replaced or removed. Cancel safe.
+    pub async fn changed(&self) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.has_changed.subscribe().wait_for(|has_changed| *has_changed).await;
     }
 
-    /// A watch that never reports a change.
-    pub fn never() -> FileWatch {
-        FileWatch { events: None, name: None }
-    }
-
-    /// Waits until the file has been written, replaced or removed since the last call.
-    ///
-    /// # Errors
-    /// Reading the inotify events failed.
-    pub async fn changed(&self) -> io::Result<()> {
-        let Some(events) = &self.events else { return std::future::pending().await };
-        loop {
-            let mut ready = events.readable().await?;
-            if let Ok(ours) = ready.try_io(|events| self.read_events_and_detect_change(events.get_ref())) {
-                match ours? {
-                    true => return Ok(()),
-                    false => continue,
+    fn start(paths: Vec<PathBuf>, depth: Depth) -> io::Result<FileWatch> {
+        let mut watch = FileWatch { has_changed: watch::Sender::new(false), registrations: Vec::new() };
+        let mut directories = Vec::new();
+        for path in paths {
+            directories.extend(watch.follow(PathBuf::new(), &std::path::absolute(path)?)?);
+        }
+        let mut visited = BTreeSet::new();
+        while let Some(directory) = directories.pop() {
+            // Links can form a cycle.
+            if !visited.insert(directory.clone()) {
+                continue;
+            }
+            watch.register(&directory, Interest::AllEntries)?;
+            for entry in fs::read_dir(&directory)? {
+                if watch.registrations.len() > REGISTRATIONS_MAX {
+                    return Err(io::Error::other("the directory has too many files"));
                 }
+                let below = watch.follow(directory.clone(), entry?.file_name().as_ref())?;
+                directories.extend(below.filter(|_| depth == Depth::Tree));
             }
         }
+        Ok(watch)
     }
 
-    /// Reads the pending events, and returns whether any concerns the watched file.
-    fn read_events_and_detect_change(&self, events: &OwnedFd) -> io::Result<bool> {
-        let mut buffer = [MaybeUninit::uninit(); BUFFER_BYTES];
-        let mut reader = inotify::Reader::new(events, &mut buffer);
-        let mut ours = false;
-        loop {
-            let event = reader.next()?;
-            let changed = event.file_name().map(CStr::to_bytes).unwrap_or_default();
-            ours |= self.name.as_ref().is_none_or(|name| changed == name.as_bytes() || changed == KUBERNETES_DATA_LINK);
-            if reader.is_buffer_empty() {
-                return Ok(ours);
+    /// Resolves `path` from the directory `current`, and watches each step. Returns where it leads, if to a directory.
+    fn follow(&mut self, mut current: PathBuf, path: &Path) -> io::Result<Option<PathBuf>> {
+        let mut remaining: Vec<OsString> = path.iter().rev().map(OsString::from).collect();
+        let mut links = 0;
+        while let Some(name) = remaining.pop() {
+            if name == ".." {
+                current.pop();
+                continue;
+            }
+            let next = current.join(&name);
+            if !is_directory(&next) {
+                self.register(&current, Interest::Entry(name))?;
+            }
+            if let Ok(target) = fs::read_link(&next) {
+                links += 1;
+                if links > LINKS_PER_PATH_MAX {
+                    return Ok(None);
+                }
+                remaining.extend(target.iter().rev().filter(|name| *name != ".").map(OsString::from));
+            } else if is_directory(&next) {
+                // A directory that can only be searched cannot be watched, and is rarely replaced.
+                let _ = self.register(&next, Interest::Directory);
+                current = next;
+            } else {
+                // The entry in its directory is enough while the file is missing or unreadable.
+                let _ = self.register(&next, Interest::File);
+                return Ok(None);
             }
         }
+        Ok(Some(current))
     }
+
+    fn register(&mut self, path: &Path, interest: Interest) -> io::Result<()> {
+        self.registrations.push(Registration::new(path, interest, self.has_changed.clone())?);
+        Ok(())
+    }
+}
+
+fn is_directory(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
 }

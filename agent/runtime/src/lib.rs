@@ -25,6 +25,7 @@
 pub mod accept;
 pub mod accounts;
 pub mod arguments;
+pub mod bounded_file;
 pub mod control;
 mod cpu_times;
 pub mod crash_guard;

@@ -1,7 +1,7 @@
 //! Decides when repeated failures to read a dependency become an error. The error is reported on each template that
 //! uses the dependency.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,11 +31,10 @@ struct FailureStreak {
     error: Option<DataError>,
 }
 
-/// The dependencies whose last read failed, and the lists that ACLs have emptied.
+/// The dependencies whose last read failed.
 #[derive(Default)]
 pub struct DataErrors {
     failing: BTreeMap<Arc<Dependency>, FailureStreak>,
-    emptied: BTreeSet<Arc<Dependency>>,
     key_names: Arc<KeyNames>,
 }
 
@@ -51,8 +50,6 @@ impl DataErrors {
             DependencyUpdate::Known(dependency, _) | DependencyUpdate::Recovered(dependency) => {
                 _ = self.failing.remove(dependency)
             }
-            DependencyUpdate::Emptied(dependency, true) => _ = self.emptied.insert(Arc::clone(dependency)),
-            DependencyUpdate::Emptied(dependency, false) => _ = self.emptied.remove(dependency),
             DependencyUpdate::Failed(dependency, reason, _)
             | DependencyUpdate::RetriesExhausted(dependency, reason) => {
                 self.record_failure(dependency, reason, now);
@@ -81,12 +78,6 @@ impl DataErrors {
     /// Removes the dependencies that no template reads anymore.
     pub fn retain(&mut self, is_read: impl Fn(&Dependency) -> bool) {
         self.failing.retain(|dependency, _| is_read(dependency));
-        self.emptied.retain(|dependency| is_read(dependency));
-    }
-
-    /// The lists that ACLs have emptied, each with its description.
-    pub fn emptied_lists(&self) -> impl Iterator<Item = (&Dependency, String)> {
-        self.emptied.iter().map(|dependency| (&**dependency, self.key_names.describe(dependency)))
     }
 
     /// The dependencies that have failed for too long, each with its last error.

@@ -1,82 +1,36 @@
-//! Lists from which ACLs have removed every item. The API answers them like a list that is really empty.
-//!
-//! A token with some permissions may be meant to see nothing of a list, so its template is rendered, with a warning. A
-//! caller without a token and without any permission can never see an item, so its empty list is a denial.
+//! Turns a list that ACLs have emptied into a denial. The API answers it like a list that is really empty, which would
+//! empty a working file.
 
 use agent_api::{Call, Client, Error, RawResponse, Transport};
-use agent_core::acl::ResolvedToken;
-use agent_core::acl::record::ANONYMOUS_ACCESSOR_ID;
+use agent_compat::go::unescape_path;
 use agent_runtime::env::BoxFuture;
+use serde::Deserialize;
+use serde_json::json;
 
-const DENIAL: &str = "Permission denied: ACLs hide the whole list, because the request has no token and the anonymous \
-                      token has no permissions";
+use super::data_source::DataSource;
 
-const ANONYMOUS_DENIAL: &str = "Permission denied: ACLs hide the whole list from a request without a token: set token or token_file in the consul block";
+const DENIAL: &str = "Permission denied: ACLs hide the whole list; use a token that can read it";
 
-/// Returns a client that gets status 403 for a list that ACLs have emptied, if it has no permission at all.
-pub fn deny_emptied_lists(client: Client) -> Client {
-    Client::new(DenyingTransport(client))
+const KV_PATH: &str = "/v1/kv/";
+
+/// Returns a client of `data` that gets status 403 for a list that ACLs have emptied.
+pub(crate) fn deny_emptied_lists(data: &dyn DataSource) -> Client {
+    Client::new(DenyingTransport { client: data.client(), trusts_header: data.marks_filtered_results() })
 }
 
-/// Like [`deny_emptied_lists`], for a client that has no token and may be talking to Consul. Consul does not tell such
-/// a caller that it has filtered a list, so each empty list costs a second request.
-pub fn deny_emptied_lists_without_token(client: Client) -> Client {
-    Client::new(AnonymousTransport(client))
+struct DenyingTransport {
+    client: Client,
+    trusts_header: bool,
 }
-
-fn is_empty(response: &RawResponse) -> bool {
-    response.status == 404 || matches!(response.body.trim_ascii(), b"[]" | b"{}" | b"null")
-}
-
-/// Whether a response is empty because of ACLs.
-pub(crate) fn is_emptied(response: &RawResponse) -> bool {
-    is_empty(response) && response.headers.contains_key("x-consul-results-filtered-by-acls")
-}
-
-struct AnonymousTransport(Client);
-
-impl Transport for AnonymousTransport {
-    fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
-        Box::pin(async move {
-            let probe = permission_probe(&call);
-            let response = self.0.send(call).await?;
-            let Some(probe) = probe.filter(|_| is_empty(&response)) else { return Ok(response) };
-            let probed = self.0.send(probe).await?;
-            match probed.status {
-                403 => {}
-                200 if is_empty(&probed) => {}
-                200 | 404 => return Ok(response),
-                _ => return Ok(probed),
-            }
-            Ok(RawResponse { status: 403, body: ANONYMOUS_DENIAL.into(), ..response })
-        })
-    }
-}
-
-/// Returns a request that is denied, or gets an empty list, only if the caller cannot see any item of `list`.
-fn permission_probe(list: &Call) -> Option<Call> {
-    let has_parameter = |wanted: &str| list.query.iter().any(|(name, _)| name == wanted);
-    let path = match list.path.split('/').nth(2)? {
-        // A read of one key is denied instead of filtered. It needs a name.
-        "kv" if has_parameter("recurse") || has_parameter("keys") => format!("{}_", list.path),
-        // Every datacenter has nodes, and an instance is visible only with its node.
-        "health" => "/v1/catalog/nodes".to_owned(),
-        "catalog" if list.path != "/v1/catalog/services" => "/v1/catalog/nodes".to_owned(),
-        // Every datacenter has the service "consul".
-        "catalog" => list.path.clone(),
-        _ => return None,
-    };
-    let query = list.query.iter().filter(|(name, _)| matches!(name.as_str(), "dc" | "stale")).cloned().collect();
-    (list.method == "GET").then(|| Call { query, ..Call::get(path) })
-}
-
-struct DenyingTransport(Client);
 
 impl Transport for DenyingTransport {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
         Box::pin(async move {
-            let response = self.0.send(call).await?;
-            match is_emptied(&response) && self.lacks_all_permissions().await? {
+            if call.method != "GET" || call.path.starts_with(KV_PATH) && !lists_keys(&call) {
+                return self.client.send(call).await;
+            }
+            let response = self.client.send(call.clone()).await?;
+            match is_empty(&response) && Box::pin(self.is_hidden(&call, &response)).await? {
                 true => Ok(RawResponse { status: 403, body: DENIAL.into(), ..response }),
                 false => Ok(response),
             }
@@ -84,14 +38,73 @@ impl Transport for DenyingTransport {
     }
 }
 
+fn lists_keys(call: &Call) -> bool {
+    call.query.iter().any(|(name, _)| name == "recurse" || name == "keys")
+}
+
+fn is_empty(response: &RawResponse) -> bool {
+    response.status == 404 || matches!(response.body.trim_ascii(), b"[]" | b"{}" | b"null")
+}
+
+fn is_filtered(response: &RawResponse) -> bool {
+    response.headers.contains_key("x-consul-results-filtered-by-acls")
+}
+
+/// Returns a request to the datacenter of `list` that does not block.
+fn follow_up(list: &Call, method: &'static str, path: &str) -> Call {
+    let query = list.query.iter().filter(|(name, _)| name == "dc" || name == "stale").cloned().collect();
+    Call { query, ..Call::new(method, path) }
+}
+
 impl DenyingTransport {
-    async fn lacks_all_permissions(&self) -> Result<bool, Error> {
-        let response = self.0.send(Call::get("/v1/internal/acl/rights")).await?;
-        // Consul lacks this route, and an agent may block it.
-        if matches!(response.status, 403 | 404) {
+    /// Whether ACLs are the reason for the empty `response`.
+    async fn is_hidden(&self, list: &Call, response: &RawResponse) -> Result<bool, Error> {
+        // `ls "app"` also matches `apple`, but a token that can read `app/` sees all that the template is about.
+        let lacks_slash = list.path.starts_with(KV_PATH) && !list.path.ends_with('/');
+        let path = if lacks_slash { format!("{}/", list.path) } else { list.path.clone() };
+        let mut is_marked = is_filtered(response);
+        if is_marked && lacks_slash {
+            let folder = self.client.send(follow_up(list, "GET", &path).with("keys", "")).await?;
+            is_marked = is_filtered(&folder) || !matches!(folder.status, 200 | 404);
+        }
+        if is_marked || self.trusts_header {
+            return Ok(is_marked);
+        }
+        let path = unescape_path(&path).unwrap_or(path);
+        match path.trim_start_matches("/v1/").splitn(3, '/').collect::<Vec<_>>()[..] {
+            ["kv", ..] => self.is_denied(list, "key", &path[KV_PATH.len()..]).await,
+            ["catalog", "services"] => self.is_denied(list, "service", "").await,
+            ["catalog", "nodes"] => self.is_denied(list, "node", "").await,
+            ["catalog", "node", name] => self.is_denied(list, "node", name).await,
+            ["health", "service" | "connect", name] if !list.query.iter().any(|(name, _)| name == "peer") => {
+                Ok(self.is_denied(list, "service", name).await? || self.sees_no_node(list).await?)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// An instance is visible only with its node, and every datacenter has nodes.
+    async fn sees_no_node(&self, list: &Call) -> Result<bool, Error> {
+        if !self.is_denied(list, "node", "").await? {
             return Ok(false);
         }
-        let token: Option<ResolvedToken> = postcard::from_bytes(&response.ok()?.body).unwrap_or_default();
-        Ok(token.is_some_and(|token| token.accessor == ANONYMOUS_ACCESSOR_ID && token.rights.denies_everything()))
+        Ok(is_empty(&self.client.send(follow_up(list, "GET", "/v1/catalog/nodes")).await?.ok()?))
+    }
+
+    /// Asks the agent whether the token may not read a resource.
+    async fn is_denied(&self, list: &Call, resource: &str, name: &str) -> Result<bool, Error> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Decision {
+            allow: bool,
+        }
+        let body = json!([{"Resource": resource, "Segment": name, "Access": "read"}]).to_string().into_bytes();
+        let response = self.client.send(Call { body, ..follow_up(list, "POST", "/v1/internal/acl/authorize") }).await?;
+        // ACLs are disabled, or the route is blocked.
+        if matches!(response.status, 401 | 403..=405 | 501) {
+            return Ok(false);
+        }
+        let decisions = serde_json::from_slice::<Vec<Decision>>(&response.ok()?.body);
+        Ok(decisions.map_err(|error| Error::Decode(error.to_string()))?.iter().any(|decision| !decision.allow))
     }
 }

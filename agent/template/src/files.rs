@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use agent_compat::go::format_io_error;
 use agent_render::FileToWrite;
 use agent_render::secrecy::is_secret_content;
-use agent_runtime::accounts;
 use agent_runtime::unit_sandbox::explain_failed_write;
+use agent_runtime::{accounts, bounded_file};
 
 use super::file_transaction::ReplacedFile;
 
@@ -19,6 +19,12 @@ const DEFAULT_FILE_MODE: u32 = 0o644;
 
 /// The default mode of a new file that may contain a secret.
 const SECRET_FILE_MODE: u32 = 0o600;
+
+/// A file is read and replaced to append to it.
+const APPENDED_FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// As in the kernel.
+const LINKS_PER_PATH_MAX: usize = 40;
 
 /// A destination file and its attributes.
 #[derive(Clone, Debug)]
@@ -73,9 +79,12 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
     let user = accounts::look_up_user_id(&target.user).map_err(named)?;
     let group = accounts::look_up_group_id(&target.group).map_err(named)?;
     // Preserve a symlink by replacing the file that it points to.
-    let path = fs::canonicalize(&target.path).unwrap_or_else(|_| target.path.clone());
-    let before = match fs::metadata(&path) {
+    let path = fs::canonicalize(&target.path).unwrap_or_else(|_| follow_links(&target.path));
+    let before = match fs::metadata(&target.path) {
         Ok(before) if before.is_dir() => return Err(format!("{shown}: is a directory")),
+        Ok(before) if !before.is_file() => {
+            return Err(format!("{shown}: is a device, pipe or socket; only a regular file can be replaced"));
+        }
         Ok(before) => Some(before),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(said(error)),
@@ -173,7 +182,13 @@ impl Drop for StagedFile {
     }
 }
 
-fn parent_directory(path: &Path) -> &Path {
+/// Returns the path that a symbolic link leads to, also if nothing is there.
+pub fn follow_links(path: &Path) -> PathBuf {
+    let target = |link: &PathBuf| Some(parent_directory(link).join(fs::read_link(link).ok()?));
+    std::iter::successors(Some(path.to_owned()), target).take(LINKS_PER_PATH_MAX + 1).last().unwrap_or_default()
+}
+
+pub fn parent_directory(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
@@ -217,7 +232,7 @@ pub fn prepare_additional_file(
     resolve_in_sandbox(&file.path, sandbox)?;
     let mut text = Vec::new();
     if file.appends {
-        match fs::read(path) {
+        match bounded_file::read(path, APPENDED_FILE_BYTES_MAX) {
             Ok(before) => text = before,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(format!("{}: {}", file.path, format_io_error(&error))),
@@ -249,7 +264,7 @@ pub fn resolve_in_sandbox(path: &str, sandbox: &str) -> Result<PathBuf, String> 
         fs::canonicalize(sandbox).map_err(|error| format!("sandbox_path {sandbox}: {}", format_io_error(&error)))?;
     // Resolve only the nearest existing ancestor of `path`. The remaining components do not exist, so they can't be
     // symlinks. Reject the path if one of the remaining components is `..`.
-    let mut existing = path.to_owned();
+    let mut existing = follow_links(path);
     let mut missing = Vec::new();
     let mut climbs = false;
     let found = loop {
@@ -316,6 +331,33 @@ mod tests {
         assert_eq!(write(&target_with_defaults(link.clone()), b"2"), Ok(true));
         assert!(fs::symlink_metadata(&link).expect("it is there").is_symlink());
         assert_eq!(fs::read(&real).ok(), Some(b"2".to_vec()));
+    }
+
+    #[test]
+    fn a_dangling_link_is_followed_unless_it_leaves_the_sandbox() {
+        let folder = tempfile::tempdir().unwrap();
+        let (sandbox, link) = (folder.path().join("in"), folder.path().join("in/link"));
+        fs::create_dir(&sandbox).unwrap();
+        symlink("../out/real", &link).unwrap();
+        symlink(folder.path().join("real"), sandbox.join("absolute")).unwrap();
+        for link in [&link, &sandbox.join("absolute")] {
+            assert!(resolve_in_sandbox(link.to_str().unwrap(), sandbox.to_str().unwrap()).is_err());
+        }
+        assert_eq!(write(&target_with_defaults(link.clone()), b"1"), Ok(true));
+        assert!(link.is_symlink());
+        assert_eq!(fs::read(folder.path().join("out/real")).unwrap(), b"1");
+    }
+
+    #[test]
+    fn only_a_regular_file_is_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let (socket, link) = (folder.path().join("socket"), folder.path().join("link"));
+        let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        symlink(&socket, &link).unwrap();
+        for path in [socket.clone(), link] {
+            assert!(write(&target_with_defaults(path), b"1").unwrap_err().contains("only a regular file"));
+        }
+        assert!(!socket.is_file());
     }
 
     #[test]

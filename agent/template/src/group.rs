@@ -19,14 +19,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::check::check_file;
 use super::file_transaction::{FileTransaction, ReplacedFile, roll_back_if_interrupted};
 use super::program::{EnvVars, run_shell_line, run_write_step};
 use super::retries::WriteError;
 use super::runner::{LogCallback, Runner};
-use super::settings::{GroupSettings, TemplateSettings};
-use super::staging::{
-    PendingFileChanges, RenderedOutput, check_staged_file, sanitize_file_name, split_base_directory, stage_all_changes,
-};
+use super::settings::{GroupSettings, Settings, TemplateSettings};
+use super::staging::{PendingFileChanges, RenderedOutput, sanitize_file_name, split_base_directory, stage_all_changes};
 use super::writing::run_blocking;
 
 /// The interval at which the health check is polled after a reload.
@@ -39,10 +38,15 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// name.
 const LOCK_PREFIX: &str = "lictor/reload";
 
+/// The output of each template in a group, by the template's index.
+type Outputs = BTreeMap<usize, Arc<RenderedOutput>>;
+
 /// The latest rendered output of each template in a group.
 #[derive(Debug, Default)]
 struct LatestOutputs {
-    products: BTreeMap<usize, RenderedOutput>,
+    products: Outputs,
+    /// The output that is on disk. Empty until the first replacement has succeeded.
+    installed: Outputs,
     /// Whether there is output that no task has picked up yet.
     is_new: bool,
 }
@@ -105,7 +109,7 @@ impl TemplateGroups {
     pub(crate) fn record_output(&mut self, runner: &Runner, name: &str, place: usize, product: RenderedOutput) {
         if let Some(running) = self.groups.get(name) {
             let mut latest = running.latest.lock();
-            latest.products.insert(place, product);
+            latest.products.insert(place, Arc::new(product));
             latest.is_new = true;
         }
         self.start_file_replacement_if_ready(runner, name);
@@ -130,15 +134,15 @@ impl TemplateGroups {
         }
         running.is_busy = true;
         let settings = &runner.settings;
-        let member = |place: &usize| (*place, settings.templates[*place].clone());
-        let members: Vec<(usize, TemplateSettings)> = running.places.iter().map(member).collect();
-        let with_token = members.iter().find(|(_, template)| !template.token.0.is_empty());
-        let data = runner.data_of_template(with_token.unwrap_or(&members[0]).0);
+        let (first, mut places) = (running.places[0], running.places.iter().copied());
+        let with_token = places.find(|place| !settings.templates[*place].token.0.is_empty());
+        let data = runner.data_of_template(with_token.unwrap_or(first));
         let work = FileReplacementTask {
-            journal: journal_path(&members[0].1, name),
+            journal: journal_path(&settings.templates[first], name),
             name: name.to_owned(),
             group: settings.groups.get(name).cloned().unwrap_or_default(),
-            members,
+            settings: Arc::clone(settings),
+            places: running.places.clone(),
             latest: Arc::clone(&running.latest),
             owes_reload: running.owes_reload,
             client: data.client(),
@@ -194,7 +198,8 @@ fn journal_path(first: &TemplateSettings, group: &str) -> PathBuf {
 struct FileReplacementTask {
     name: String,
     group: GroupSettings,
-    members: Vec<(usize, TemplateSettings)>,
+    settings: Arc<Settings>,
+    places: Vec<usize>,
     journal: PathBuf,
     latest: Arc<Mutex<LatestOutputs>>,
     owes_reload: bool,
@@ -209,7 +214,8 @@ impl FileReplacementTask {
     async fn run(&self) -> Result<bool, WriteError> {
         let Some(limit) = self.group.reload_limit else { return self.replace_files().await };
         // Don't take the lock if there is nothing to do.
-        if self.stage_and_check_files().await?.iter().all(PendingFileChanges::is_empty) && !self.owes_reload {
+        let changes = self.stage_and_check_files(&self.take_latest_outputs()).await?;
+        if changes.into_iter().all(|changes| changes.is_empty()) && !self.owes_reload {
             return Ok(false);
         }
         self.replace_files_under_lock(limit).await
@@ -278,20 +284,26 @@ impl FileReplacementTask {
         (self.report)(Level::Warn, &format!("{}: {message}", group_display_name(&self.name)));
     }
 
-    /// Stages the latest output and runs the check commands. Returns the pending changes.
-    async fn stage_and_check_files(&self) -> Result<Vec<PendingFileChanges>, WriteError> {
-        let products = {
-            let mut latest = self.latest.lock();
-            latest.is_new = false;
-            latest.products.clone()
-        };
+    fn take_latest_outputs(&self) -> Outputs {
+        let mut latest = self.latest.lock();
+        latest.is_new = false;
+        latest.products.clone()
+    }
+
+    /// Stages the output and runs the check commands. Returns the pending changes.
+    async fn stage_and_check_files(&self, products: &Outputs) -> Result<Vec<PendingFileChanges>, WriteError> {
         let mut all = Vec::new();
-        for (place, template) in &self.members {
-            let (template, product) = (template.clone(), products.get(place).cloned().unwrap_or_default());
-            let check = template.check.clone();
-            let changes = run_blocking(move || stage_all_changes(&template, &product)).await?;
-            for file in changes.destinations.iter().filter(|_| check.is_some()) {
-                check_staged_file(check.as_deref().unwrap_or_default(), file).await?;
+        for place in &self.places {
+            let product = products.get(place).cloned().unwrap_or_default();
+            let installed = self.latest.lock().installed.get(place).cloned();
+            if installed.as_ref().is_some_and(|installed| Arc::ptr_eq(installed, &product)) {
+                continue;
+            }
+            let template = &self.settings.templates[*place];
+            let staged = template.clone();
+            let changes = run_blocking(move || stage_all_changes(&staged, &product, installed.as_deref())).await?;
+            for file in &changes.destinations {
+                check_file(template, file.staged_path(), file.path()).await?;
             }
             all.push(changes);
         }
@@ -299,8 +311,16 @@ impl FileReplacementTask {
     }
 
     async fn replace_files(&self) -> Result<bool, WriteError> {
-        let files: Vec<ReplacedFile> =
-            self.stage_and_check_files().await?.into_iter().flat_map(PendingFileChanges::into_replaced_files).collect();
+        let products = self.take_latest_outputs();
+        let changes = self.stage_and_check_files(&products).await?;
+        let replaced =
+            self.apply(changes.into_iter().flat_map(PendingFileChanges::into_replaced_files).collect()).await;
+        // A rollback can fail too, so the next attempt compares every file.
+        self.latest.lock().installed = if replaced.is_ok() { products } else { Outputs::new() };
+        replaced
+    }
+
+    async fn apply(&self, files: Vec<ReplacedFile>) -> Result<bool, WriteError> {
         if files.is_empty() && !self.owes_reload {
             return Ok(false);
         }

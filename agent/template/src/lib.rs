@@ -26,18 +26,22 @@
 //! - **`vault` is the only module that talks to Vault.** Secrets stay in memory until they are rendered.
 //! - **[`PluginRenderer`] hides the plugin host**, so this crate builds without Wasmtime.
 
+mod check;
 pub mod confd;
 mod config_block;
 mod consul;
 mod data_errors;
+mod data_source;
 mod directory;
 mod emptied_lists;
 mod exec;
+mod failed_command;
 mod file_transaction;
 mod files;
 mod group;
 mod host;
 mod ineffective;
+mod input_file;
 mod key_names;
 mod ledger;
 mod notices;
@@ -57,8 +61,9 @@ mod vault;
 mod watcher;
 mod writing;
 
-pub use emptied_lists::{deny_emptied_lists, deny_emptied_lists_without_token};
+pub use data_source::{DataSource, Fetched, ReadResult, RemoteDataSource, SavedResponse};
 pub use host::SystemHost;
+pub use input_file::read_input_file;
 pub use ledger::{CleanupContext, Ledger};
 pub use plugin::{PluginRenderer, PluginResult, PluginTemplate};
 pub use prepare::check_templates;
@@ -66,4 +71,3 @@ pub use program::run_shell_line;
 pub use runner::{Renderers, Runner, RunnerControl, RunnerExit, STOP_SIGNALS};
 pub use settings::Settings;
 pub use staging::split_base_directory;
-pub use watcher::{DataSource, RemoteDataSource};

@@ -1,5 +1,5 @@
-//! Logs query failures without flooding the log. Also logs which data is missing while a child process is waiting to
-//! start.
+//! Logs query failures without flooding the log. Also logs which missing data keeps a child process from starting,
+//! or a file from being updated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,7 +65,11 @@ impl ThrottledLog {
     }
 
     /// Records which templates lack data, and which have been rendered.
-    pub fn track_missing_data(&mut self, waiting: &[(usize, Vec<Dependency>)], rendered: impl Iterator<Item = usize>) {
+    pub fn track_missing_data<'a>(
+        &mut self,
+        waiting: impl Iterator<Item = &'a (usize, Vec<Dependency>)>,
+        rendered: impl Iterator<Item = usize>,
+    ) {
         for place in rendered {
             self.missing.remove(&place);
         }
@@ -81,8 +85,8 @@ impl ThrottledLog {
         self.waiting_due
     }
 
-    /// Logs the names of the missing dependencies that keep the child process from starting.
-    pub fn log_missing_data(&mut self) {
+    /// Logs the names of the missing dependencies.
+    pub fn log_missing_data(&mut self, delays_child: bool) {
         self.waiting_due = None;
         let missing: BTreeSet<&Dependency> = self.missing.values().flatten().collect();
         if missing.is_empty() {
@@ -97,6 +101,7 @@ impl ThrottledLog {
         if missing.len() > LOGGED_DEPENDENCIES_MAX {
             names = format!("{names} and {} more", missing.len() - LOGGED_DEPENDENCIES_MAX);
         }
-        (self.report)(Level::Warn, &format!("the child process has not started: templates are waiting for {names}"));
+        let effect = if delays_child { "the child process has not started" } else { "files are not being updated" };
+        (self.report)(Level::Warn, &format!("{effect}: templates are waiting for {names}"));
     }
 }

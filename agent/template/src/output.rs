@@ -1,6 +1,6 @@
 //! Writes rendered templates to disk and runs the commands of the templates whose files changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +13,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::exec::Exec;
+use super::failed_command::FailureMark;
 use super::group::{FileReplacementResult, TemplateGroups, group_display_name};
-use super::program;
+use super::program::{self, CommandError};
 use super::repairs::FileChangeScanner;
 use super::retries::{RetrySchedule, WriteError};
 use super::runner::Runner;
@@ -40,6 +41,8 @@ pub struct Output<'a> {
     done: Vec<bool>,
     groups: TemplateGroups,
     retries: RetrySchedule,
+    /// The templates whose command has failed in an earlier run. It runs once their files are found up to date.
+    owed_commands: BTreeSet<usize>,
     /// The retry schedule of failed file writes, by template index. A template group is listed under its first
     /// template.
     rewrites: RetrySchedule,
@@ -67,15 +70,28 @@ impl<'a> Output<'a> {
                 retries.record_result(place, state.command_error.is_empty() || template.ledger.is_some());
             }
         }
+        let mut owed_commands = BTreeSet::new();
+        for (place, template) in runner.settings.templates.iter().enumerate().filter(|_| !runner.is_dry) {
+            if let Some(mark) = FailureMark::of_template(template)
+                && mark.exists().await
+            {
+                owed_commands.insert(place);
+            }
+        }
         let (groups, (rewrites, unwritten, repairs)) = (TemplateGroups::new(runner).await?, Default::default());
         let is_from_hub = runner.settings.templates.iter().any(|template| template.ledger.is_some());
         let first_outputs = is_from_hub.then(|| (Instant::now() + INITIAL_RENDER_WAIT_MAX, Outputs::new()));
-        Ok(Output { runner, done, groups, retries, rewrites, unwritten, first_outputs, repairs })
+        Ok(Output { runner, done, groups, retries, owed_commands, rewrites, unwritten, first_outputs, repairs })
     }
 
     /// Whether every template has been rendered.
     pub fn is_complete(&self) -> bool {
         self.done.iter().all(|done| *done)
+    }
+
+    /// Whether the template at index `place` has been rendered.
+    pub fn is_done(&self, place: usize) -> bool {
+        self.done[place]
     }
 
     /// Writes rendered output and runs the commands. For a template in a group, this only starts replacing the group's
@@ -95,7 +111,7 @@ impl<'a> Output<'a> {
             if self.runner.settings.once && self.done[place] {
                 continue;
             }
-            self.record_template_rendered(place);
+            self.record_template_rendered(place, &product);
             match template.group.is_empty() || self.runner.is_dry {
                 true => _ = single.insert(place, Arc::new(product)),
                 false => self.groups.record_output(self.runner, &template.group, place, product),
@@ -136,8 +152,10 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    fn record_template_rendered(&self, place: usize) {
+    fn record_template_rendered(&self, place: usize, product: &RenderedOutput) {
         if let Some(states) = &self.runner.states {
+            let files = product.planned_files(&self.runner.settings.templates[place]);
+            states.set_rendered_files(place, files.map(|file| file.path.into()).collect());
             states.note(place, |state| {
                 state.rendered = current_timestamp_text();
                 state.waits_for.clear();
@@ -214,7 +232,8 @@ impl<'a> Output<'a> {
             }
             let Some(written) = writing.join_next().await else { break };
             match written.map_err(|error| error.to_string())? {
-                (place, Ok(written), product) => {
+                (place, Ok(mut written), product) => {
+                    written.needs_command |= self.owed_commands.contains(&place);
                     self.record_write(place, product, &written);
                     changed.extend(written.needs_command.then_some(place));
                 }
@@ -336,7 +355,7 @@ impl<'a> Output<'a> {
     ) -> Result<(), String> {
         let runner = self.runner;
         // Run a command only once if several templates share it.
-        let mut ran: BTreeMap<&[String], Result<(), String>> = BTreeMap::new();
+        let mut ran: BTreeMap<&[String], Result<(), CommandError>> = BTreeMap::new();
         let mut outcome = Ok(());
         for place in places {
             let template = &runner.settings.templates[*place];
@@ -355,8 +374,13 @@ impl<'a> Output<'a> {
                     let command = format!("{words:?} from {}", describe_template(template));
                     (runner.report)(Level::Info, &format!("executing command {command}"));
                     let result = self.run_command(*place, exec, places).await;
-                    let result = result.map_err(|reason| format!("failed to execute command {command}: {reason}"));
-                    outcome = outcome.and(result.clone().or_else(|reason| self.log_or_propagate_error(*place, reason)));
+                    let result = result.map_err(|error| CommandError {
+                        reason: format!("failed to execute command {command}: {}", error.reason),
+                        ..error
+                    });
+                    if let Err(error) = &result {
+                        outcome = outcome.and(self.log_or_propagate_error(*place, error.reason.clone()));
+                    }
                     ran.insert(&exec.command, result.clone());
                     result
                 }
@@ -364,6 +388,11 @@ impl<'a> Output<'a> {
             if let (Some(ledger), None) = (&template.ledger, &template.exec) {
                 ledger.mark_template_applied(template.destination.clone()).await;
             }
+            if let Some(mark) = FailureMark::of_template(template) {
+                mark.update(&result, &runner.report).await;
+            }
+            self.owed_commands.remove(place);
+            let result = result.map_err(|error| error.reason);
             note(self, *place, &result);
             self.retries.record_result(*place, result.is_ok());
         }
@@ -374,13 +403,13 @@ impl<'a> Output<'a> {
     ///
     /// Several templates may share one command, which then runs only once. `places` lists all templates whose commands
     /// are due, so that the ledger can record the result for every template that shares this command.
-    async fn run_command(&self, place: usize, exec: &Exec, places: &[usize]) -> Result<(), String> {
+    async fn run_command(&self, place: usize, exec: &Exec, places: &[usize]) -> Result<(), CommandError> {
         let templates = &self.runner.settings.templates;
         let Some(ledger) = &templates[place].ledger else { return program::run(exec, &self.runner.variables).await };
         let sharing = places.iter().map(|place| &templates[*place]);
         let sharing = sharing.filter(|other| other.exec.as_ref().is_some_and(|other| other.command == exec.command));
         let destinations = sharing.map(|template| template.destination.clone()).collect();
-        ledger.run_command(&templates[place].command_name, exec, destinations).await
+        Ok(ledger.run_command(&templates[place].command_name, exec, destinations).await?)
     }
 
     /// Waits for a group's replacement to succeed or fail. This is cancel-safe.
@@ -398,7 +427,7 @@ impl<'a> Output<'a> {
         let is_changed = match outcome {
             Ok(is_changed) => {
                 places.iter().for_each(|place| self.done[*place] = true);
-                match is_changed {
+                match is_changed || places.iter().any(|place| self.owed_commands.contains(place)) {
                     true => self.run_commands(&places).await?,
                     false => places.iter().for_each(|place| self.record_file_up_to_date(*place, None)),
                 }

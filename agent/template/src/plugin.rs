@@ -14,17 +14,14 @@ use agent_render::dependency::InstanceSelector;
 use agent_render::secrecy::is_secret_name;
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::spawn;
-use agent_runtime::telemetry::Level;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::data_errors::DataErrors;
+use super::data_source::{DataSource, reads_keys};
 use super::emptied_lists::deny_emptied_lists;
 use super::key_names::KeyNames;
-use super::runner::LogCallback;
-use super::watcher::{
-    AbortOnDropTask, DataSource, DependencyUpdate, QueryOptions, emptied_list_warning, reads_keys, watch_dependency,
-};
+use super::watcher::{AbortOnDropTask, DependencyUpdate, QueryOptions, watch_dependency};
 
 /// The delay before calling `DataSource::wait_until_keys_usable` again after it has failed. If a plugin has read KV
 /// keys, its output is held back until that call succeeds.
@@ -81,21 +78,21 @@ pub async fn render(
     plugins: Arc<dyn PluginRenderer>,
     data: Arc<dyn DataSource>,
     options: Arc<QueryOptions>,
-    (states, report, key_names): (Option<Arc<TemplateStates>>, LogCallback, Arc<KeyNames>),
+    states: Option<Arc<TemplateStates>>,
+    key_names: Arc<KeyNames>,
     tx: mpsc::Sender<(usize, PluginEvent)>,
 ) {
     let (updates_tx, mut updates) = mpsc::channel(64);
     let mut tasks: BTreeMap<Arc<Dependency>, AbortOnDropTask> = BTreeMap::new();
     // The dependencies whose watches are established, so that changes to them are reported.
     let mut known: BTreeSet<Arc<Dependency>> = BTreeSet::new();
-    let mut data_errors = DataErrors::new(Arc::clone(&key_names));
+    let mut data_errors = DataErrors::new(key_names);
     let mut publish = |update: Option<&DependencyUpdate>, reads: &BTreeSet<Arc<Dependency>>| {
         update.inspect(|update| data_errors.record_read_result(update, Instant::now()));
         data_errors.retain(|dependency| reads.contains(dependency));
         let error = data_errors.errors().next().map(|(_, error)| error);
         if let Some(states) = &states {
             states.set_data_errors([(template.place, error)]);
-            states.set_emptied_lists([(template.place, data_errors.emptied_lists().next().map(|(_, list)| list))]);
         }
     };
     loop {
@@ -106,7 +103,7 @@ pub async fn render(
             plugins.wait_until_loading_is(&template.plugin, false).await;
         }
         let mut swaps = plugins.version_changes(&template.plugin);
-        let (made, reads) = plugins.render(&template, deny_emptied_lists(data.client())).await;
+        let (made, reads) = plugins.render(&template, deny_emptied_lists(&*data)).await;
         let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(to_template_dependency).map(Arc::new).collect();
         tasks.retain(|followed, _| reads.contains(followed));
         known.retain(|followed| reads.contains(followed));
@@ -148,9 +145,6 @@ pub async fn render(
                     publish(Some(&told), &reads);
                     match told {
                         DependencyUpdate::Known(dependency, _) => _ = known.insert(dependency),
-                        DependencyUpdate::Emptied(list, true) => {
-                            report(Level::Warn, &emptied_list_warning(&key_names.describe(&list)))
-                        }
                         // A plugin may ignore a denial, and render the data as missing.
                         DependencyUpdate::Failed(dependency, reason, _) if reason.is_denial => {
                             known.remove(&dependency);

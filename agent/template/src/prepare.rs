@@ -1,6 +1,5 @@
 //! Reads and parses the templates of a runner. All functions block.
 
-use std::fs;
 use std::sync::Arc;
 
 use agent_compat::go::format_io_error;
@@ -9,6 +8,7 @@ use agent_core::plugin::render::RenderRequest;
 use agent_render::{Dialect, ForEach, Renderer, Template, TemplateError, TemplateSpec};
 use agent_runtime::unit_sandbox::explain_failed_read;
 
+use super::input_file::read_input_file;
 use super::key_names::KeyNames;
 use super::plugin::PluginTemplate;
 use super::quarantine::TemplateQuarantines;
@@ -130,6 +130,6 @@ pub(crate) fn read_template_text(settings: &TemplateSettings) -> Result<String, 
     let path = &settings.source;
     let said = |reason: String| format!("failed to read template: {reason}");
     let failed = |error| said(explain_failed_read(format!("open {path}: {}", format_io_error(&error)), path.as_ref()));
-    let bytes = fs::read(path).map_err(failed)?;
+    let bytes = read_input_file(path).map_err(failed)?;
     text::decode(&bytes).map(|text| text.into_owned()).map_err(|error| said(format!("{path}: {error}")))
 }

@@ -1,6 +1,7 @@
 //! Starts the child processes of templates, and runs a template's command after its file has changed.
 
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use agent_render::language::{Key, MissingKeyPolicy};
 use agent_render::{Delimiters, Dialect, Template, Value};
 use agent_runtime::process_group::ProcessGroup;
 use agent_runtime::unit_sandbox;
+use rustix::process::Signal;
 use tokio::process::{Child, Command};
 
 use super::exec::{Environment, Exec};
@@ -26,21 +28,40 @@ pub async fn run_shell_line(line: &str, timeout: Duration, variables: &EnvVars) 
     run_write_step(line, timeout, variables).await.map_err(|error| error.reason)
 }
 
+/// Why a command has not succeeded.
+#[derive(Clone, Debug)]
+pub(crate) struct CommandError {
+    pub reason: String,
+    /// Whether something else has stopped the command, as a shutdown does.
+    pub was_interrupted: bool,
+}
+
+impl From<String> for CommandError {
+    fn from(reason: String) -> CommandError {
+        CommandError { reason, was_interrupted: false }
+    }
+}
+
+/// Like [`run`], for a shell command line.
+pub(crate) async fn run_line(line: &str, timeout: Duration) -> Result<(), CommandError> {
+    run(&Exec { command: vec![line.to_owned()], timeout, ..Exec::default() }, &Vec::new()).await
+}
+
 /// Like [`run_shell_line`], for a command that accepts or rejects new files.
 pub(crate) async fn run_write_step(line: &str, timeout: Duration, variables: &EnvVars) -> Result<(), WriteError> {
     let child = start(&Exec { command: vec![line.to_owned()], ..Exec::default() }, variables);
     let ended = wait(child.map_err(WriteError::retried)?, timeout).await;
-    ended.map_err(|reason| WriteError::rejected(add_unit_hint(reason, line)))
+    ended.map_err(|error| WriteError::rejected(add_unit_hint(error.reason, line)))
 }
 
-/// Expands `{{.src}}` and `{{.dest}}` in a command, as confd does.
+/// Expands the names of `paths` in a command, such as `{{.src}}`, as confd does.
 ///
 /// # Errors
 /// The command is not a valid template.
-pub fn expand_command(command: &str, src: &str, dest: &str) -> Result<String, String> {
+pub fn expand_command(command: &str, paths: &[(&str, &Path)]) -> Result<String, String> {
     let template = Template::parse("command", command, &Delimiters::default(), &Dialect::Confd);
-    let data = [("src", src), ("dest", dest)].map(|(name, value)| (Key::from(name), Value::from(value)));
-    let data = Value::map(data.into_iter().collect());
+    let data = paths.iter().map(|(name, path)| (Key::from(*name), Value::from(&*path.to_string_lossy())));
+    let data = Value::map(data.collect());
     let printed = template.and_then(|template| template.run(&data, MissingKeyPolicy::Absent, &mut { Dialect::Confd }));
     printed.map(|text| String::from_utf8_lossy(&text).into_owned()).map_err(|error| error.to_string())
 }
@@ -116,8 +137,9 @@ fn describe_spawn_error(exec: &Exec, error: &std::io::Error) -> String {
 ///
 /// # Errors
 /// The command can't be started, fails or times out. On a timeout, its whole process group is killed.
-pub async fn run(exec: &Exec, variables: &EnvVars) -> Result<(), String> {
-    wait(start(exec, variables)?, exec.timeout).await.map_err(|reason| add_unit_hint(reason, &exec.command.join(" ")))
+pub(crate) async fn run(exec: &Exec, variables: &EnvVars) -> Result<(), CommandError> {
+    let ended = wait(start(exec, variables)?, exec.timeout).await;
+    ended.map_err(|error| CommandError { reason: add_unit_hint(error.reason, &exec.command.join(" ")), ..error })
 }
 
 /// The exit code of `systemctl` does not tell a denial from a unit's failure.
@@ -133,21 +155,26 @@ fn start(exec: &Exec, variables: &EnvVars) -> Result<Child, String> {
     spawn(exec, variables, 1, |command, _| _ = command.stdin(Stdio::null()).process_group(0)).map(|(child, _)| child)
 }
 
-async fn wait(mut child: Child, timeout: Duration) -> Result<(), String> {
+/// Waits for a command that leads its own process group.
+pub(crate) async fn wait(mut child: Child, timeout: Duration) -> Result<(), CommandError> {
     let group = ProcessGroup::led_by(&child);
     let status = match timeout {
         Duration::ZERO => child.wait().await,
         timeout => match tokio::time::timeout(timeout, child.wait()).await {
             Ok(status) => status,
-            Err(_) => return Err(format!("command did not exit within {}s and was killed", timeout.as_secs_f64())),
+            Err(_) => {
+                return Err(format!("command did not exit within {}s and was killed", timeout.as_secs_f64()).into());
+            }
         },
     };
     group.detach();
-    match status {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("command exited with a non-zero exit status: {}", exit_code_of(status))),
-        Err(error) => Err(format_io_error(&error)),
+    let code = exit_code_of(status.map_err(|error| format_io_error(&error))?);
+    if code == 0 {
+        return Ok(());
     }
+    let stop_signals = [Signal::HUP, Signal::INT, Signal::KILL, Signal::TERM];
+    let was_interrupted = stop_signals.iter().any(|signal| 128 + signal.as_raw() == i32::from(code));
+    Err(CommandError { reason: format!("command exited with a non-zero exit status: {code}"), was_interrupted })
 }
 
 /// Returns the exit code of a process, or 128 plus the signal number if a signal killed it, as in a shell.

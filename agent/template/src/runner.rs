@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant as TokioInstant;
 
 use super::data_errors::DataErrors;
+use super::data_source::DataSource;
 use super::host::SystemHost;
 use super::key_names::KeyNames;
 use super::notices::ThrottledLog;
@@ -26,9 +27,7 @@ use super::settings::Settings;
 use super::staging::RenderedOutput;
 use super::supervised_process::SupervisedProcess;
 use super::vault::{CertificateReuseOptions, Vault};
-use super::watcher::{
-    AbortOnDropTask, DataSource, DependencyUpdate, QueryOptions, emptied_list_warning, watch_dependency,
-};
+use super::watcher::{AbortOnDropTask, DependencyUpdate, QueryOptions, watch_dependency};
 
 /// The capacity of the two channels that bring dependency updates and plugin results to the runner.
 const UPDATE_QUEUE_CAPACITY: usize = 1_024;
@@ -200,40 +199,40 @@ impl Runner {
             let (reload_at, retry_at) =
                 (program.as_ref().and_then(SupervisedProcess::reload_deadline), output.next_retry());
             let mut next = tokio::select! {
-                           biased;
-                           control = controls.recv() => match handle_control(control, program.as_ref()) {
-                               true => return Ok(RunnerExit::Stopped),
-                               false => None,
-                           },
-                           code = wait_for_process_exit(program) => return Ok(RunnerExit::ChildExited(code)),
-                           () = sleep_until(reload_at) => match reload(program, controls).await? {
-                               Some(exit) => return Ok(exit),
-                               None => None,
-                           },
-                           () = sleep_until(notices.next_log_time()), if program.is_none() => {
-                               notices.log_missing_data();
-                               None
-                           }
-                           () = sleep_until(retry_at) => {
-            is_changed |= output.retry_writes_and_commands().await?;
-            None
-            }
-                           // In once mode, ignore data updates after the child process has started, because only that
-                           // process still matters.
-                           first = updates.recv(), if !(settings.once && program.is_some()) => first,
-                           Some((place, made)) = made.recv() => {
-                               let mut products = Vec::new();
-                               self.add_plugin_result(place, made, &mut products, output)?;
-                               is_changed |= output.write_and_run_commands(products).await?;
-                               None
-                           }
-                           replacement = output.wait_for_group_result() => {
-                               is_changed |= output.handle_group_result(replacement).await?;
-                               None
-                           }
-                           () = sleep_until(due) => None,
-                           () = sleep_until(followed.quarantines.earliest_expiry()) => None,
-                       };
+                biased;
+                control = controls.recv() => match handle_control(control, program.as_ref()) {
+                    true => return Ok(RunnerExit::Stopped),
+                    false => None,
+                },
+                code = wait_for_process_exit(program) => return Ok(RunnerExit::ChildExited(code)),
+                () = sleep_until(reload_at) => match reload(program, controls).await? {
+                    Some(exit) => return Ok(exit),
+                    None => None,
+                },
+                () = sleep_until(notices.next_log_time()) => {
+                    notices.log_missing_data(settings.exec.is_some() && program.is_none());
+                    None
+                }
+                () = sleep_until(retry_at) => {
+                    is_changed |= output.retry_writes_and_commands().await?;
+                    None
+                }
+                // In once mode, ignore data updates after the child process has started, because only that process
+                // still matters.
+                first = updates.recv(), if !(settings.once && program.is_some()) => first,
+                Some((place, made)) = made.recv() => {
+                    let mut products = Vec::new();
+                    self.add_plugin_result(place, made, &mut products, output)?;
+                    is_changed |= output.write_and_run_commands(products).await?;
+                    None
+                }
+                replacement = output.wait_for_group_result() => {
+                    is_changed |= output.handle_group_result(replacement).await?;
+                    None
+                }
+                () = sleep_until(due) => None,
+                () = sleep_until(followed.quarantines.earliest_expiry()) => None,
+            };
             while let Some(told) = next {
                 followed.data_errors.record_read_result(&told, TokioInstant::now());
                 self.apply_dependency_update(&mut followed, told, &mut notices)?;
@@ -287,9 +286,11 @@ impl Runner {
         });
         let mut step;
         (followed.renderer, followed.quarantines, step) = stepped.await.map_err(|error| error.to_string())?;
-        if self.settings.exec.is_some() && !self.is_dry && !output.is_complete() {
-            notices.track_missing_data(&step.waiting, step.rendered.iter().map(|(place, _)| *place));
-        }
+        // Missing data is worth a warning if it holds up the child process, or keeps a file outdated.
+        let delays_child = self.settings.exec.is_some() && !self.is_dry && !output.is_complete();
+        let waiting = step.waiting.iter().filter(|(place, _)| delays_child || output.is_done(followed.places[*place]));
+        let failed = step.failed.iter().map(|(place, _)| *place);
+        notices.track_missing_data(waiting, step.rendered.iter().map(|(place, _)| *place).chain(failed));
         for gone in &step.forget {
             followed.tasks.remove(gone);
         }
@@ -344,11 +345,6 @@ impl Runner {
             }
         }
         states.set_data_errors(places.iter().copied().zip(errors));
-        let mut emptied = vec![None; places.len()];
-        for (list, description) in data_errors.emptied_lists() {
-            renderer.dependent_templates(list).iter().for_each(|reader| emptied[*reader] = Some(description.clone()));
-        }
-        states.set_emptied_lists(places.iter().copied().zip(emptied));
     }
 
     /// The data source with the token of the template at index `place`.
@@ -383,8 +379,8 @@ impl Runner {
         let templates = std::mem::take(&mut prepared.by_plugin);
         let start = |template: PluginTemplate| {
             let (plugins, data) = (Arc::clone(&renderers.plugins), self.data_of_template(template.place));
-            let reporting = (self.states.clone(), Arc::clone(&self.report), Arc::clone(&prepared.key_names));
-            let task = render(template, plugins, data, Arc::clone(options), reporting, tx.clone());
+            let (states, key_names) = (self.states.clone(), Arc::clone(&prepared.key_names));
+            let task = render(template, plugins, data, Arc::clone(options), states, key_names, tx.clone());
             AbortOnDropTask(spawn(task).abort_handle())
         };
         templates.into_iter().map(start).collect()
@@ -428,10 +424,7 @@ impl Runner {
         let RenderState { renderer, key_names, .. } = followed;
         match updates {
             DependencyUpdate::Known(dependency, value) => renderer.set_dependency_value(&dependency, value),
-            DependencyUpdate::Recovered(_) | DependencyUpdate::Emptied(_, false) => {}
-            DependencyUpdate::Emptied(list, true) => {
-                (self.report)(Level::Warn, &emptied_list_warning(&key_names.describe(&list)))
-            }
+            DependencyUpdate::Recovered(_) => {}
             DependencyUpdate::Failed(dependency, reason, _)
                 if self.settings.once && matches!(*dependency, Dependency::File { .. }) =>
             {

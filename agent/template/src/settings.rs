@@ -1,7 +1,6 @@
 //! consul-template's configuration, read from HCL or JSON files and from flags.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use super::directory::files_below;
 pub use super::exec::Exec;
 use super::exec::{parse_exec_block, take_signal_setting};
 use super::ineffective;
+use super::input_file::read_input_file;
 use super::staging::split_base_directory;
 use super::vault::VaultSettings;
 use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
@@ -88,6 +88,9 @@ pub struct TemplateSettings {
     pub group: String,
     /// The command that must succeed before the file is replaced. `{{.src}}` expands to the staged file.
     pub check: Option<String>,
+    /// The text of a file that includes the staged one, for a `check` that cannot read a fragment. In `check`,
+    /// `{{.config}}` expands to its path. Empty for none.
+    pub check_config: String,
     /// The path of the template file, or empty for an inline template.
     pub source: String,
     /// The text of an inline template.
@@ -153,7 +156,7 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
         }
         for file in files {
             let shown = file.display();
-            let bytes = fs::read(&file).map_err(|error| format!("{shown}: {}", go::format_io_error(&error)))?;
+            let bytes = read_input_file(&file).map_err(|error| format!("{shown}: {}", go::format_io_error(&error)))?;
             let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
             let mut read = hcl::parse(&text).map_err(|error| format!("{shown}: {error}"))?;
             hcl::key_order::encode_in_written_order(&mut read, &text, &["template", "config"]);
@@ -422,6 +425,7 @@ fn decode_template(mut block: ConfigBlock, defaults: &TemplateDefaults) -> Resul
         for_each: text(block.take_string("for_each")?),
         group: text(block.take_string("template_group")?),
         check,
+        check_config: text(block.take_string("check_config")?),
         source: text(block.take_string("source")?),
         contents: text(block.take_string("contents")?),
         token: Secret(text(block.take_string("token")?)),
@@ -435,7 +439,7 @@ fn decode_template(mut block: ConfigBlock, defaults: &TemplateDefaults) -> Resul
         error_fatal: block.take_bool("error_fatal")?.unwrap_or(defaults.error_fatal),
         delimiters: decode_delimiters(&mut block, ["left_delimiter", "right_delimiter"], &defaults.delimiters)?,
         options: RenderOptions {
-            error_on_missing_key: block.take_bool("error_on_missing_key")?.unwrap_or(false),
+            error_on_missing_key: block.take_bool("error_on_missing_key")?,
             denied: [block.take_strings("function_denylist")?, block.take_strings("function_blacklist")?]
                 .into_iter()
                 .flatten()
@@ -455,8 +459,11 @@ fn decode_template(mut block: ConfigBlock, defaults: &TemplateDefaults) -> Resul
     };
     let (source, contents) = (block.full_key_name("source"), block.full_key_name("contents"));
     let (destination, for_each) = (block.full_key_name("destination"), block.full_key_name("for_each"));
-    let command = block.full_key_name("command");
+    let (command, check_config) = (block.full_key_name("command"), block.full_key_name("check_config"));
     block.finish()?;
+    if !found.check_config.is_empty() && !found.check.as_ref().is_some_and(|check| check.contains(".config")) {
+        return Err(format!("{check_config} is not used: pass {{{{.config}}}} to the check command"));
+    }
     if !found.for_each.is_empty() {
         if !found.renderer.is_empty() {
             return Err(format!("{for_each}: cannot be combined with renderer; remove for_each"));
@@ -503,6 +510,8 @@ pub fn parse_template_flag(written: &str) -> Result<Value, String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn settings_from_text(text: &str) -> Result<Settings, String> {

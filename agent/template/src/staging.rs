@@ -5,32 +5,26 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use agent_compat::go::{format_io_error, quote};
+use agent_compat::go::format_io_error;
 use agent_core::digest::Digest;
 use agent_core::plugin::render::File;
-use agent_core::secret::command_without_credentials;
 use agent_render::{FileToWrite, RenderOutput};
 use agent_runtime::unit_sandbox::explain_failed_write;
+use bytes::Bytes;
 
 use super::file_transaction::ReplacedFile;
 use super::files::{StagedFile, Target, prepare_additional_file, resolve_in_sandbox, stage};
-use super::program::{expand_command, run_write_step};
-use super::retries::WriteError;
 use super::settings::TemplateSettings;
 
 /// The mode of the hidden file in which a `for_each` template lists its generated files.
 const LIST_FILE_MODE: u32 = 0o644;
 
-/// The timeout of a template's check command.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// The rendered output of a template.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RenderedOutput {
     /// The paths and contents of the template's destination files.
-    destinations: Vec<(String, Vec<u8>)>,
+    destinations: Vec<(String, Bytes)>,
     /// Additional files that the template writes.
     files: Vec<FileToWrite>,
     /// Whether the template has read a secret.
@@ -53,7 +47,7 @@ pub struct PlannedFile<'a> {
 impl RenderedOutput {
     /// Converts a template's output: one file, or one per `for_each` element.
     pub fn from_rendering(rendering: RenderOutput, destination: &str) -> RenderedOutput {
-        let destinations = rendering.each.unwrap_or_else(|| vec![(destination.to_owned(), rendering.printed)]);
+        let destinations = rendering.each.unwrap_or_else(|| vec![(destination.to_owned(), rendering.printed.into())]);
         RenderedOutput { destinations, files: combine_writes(rendering.files), uses_secrets: rendering.uses_secrets }
     }
 
@@ -64,7 +58,7 @@ impl RenderedOutput {
         let mut product = RenderedOutput { uses_secrets, ..RenderedOutput::default() };
         for file in made {
             if file.path.is_empty() {
-                product.destinations.push((destination.clone(), file.content));
+                product.destinations.push((destination.clone(), file.content.into()));
                 continue;
             }
             let path = Path::new(destination).join(file.path).display().to_string();
@@ -91,8 +85,8 @@ impl RenderedOutput {
 
     /// Returns a digest of the paths and contents of all files.
     pub fn digest(&self) -> Digest {
-        let others = self.files.iter().map(|file| (&file.path, &file.text));
-        let files = self.destinations.iter().map(|(path, text)| (path, text)).chain(others);
+        let others = self.files.iter().map(|file| (&file.path, &file.text[..]));
+        let files = self.destinations.iter().map(|(path, text)| (path, &text[..])).chain(others);
         let digests: Vec<Digest> = files.flat_map(|(path, text)| [path.as_bytes(), text].map(Digest::of)).collect();
         Digest::of_chunks(digests.iter().map(|digest| &digest.as_bytes()[..]))
     }
@@ -112,8 +106,19 @@ impl RenderedOutput {
 
     /// Returns the path and content of each destination file. Skips empty paths, which occur if the template has no
     /// `destination` and writes only additional files, for example with `writeToFile`.
-    fn destination_files(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
+    fn destination_files(&self) -> impl Iterator<Item = &(String, Bytes)> {
         self.destinations.iter().filter(|(path, _)| !path.is_empty())
+    }
+
+    /// Returns this output without the destination files that are the same in `other`.
+    fn difference(&self, other: &RenderedOutput) -> RenderedOutput {
+        let known: BTreeSet<&(String, Bytes)> = other.destinations.iter().collect();
+        let destinations = self.destinations.iter().filter(|file| !known.contains(file)).cloned().collect();
+        RenderedOutput { destinations, files: self.files.clone(), uses_secrets: self.uses_secrets }
+    }
+
+    fn has_same_destinations(&self, other: &RenderedOutput) -> bool {
+        self.destinations.iter().map(|(path, _)| path).eq(other.destinations.iter().map(|(path, _)| path))
     }
 }
 
@@ -229,27 +234,6 @@ pub fn stage_destination_files(
     Ok(staged)
 }
 
-/// Runs a template's check on a staged file.
-///
-/// # Errors
-/// The check failed.
-pub async fn check_staged_file(check: &str, staged: &StagedFile) -> Result<(), WriteError> {
-    let (new, path) = (staged.staged_path().display().to_string(), staged.path().display().to_string());
-    run_check_command(check, &new, &path).await
-}
-
-/// Runs a template's check on the file `new`, which is to replace `path`.
-///
-/// # Errors
-/// The check failed.
-pub async fn run_check_command(check: &str, new: &str, path: &str) -> Result<(), WriteError> {
-    let command = expand_command(check, new, path).map_err(WriteError::rejected)?;
-    let done = run_write_step(&command, CHECK_TIMEOUT, &Vec::new()).await;
-    done.map_err(|error| {
-        error.with_context(&format!("check command {} failed for {path}", quote(&command_without_credentials(check))))
-    })
-}
-
 /// A template's pending file changes, which are applied together with those of its group.
 #[derive(Default)]
 pub struct PendingFileChanges {
@@ -275,12 +259,19 @@ impl PendingFileChanges {
     }
 }
 
-/// Stages all changes for a template's output without replacing any file.
+/// Stages all changes for a template's output without replacing any file. Files that are the same in `installed`, the
+/// output that was last written, are not looked at.
 ///
 /// # Errors
 /// A file can't be staged. The message includes the path.
-pub fn stage_all_changes(template: &TemplateSettings, product: &RenderedOutput) -> Result<PendingFileChanges, String> {
+pub fn stage_all_changes(
+    template: &TemplateSettings,
+    whole: &RenderedOutput,
+    installed: Option<&RenderedOutput>,
+) -> Result<PendingFileChanges, String> {
     let mut changes = PendingFileChanges::default();
+    let difference = installed.map(|installed| whole.difference(installed));
+    let product = difference.as_ref().unwrap_or(whole);
     // The path of a `for_each` element that does not become a file can be any value.
     let hide_paths = |reason: String| {
         let mut paths = product.destination_files().filter(|_| template.options.hides_values);
@@ -297,8 +288,8 @@ pub fn stage_all_changes(template: &TemplateSettings, product: &RenderedOutput) 
         let (target, text) = prepare_additional_file(file, &template.options.sandbox, product.uses_secrets)?;
         changes.others.extend(stage(&target, &text)?);
     }
-    if !template.for_each.is_empty() {
-        let (list, gone) = find_obsolete_files(template, product)?;
+    if !template.for_each.is_empty() && !installed.is_some_and(|installed| whole.has_same_destinations(installed)) {
+        let (list, gone) = find_obsolete_files(template, whole)?;
         changes.others.extend(list);
         changes.gone = gone;
     }
@@ -398,10 +389,10 @@ mod tests {
         let destination = format!("{}/{{{{ . }}}}", folder.display());
         let keys = json!({"template": {"contents": "x", "for_each": for_each, "destination": destination}});
         let settings = decode_agent_templates(keys.as_object().cloned().expect("an object")).expect("it is right");
-        let path = |name: &&str| (folder.join(name).display().to_string(), b"x".to_vec());
+        let path = |name: &&str| (folder.join(name).display().to_string(), Bytes::from("x"));
         let product =
             RenderedOutput { destinations: names.iter().map(path).collect(), files: others, uses_secrets: false };
-        stage_all_changes(&settings.templates[0], &product)
+        stage_all_changes(&settings.templates[0], &product, None)
             .expect("nothing is in the way")
             .into_replaced_files()
             .collect()

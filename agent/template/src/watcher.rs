@@ -5,24 +5,27 @@
 
 use std::fmt;
 use std::fs;
+use std::future::poll_fn;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use agent_api::{BlockingQuery, Call, ChangeStreams, Client, Error, Request};
+use agent_api::{BlockingQuery, Call, Error, Request, Response};
 use agent_compat::go::format_io_error;
 use agent_core::store::Watch;
 use agent_render::api_query::{api_query_for, response_to_value};
 use agent_render::{Dependency, Value};
-use agent_runtime::env::BoxFuture;
 use agent_runtime::file_watch::FileWatch;
-use agent_runtime::isolated;
 use agent_runtime::unit_sandbox::explain_failed_read;
-use tokio::sync::{Semaphore, mpsc};
+use agent_runtime::{bounded_file, isolated};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::task::AbortHandle;
 
 use super::consul::RetryPolicy;
-use super::emptied_lists::{deny_emptied_lists, is_emptied};
+use super::data_source::{DataSource, Fetched, SavedResponse, reads_keys};
+use super::emptied_lists::deny_emptied_lists;
 use super::files::resolve_in_sandbox;
 
 /// The polling interval for endpoints that do not support blocking.
@@ -33,80 +36,6 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum size of a file that a template reads, in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-
-/// The source of the data that templates read.
-pub trait DataSource: Send + Sync {
-    /// Returns the API client for queries.
-    fn client(&self) -> Client;
-
-    /// Returns the source for a template that has its own token. Only an agent's configuration can set one.
-    fn with_token(&self, _token: &str) -> Option<Arc<dyn DataSource>> {
-        None
-    }
-
-    /// The agent's node name, if it is known without a request.
-    fn node_name(&self) -> Option<&str> {
-        None
-    }
-
-    /// Subscribes to change notifications for a dependency, which are used instead of a blocking query. Returns `None`
-    /// if the source does not provide them. Spurious notifications are allowed.
-    fn changes(&self, _: &Dependency) -> Option<Watch> {
-        None
-    }
-
-    /// Whether [`DataSource::changes`] currently signals every change. If not, watchers switch to blocking queries.
-    fn notifies_of_all_changes(&self) -> bool {
-        true
-    }
-
-    /// The `/v1/stream` connections that blocking queries share, if this source is reached over the network.
-    fn streams(&self) -> Option<Arc<ChangeStreams>> {
-        None
-    }
-
-    /// Resolves when requests switch to another token, which may have different permissions.
-    fn token_changed(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::pending())
-    }
-
-    /// Waits until it is safe to render the templates with the KV keys that they have read.
-    ///
-    /// A hub's new revision may update the keys first and the templates later. In between, the old templates must not
-    /// use the new keys, so the future stays pending.
-    fn wait_until_keys_usable(&self) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-}
-
-/// Whether `dependency` reads KV keys. If so, [`DataSource::wait_until_keys_usable`] must succeed before its value is
-/// used.
-pub(crate) fn reads_keys(dependency: &Dependency) -> bool {
-    matches!(dependency.query(), Dependency::Key { .. } | Dependency::Keys { .. })
-}
-
-/// The warning about a [`DependencyUpdate::Emptied`] list.
-pub(crate) fn emptied_list_warning(dependency: &impl fmt::Display) -> String {
-    format!("{dependency}: the list is empty because ACLs hide its items; use a token that can read them")
-}
-
-/// An agent that is reached over its HTTP API.
-pub struct RemoteDataSource {
-    /// The API client that sends the queries.
-    pub client: Client,
-    /// The streams on which the agent reports changes.
-    pub streams: Arc<ChangeStreams>,
-}
-
-impl DataSource for RemoteDataSource {
-    fn client(&self) -> Client {
-        self.client.clone()
-    }
-
-    fn streams(&self) -> Option<Arc<ChangeStreams>> {
-        Some(Arc::clone(&self.streams))
-    }
-}
 
 /// A task that is aborted on drop.
 pub struct AbortOnDropTask(pub AbortHandle);
@@ -174,8 +103,6 @@ pub enum DependencyUpdate {
     Known(Arc<Dependency>, Value),
     /// A retry succeeded, and the value is unchanged.
     Recovered(Arc<Dependency>),
-    /// The value has become, or is no longer, a list that ACLs have emptied.
-    Emptied(Arc<Dependency>, bool),
     /// The query failed and is retried after this delay.
     Failed(Arc<Dependency>, DependencyError, Duration),
     /// The query failed and is not retried.
@@ -191,13 +118,12 @@ pub async fn watch_dependency(
     options: Arc<QueryOptions>,
     updates: mpsc::Sender<DependencyUpdate>,
 ) {
-    let mut was_emptied = false;
     loop {
         let (source, options) = (Arc::clone(&data), Arc::clone(&options));
         tokio::select! {
             biased;
             () = data.token_changed() => {}
-            () = watch_using_current_token(source, Arc::clone(&dependency), options, &updates, &mut was_emptied) => return,
+            () = watch_using_current_token(source, Arc::clone(&dependency), options, &updates) => return,
         }
     }
 }
@@ -207,75 +133,88 @@ async fn watch_using_current_token(
     dependency: Arc<Dependency>,
     options: Arc<QueryOptions>,
     updates: &mpsc::Sender<DependencyUpdate>,
-    was_emptied: &mut bool,
 ) {
-    // Subscribe before the first query, so that no change is missed.
-    let changes = data.changes(dependency.query());
-    let turns = Arc::clone(&options);
+    let (turns, saved) = (Arc::clone(&options), data.saved_response(&dependency));
     let mut watcher =
-        Watcher { data, dependency, options, failures: 0, index: None, changes, query: None, watch: None };
+        Watcher { data, dependency, options, saved, has_value: false, failures: 0, next_change: NextChange::Unknown };
     loop {
-        // A server that cannot write to its disk stops signaling changes, and `notifies_of_all_changes` returns false.
-        // In that case, drop the subscription. The watcher then uses a blocking query, which is forwarded to the
-        // leader.
-        watcher.changes.take_if(|_| watcher.index.is_some() && !watcher.data.notifies_of_all_changes());
-        if let (Some(changes), Some(_)) = (&mut watcher.changes, watcher.index) {
-            changes.await;
+        if let NextChange::Notification { watches, .. } = &mut watcher.next_change {
+            // A server that cannot write to its disk stops signaling changes. A blocking query then goes to the leader.
+            if watcher.data.notifies_of_changes(&watcher.dependency) {
+                wait_for_any(watches).await;
+            }
         }
         // Blocking queries bypass the concurrency limit, because they would hold a permit for a long time and starve
         // other queries.
-        let turn = match watcher.changes {
-            Some(_) => turns.turns.acquire().await.ok(),
-            None => None,
+        let turn = match watcher.uses_notifications() {
+            true => turns.turns.acquire().await.ok(),
+            false => None,
         };
-        let goes_on = Box::pin(watcher.query_once(updates, was_emptied)).await;
-        drop(turn);
+        let goes_on = Box::pin(watcher.query_once(updates, turn)).await;
         if !goes_on {
             return;
         }
     }
 }
 
-/// The result of a query.
-pub struct Fetched {
-    /// The value for templates.
-    pub value: Value,
-    /// Whether the value is a list from which ACLs have removed every item.
-    pub is_emptied: bool,
+async fn wait_for_any(watches: &mut [Watch]) {
+    poll_fn(|context| match watches.iter_mut().any(|watch| Pin::new(watch).poll(context).is_ready()) {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    })
+    .await;
+}
+
+/// How a watcher learns of the next change.
+enum NextChange {
+    /// The watcher is new, or its last query has failed.
+    Unknown,
+    /// From the data source. `index` is that of the last response.
+    Notification {
+        watches: Box<[Watch]>,
+        index: u64,
+    },
+    Query(Box<BlockingQuery<Fetched>>),
+    /// From the kernel, or else by polling.
+    File(Option<Box<FileWatch>>),
 }
 
 struct Watcher {
     data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
     options: Arc<QueryOptions>,
+    saved: Option<Box<dyn SavedResponse>>,
+    /// Whether a value has been reported.
+    has_value: bool,
     /// The number of consecutive failures.
     failures: u64,
-    /// The index of the last response, or `None` before the first response.
-    index: Option<u64>,
-    /// Change notifications from the data source.
-    changes: Option<Watch>,
-    /// The blocking query that is used if `changes` is `None`.
-    query: Option<Box<BlockingQuery<Fetched>>>,
-    /// The watch for a file dependency.
-    watch: Option<Box<FileWatch>>,
+    next_change: NextChange,
 }
 
 impl Watcher {
+    fn uses_notifications(&self) -> bool {
+        !matches!(self.next_change, NextChange::Query(_)) && self.data.notifies_of_changes(&self.dependency)
+    }
+
     /// Runs one query and reports the result. Returns whether to continue.
-    async fn query_once(&mut self, updates: &mpsc::Sender<DependencyUpdate>, was_emptied: &mut bool) -> bool {
+    async fn query_once(
+        &mut self,
+        updates: &mpsc::Sender<DependencyUpdate>,
+        turn: Option<SemaphorePermit<'_>>,
+    ) -> bool {
         let reason = match self.next_value().await {
             Ok(value) => {
                 self.failures = 0;
-                let Some(Fetched { value, is_emptied }) = value else { return true };
-                if is_emptied != *was_emptied {
-                    // A closed receiver also fails the next send.
-                    let _ = updates.send(DependencyUpdate::Emptied(Arc::clone(&self.dependency), is_emptied)).await;
-                    *was_emptied = is_emptied;
-                }
-                return updates.send(DependencyUpdate::Known(Arc::clone(&self.dependency), value)).await.is_ok();
+                let Some(value) = value else { return true };
+                return self.report_value(value, updates).await;
             }
             Err(reason) => reason,
         };
+        // A failing query must not delay the others while it waits for its retry.
+        drop(turn);
+        if let Some(value) = self.value_from_before_restart(&reason).await {
+            self.report_value(value, updates).await;
+        }
         self.failures += 1;
         // A file may appear at any time and is cheap to poll, so retry forever.
         let wait = match *self.dependency {
@@ -288,34 +227,47 @@ impl Watcher {
             let _ = updates.send(DependencyUpdate::RetriesExhausted(dependency, reason)).await;
             return false;
         };
+        self.next_change = NextChange::Unknown;
         let is_heard = updates.send(DependencyUpdate::Failed(dependency, reason, wait)).await.is_ok();
         if is_heard {
             tokio::time::sleep(wait).await;
-            // Reset the state, so that the retry does not wait for a change notification.
-            (self.index, self.query) = (None, None);
         }
         is_heard
     }
 
-    /// Returns the next value, or `None` if it is unchanged.
-    async fn next_value(&mut self) -> Result<Option<Fetched>, DependencyError> {
-        match self.dependency.query() {
-            Dependency::File { path, sandbox } => {
-                let (path, sandbox) = (path.clone(), sandbox.clone());
-                Ok(Some(Fetched { value: self.next_file_contents(path, sandbox).await?, is_emptied: false }))
-            }
-            Dependency::Datacenters { only_reachable: true } => match self.fetch().await? {
-                Some(all) => Ok(Some(Fetched { value: self.reachable_datacenters(all.value).await, ..all })),
-                None => Ok(None),
-            },
-            _ => {
-                let value = self.fetch().await?;
-                if value.is_some() && reads_keys(&self.dependency) {
-                    self.data.wait_until_keys_usable().await?;
-                }
-                Ok(value)
-            }
+    /// Returns whether the receiver is still open.
+    async fn report_value(&mut self, value: Value, updates: &mpsc::Sender<DependencyUpdate>) -> bool {
+        self.has_value = true;
+        updates.send(DependencyUpdate::Known(Arc::clone(&self.dependency), value)).await.is_ok()
+    }
+
+    /// Returns the saved value if it can stand in for a first query that has failed. A denial deletes it.
+    async fn value_from_before_restart(&self, failure: &DependencyError) -> Option<Value> {
+        let saved = self.saved.as_ref()?;
+        if failure.is_denial {
+            saved.save(None).await;
         }
+        let (status, body) = saved.load().filter(|_| !self.has_value)?;
+        response_to_value(&self.dependency, status, &body).ok()
+    }
+
+    /// Returns the next value, or `None` if it is unchanged.
+    async fn next_value(&mut self) -> Result<Option<Value>, DependencyError> {
+        if let Dependency::File { path, sandbox } = self.dependency.query() {
+            return Ok(Some(self.next_file_contents(path.clone(), sandbox.clone()).await?));
+        }
+        let Some(Fetched { value, response }) = self.fetch().await? else { return Ok(None) };
+        if let Some(saved) = &self.saved {
+            saved.save(Some(&response)).await;
+        }
+        drop(response);
+        if reads_keys(&self.dependency) {
+            self.data.wait_until_keys_usable().await?;
+        }
+        Ok(Some(match self.dependency.query() {
+            Dependency::Datacenters { only_reachable: true } => self.reachable_datacenters(value).await,
+            _ => value,
+        }))
     }
 
     /// Queries the API for the dependency's value.
@@ -323,21 +275,30 @@ impl Watcher {
     /// Without change notifications, this is a blocking query that waits for a change. With notifications, the watch
     /// loop does the waiting, so this is an ordinary request.
     async fn fetch(&mut self) -> Result<Option<Fetched>, Error> {
-        if let Some(query) = &mut self.query {
+        if let NextChange::Query(query) = &mut self.next_change {
             return Ok(Some(query.next().await?.value));
         }
-        let request = build_dependency_request(&*self.data, &self.dependency).await?.max_stale(self.options.max_stale);
-        if self.changes.is_none() {
-            let query = match self.data.streams() {
-                Some(streams) => request.watch_over(streams),
-                None => request.watch(),
-            };
-            let query = self.query.insert(Box::new(query.wait(self.options.wait).poll_interval(POLL_INTERVAL)));
-            return Ok(Some(query.next().await?.value));
+        if self.uses_notifications() {
+            let (response, watches) = self.data.subscribe_during(Box::pin(self.request().await?.send())).await;
+            let Response { index, value, .. } = response?;
+            if !watches.is_empty() {
+                let previous = std::mem::replace(&mut self.next_change, NextChange::Notification { watches, index });
+                let is_same = matches!(previous, NextChange::Notification { index: known, .. } if known == index);
+                return Ok((!is_same || index == 0).then_some(value));
+            }
         }
-        let response = request.send().await?;
-        let is_changed = self.index.replace(response.index) != Some(response.index) || response.index == 0;
-        Ok(is_changed.then_some(response.value))
+        let query = match self.data.streams() {
+            Some(streams) => self.request().await?.watch_over(streams),
+            None => self.request().await?.watch(),
+        };
+        let mut query = Box::new(query.wait(self.options.wait).poll_interval(POLL_INTERVAL));
+        let first = query.next().await?.value;
+        self.next_change = NextChange::Query(query);
+        Ok(Some(first))
+    }
+
+    async fn request(&self) -> Result<Request<Fetched>, Error> {
+        Ok(build_dependency_request(&*self.data, &self.dependency).await?.max_stale(self.options.max_stale))
     }
 
     /// Removes the datacenters that do not respond.
@@ -355,18 +316,15 @@ impl Watcher {
 
     /// Returns the contents of a file: immediately on the first call, and then after each write.
     async fn next_file_contents(&mut self, path: String, sandbox: String) -> Result<Value, String> {
-        if let Some(watch) = self.watch.take() {
-            if watch.changed().await.is_err() {
-                tokio::time::sleep(FILE_POLL_INTERVAL).await;
-            }
-        } else if self.index.is_some() {
-            tokio::time::sleep(FILE_POLL_INTERVAL).await;
+        match &self.next_change {
+            NextChange::File(Some(watch)) => watch.changed().await,
+            NextChange::File(None) => tokio::time::sleep(FILE_POLL_INTERVAL).await,
+            _ => {}
         }
         // Start watching before reading, so that no change is missed.
-        self.watch = FileWatch::new(Path::new(&path)).ok().map(Box::new);
+        self.next_change = NextChange::File(FileWatch::of_file(Path::new(&path)).await.ok().map(Box::new));
         let read = isolated::run(Path::new(&path.clone()), move || read_file(&path, &sandbox)).await;
         let text = read.map_err(|error| error.to_string())??;
-        self.index = Some(0);
         Ok(Value::from(text))
     }
 }
@@ -376,7 +334,7 @@ pub async fn build_dependency_request(
     data: &dyn DataSource,
     dependency: &Arc<Dependency>,
 ) -> Result<Request<Fetched>, Error> {
-    let client = deny_emptied_lists(data.client());
+    let client = deny_emptied_lists(data);
     let node = match (dependency.query(), data.node_name()) {
         (Dependency::Node { name, .. }, None) if name.is_empty() => client.agent().info().await?.node_name,
         (_, known) => known.unwrap_or_default().to_owned(),
@@ -389,7 +347,7 @@ pub async fn build_dependency_request(
         403 => Err(Error::from_status(raw.status, &raw.body)),
         status => {
             let value = response_to_value(&dependency, status, &raw.body).map_err(Error::Decode)?;
-            Ok(Fetched { value, is_emptied: is_emptied(&raw) })
+            Ok(Fetched { value, response: raw })
         }
     }))
 }
@@ -397,9 +355,16 @@ pub async fn build_dependency_request(
 fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {
     let found = resolve_in_sandbox(path, sandbox)?;
     let failed = |error| explain_failed_read(format!("stat {path}: {}", format_io_error(&error)), &found);
-    let size = fs::metadata(&found).map_err(failed)?.len();
+    let metadata = fs::metadata(&found).map_err(failed)?;
+    if !metadata.is_file() {
+        return Err(format!(
+            "read {path}: {}",
+            if metadata.is_dir() { "is a directory" } else { "not a regular file" }
+        ));
+    }
+    let size = metadata.len();
     if size > FILE_BYTES_MAX {
         return Err(format!("read {path}: the file size of {size} bytes exceeds the limit of {FILE_BYTES_MAX} bytes"));
     }
-    fs::read(&found).map_err(|error| format!("read {path}: {}", format_io_error(&error)))
+    bounded_file::read(&found, FILE_BYTES_MAX).map_err(|error| format!("read {path}: {}", format_io_error(&error)))
 }

@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use agent_runtime::task::spawn_blocking;
 
+use super::check::check_file;
 use super::retries::WriteError;
 use super::settings::TemplateSettings;
-use super::staging::{
-    RenderedOutput, check_staged_file, run_check_command, stage_destination_files, write_additional_files,
-    write_all_files,
-};
+use super::staging::{RenderedOutput, stage_destination_files, write_additional_files, write_all_files};
 
 /// The result of a successful write.
 pub(crate) struct WriteOutcome {
@@ -45,19 +43,19 @@ async fn write_files(
     product: Arc<RenderedOutput>,
     is_owed: bool,
 ) -> Result<bool, WriteError> {
-    let Some(check) = template.check.clone() else {
+    if template.check.is_none() {
         return run_blocking(move || write_all_files(&template, &product)).await;
-    };
-    let destination = template.destination.clone();
+    }
+    let written = template.clone();
     let staged = run_blocking(move || {
-        Ok((write_additional_files(&template, &product)?, stage_destination_files(&template, &product)?))
+        Ok((write_additional_files(&written, &product)?, stage_destination_files(&written, &product)?))
     });
     let (mut changed, staged) = staged.await?;
     if is_owed && staged.is_empty() {
-        run_check_command(&check, &destination, &destination).await?;
+        check_file(&template, template.destination.as_ref(), template.destination.as_ref()).await?;
     }
     for file in staged {
-        check_staged_file(&check, &file).await?;
+        check_file(&template, file.staged_path(), file.path()).await?;
         run_blocking(move || file.install()).await?;
         changed = true;
     }

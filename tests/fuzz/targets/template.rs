@@ -20,6 +20,7 @@ fuzz_target!(|text: &str| {
         let _ = render(&template, None, &facts, &NullHost, &RenderOptions::default());
     }
     if let Ok(template) = Template::parse("t", source, &Delimiters::default(), &Dialect::Confd) {
-        let _ = render_confd_template(&template, &Keys::from([("/a".to_owned(), value.into())]), &NullHost);
+        let keys = Keys::from([("/a".to_owned(), value.into())]);
+        let _ = render_confd_template(&template, &keys, &NullHost, &RenderOptions::default());
     }
 });

@@ -4,6 +4,8 @@ mod certificates;
 mod connections;
 mod diagnosis;
 mod exec;
+mod files;
+mod lists;
 mod real_vault;
 mod restart;
 mod vault;
@@ -249,7 +251,8 @@ fn a_template_error_includes_the_file_and_line_and_does_not_stop_other_templates
     assert!(!folder.join("late").exists());
     drop(running);
     let left: Vec<_> = fs::read_dir(folder).expect("it is there").flatten().map(|entry| entry.file_name()).collect();
-    assert!(!left.iter().any(|name| name.to_string_lossy().starts_with('.')), "{left:?}");
+    let hidden: Vec<_> = left.iter().filter(|name| name.to_string_lossy().starts_with('.')).collect();
+    assert_eq!(hidden, [".out.command-failed"]);
 }
 
 #[test]

@@ -185,7 +185,7 @@ impl SavedResultHandle {
     pub async fn set(&self, context: Digest, value: Option<Vec<u8>>, order: ResponseOrder) {
         let (store, record) = (&self.store, value.map(|value| SavedResult { class: self.class, context, value }));
         if !store.table.lock().update(&self.key, record, order) {
-            tracing::warn!(class = ?self.class, "not saving data of proxies or DNS: it exceeds the size limit");
+            tracing::warn!(class = ?self.class, "not saving data for use during an outage: it exceeds the size limit");
         }
         if self.has_pending_write() {
             store.changed.notify_one();

@@ -64,8 +64,8 @@ pub struct Facts {
     pub waiting_templates: Vec<UnrenderedTemplate>,
     /// The templates whose data cannot be read.
     pub template_data_errors: Vec<(ComponentFailure, TemplateReadFailure)>,
-    /// The templates that were rendered with a list from which ACLs have removed every item, each with that query.
-    pub templates_with_hidden_data: Vec<ComponentFailure>,
+    /// The templates that have been rendered and now wait, such as for a deleted key. The cause is the missing data.
+    pub outdated_templates: Vec<ComponentFailure>,
     /// The `discover` blocks.
     pub discoverers: Vec<DiscovererFacts>,
     /// The declared plugins.

@@ -154,12 +154,11 @@ pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
             remedy,
         );
     }
-    for ComponentFailure { subject, cause } in &facts.templates_with_hidden_data {
-        findings.of(FindingKind::HiddenTemplateData).about(subject).add(
+    for ComponentFailure { subject, cause } in &facts.outdated_templates {
+        findings.of(FindingKind::OutdatedTemplate).about(subject).add(
             Warning,
-            format!("The template for {subject} got an empty list for {cause}, because ACLs hide its items."),
-            "Set token in the template block to a token that can read that data, or add the permission to the token \
-             that the template uses now.",
+            format!("{subject} is no longer updated. Its template is waiting for {cause}."),
+            "Create that data again. If a key is optional, read it with keyOrDefault.",
         );
     }
     for UnrenderedTemplate { destination, data, needs_vault } in &facts.waiting_templates {

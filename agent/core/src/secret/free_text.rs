@@ -78,9 +78,32 @@ pub fn hide_values_in_error<'a>(message: &str, template: &str, values: impl Iter
     })
 }
 
+/// Hides data in a program's message about the file `rendered`: the words of that file that are not in `template`. Small
+/// numbers stay, because they give the line of the fault.
+pub fn hide_rendered_values(message: &str, template: &str, rendered: &str) -> String {
+    let is_small_number = |word: &str| word.len() <= 3 && word.bytes().all(|byte| byte.is_ascii_digit());
+    let mut unexplained: BTreeSet<&str> = words(message).filter(|word| !is_small_number(word)).collect();
+    words(template).for_each(|word| _ = unexplained.remove(word));
+    let secret: BTreeSet<&str> = words(rendered).filter(|word| unexplained.contains(word)).collect();
+    let hide = |piece: &str| match words(piece).next() {
+        Some(word) if secret.contains(word) || unexplained.contains(word) && has_random_word(word) => {
+            piece.replacen(word, HIDDEN, 1)
+        }
+        _ => piece.to_owned(),
+    };
+    message.split_inclusive(|character: char| !character.is_alphanumeric()).map(hide).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_message_about_a_rendered_file_keeps_the_words_of_the_template_and_the_line() {
+        let message = r#"unknown directive "pasword" in line 3: pasword open-sesame 4711;"#;
+        let shown = hide_rendered_values(message, "pasword {{ key \"a\" }};", "pasword open-sesame 4711; 3");
+        assert_eq!(shown, r#"unknown directive "pasword" in line 3: pasword <hidden>-<hidden> <hidden>;"#);
+    }
 
     #[test]
     fn a_quotation_is_hidden_up_to_its_unescaped_end() {

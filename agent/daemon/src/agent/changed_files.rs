@@ -30,19 +30,7 @@ impl ConfigFileWatcher {
         let (sender, changed) = mpsc::channel(1);
         let mut watches = JoinSet::new();
         for path in if config.auto_reload { watched_paths(given, config) } else { Vec::new() } {
-            let watch = match path.is_dir() {
-                true => FileWatch::for_directory(&path),
-                false => FileWatch::new(&path),
-            };
-            match watch {
-                Ok(watch) => {
-                    watches.spawn_boxed(forward_changes(watch, sender.clone()));
-                }
-                Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "cannot watch this file for automatic reloads: \
-                        run `lictor reload` after changing the file");
-                }
-            }
+            watches.spawn_boxed(forward_changes(path, sender.clone()));
         }
         ConfigFileWatcher { changed, is_due: false, _watches: watches }
     }
@@ -58,10 +46,17 @@ impl ConfigFileWatcher {
     }
 }
 
-async fn forward_changes(watch: FileWatch, changed: mpsc::Sender<()>) {
-    while watch.changed().await.is_ok() {
+async fn forward_changes(path: PathBuf, changed: mpsc::Sender<()>) {
+    let mut started = FileWatch::of_file(&path).await;
+    while let Ok(watch) = &started {
+        watch.changed().await;
+        started = FileWatch::of_file(&path).await;
         // If the channel is full, a notification is already pending.
         let _ = changed.try_send(());
+    }
+    if let Err(error) = started {
+        tracing::warn!(path = %path.display(), %error, "cannot watch this file for automatic reloads: \
+            run `lictor reload` after changing the file");
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent_api::{ChangeStreams, Client, Config, HttpTransport};
 use agent_runtime::task::spawn_blocking;
-use agent_template::{DataSource, RemoteDataSource, Settings, deny_emptied_lists_without_token};
+use agent_template::{DataSource, RemoteDataSource, Settings};
 
 const IDENTITY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -48,10 +48,8 @@ impl OtherAgent {
 }
 
 async fn open(config: Config) -> Result<RemoteDataSource, String> {
-    let has_token = !config.token.is_empty();
     let transport = HttpTransport::new(config).await?;
     let client = Client::new(transport.clone());
-    let client = if has_token { client } else { deny_emptied_lists_without_token(client) };
     Ok(RemoteDataSource { client, streams: ChangeStreams::new(transport) })
 }
 

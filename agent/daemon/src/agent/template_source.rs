@@ -4,16 +4,20 @@
 
 use std::sync::Arc;
 
-use agent_api::{Client, Error};
+use agent_api::{Call, Client, Error, RawResponse};
+use agent_cluster::last_known::SavedResultHandle;
+use agent_core::digest::Digest;
+use agent_core::last_known::ResponseOrder;
 use agent_core::plugin::render::DataDependency;
 use agent_core::store::Watch;
-use agent_core::watch::Topic;
 use agent_endpoints::in_process_api::InProcessApi;
+use agent_http::message::response::names;
 use agent_local::plugin::HttpApiCatalog;
 use agent_local::plugin::Plugins;
 use agent_render::Dependency;
+use agent_render::api_query::{ApiQuery, api_query_for};
 use agent_runtime::env::BoxFuture;
-use agent_template::{DataSource, PluginRenderer, PluginResult, PluginTemplate};
+use agent_template::{DataSource, PluginRenderer, PluginResult, PluginTemplate, ReadResult, SavedResponse};
 use tokio::sync::watch;
 
 use super::fleet::KvRevisionFence;
@@ -43,23 +47,19 @@ impl DataSource for AgentDataSource {
         self.api.wait_for_default_token_change()
     }
 
-    fn changes(&self, dependency: &Dependency) -> Option<Watch> {
-        let (own, _) = self.api.datacenter_and_node_name();
-        let is_ours = |datacenter: &str| datacenter.is_empty() || datacenter == own;
-        let topic = match dependency {
-            Dependency::Key { path, datacenter } if is_ours(datacenter) => Topic::KvKey(path.clone()),
-            Dependency::Keys { prefix, datacenter } if is_ours(datacenter) => Topic::KvPrefix(prefix.clone()),
-            Dependency::Service(asked)
-                if is_ours(&asked.datacenter) && asked.near.is_empty() && asked.peer.is_empty() && !asked.is_mesh =>
-            {
-                Topic::service(&asked.name)
-            }
-            Dependency::Services { datacenter } if is_ours(datacenter) => Topic::Services,
-            Dependency::Nodes { datacenter, near } if is_ours(datacenter) && near.is_empty() => Topic::Nodes,
-            Dependency::Node { name, datacenter } if is_ours(datacenter) && !name.is_empty() => Topic::node(name),
-            _ => return None,
-        };
-        self.api.watch_topics(&[topic])
+    fn notifies_of_changes(&self, dependency: &Dependency) -> bool {
+        dependency.datacenter().is_some_and(|name| self.is_own_datacenter(name)) && self.api.observes_changes()
+    }
+
+    fn subscribe_during<'a>(&'a self, read: BoxFuture<'a, ReadResult>) -> BoxFuture<'a, (ReadResult, Box<[Watch]>)> {
+        Box::pin(self.api.subscribe_during(read))
+    }
+
+    fn saved_response(&self, dependency: &Dependency) -> Option<Box<dyn SavedResponse>> {
+        dependency.datacenter().filter(|name| !self.is_own_datacenter(name))?;
+        let ApiQuery { path, query } = api_query_for(dependency, "")?;
+        let (handle, context) = self.api.saved_template_data(&Call { query, ..Call::get(path) }.target())?;
+        Some(Box::new(ResponseOnDisk { handle, context }))
     }
 
     fn wait_until_keys_usable(&self) -> BoxFuture<'_, Result<(), Error>> {
@@ -68,9 +68,34 @@ impl DataSource for AgentDataSource {
             None => Box::pin(std::future::ready(Ok(()))),
         }
     }
+}
 
-    fn notifies_of_all_changes(&self) -> bool {
-        !self.api.is_server_catching_up()
+impl AgentDataSource {
+    fn is_own_datacenter(&self, name: &str) -> bool {
+        name.is_empty() || name == self.api.datacenter_and_node_name().0
+    }
+}
+
+/// A response in the agent's data directory: its status in two bytes, and then its body.
+struct ResponseOnDisk {
+    handle: SavedResultHandle,
+    context: Digest,
+}
+
+impl SavedResponse for ResponseOnDisk {
+    fn load(&self) -> Option<(u16, Vec<u8>)> {
+        let saved = self.handle.get(&self.context)?;
+        let (status, body) = saved.value.split_first_chunk()?;
+        Some((u16::from_be_bytes(*status), body.to_vec()))
+    }
+
+    fn save(&self, response: Option<&RawResponse>) -> BoxFuture<'_, ()> {
+        // After a power cut, the clock may be too wrong to tell that a token has expired.
+        let response = response.filter(|response| !response.headers.contains_key(&names::TOKEN_EXPIRES));
+        let value = response.map(|response| [&response.status.to_be_bytes()[..], &response.body].concat());
+        // A dependency has one request at a time, so its responses arrive in order.
+        let order = ResponseOrder { updates_at_request: self.handle.all_results().current_update_count(), index: 0 };
+        Box::pin(self.handle.set(self.context, value, order))
     }
 }
 

@@ -64,14 +64,9 @@ impl Templates {
             && !self.has_missing_destination().await
     }
 
-    /// Whether the destination of a rendered template does not exist. With `for_each`, a destination is not a path.
+    /// Whether a file that a template has rendered does not exist.
     async fn has_missing_destination(&self) -> bool {
-        let destinations: Vec<PathBuf> = std::iter::zip(&self.settings.templates, self.states.all().iter())
-            .filter(|(template, state)| {
-                !state.rendered.is_empty() && !template.destination.is_empty() && template.for_each.is_empty()
-            })
-            .map(|(template, _)| PathBuf::from(&template.destination))
-            .collect();
+        let destinations = self.states.rendered_files();
         let is_missing = |path: &PathBuf| path.try_exists().is_ok_and(|exists| !exists);
         spawn_blocking(move || destinations.iter().any(is_missing)).await.unwrap_or_default()
     }
@@ -106,7 +101,7 @@ pub(super) fn template_destination_paths(settings: Option<&Settings>) -> Vec<Pat
 async fn template_source_digests(settings: &Settings) -> Vec<Option<Digest>> {
     let sources = settings.templates.iter().map(|template| &template.source);
     let paths: Vec<String> = sources.chain(settings.consul.files()).cloned().collect();
-    let digested = |path: String| Some(Digest::of(&std::fs::read(path).ok()?));
+    let digested = |path: String| Some(Digest::of(&agent_template::read_input_file(path).ok()?));
     // Ignore a join error, because a task that panics has already reported the panic.
     spawn_blocking(move || paths.into_iter().map(digested).collect()).await.unwrap_or_default()
 }

@@ -2,6 +2,7 @@
 //!
 //! A source returns the current version first and then waits for changes.
 
+use std::io;
 use std::path::PathBuf;
 
 use agent_core::plugin::saved_state::FileProvenance;
@@ -41,7 +42,7 @@ impl ErrorKind {
 pub(super) enum VersionSource {
     File {
         path: PathBuf,
-        watch: Option<FileWatch>,
+        watch: Option<io::Result<FileWatch>>,
     },
     /// A bundled plugin. It is read only once, because bundled plugins change only with the agent's package.
     Bundled(Option<(Deps, String)>),
@@ -88,21 +89,19 @@ pub(super) async fn find_bundled(deps: &Deps, name: &str) -> Result<Option<Offer
 }
 
 /// Reads the file immediately on the first call, and after its next change on later calls.
-async fn watch_and_read_file(path: PathBuf, watch: &mut Option<FileWatch>) -> Result<OfferedVersion, SourceError> {
+async fn watch_and_read_file(
+    path: PathBuf,
+    watch: &mut Option<io::Result<FileWatch>>,
+) -> Result<OfferedVersion, SourceError> {
     match watch {
-        Some(watch) => {
-            if watch.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
-        // The watch starts before the first read, so that no change is missed.
-        None => {
-            *watch = Some(FileWatch::new(&path).unwrap_or_else(|error| {
-                tracing::warn!(path = %path.display(), %error, "could not watch the plugin file for changes: restart \
-                    the agent after changing the file");
-                FileWatch::never()
-            }));
-        }
+        Some(Ok(watch)) => watch.changed().await,
+        Some(Err(_)) => std::future::pending().await,
+        None => {}
+    }
+    // The watch starts before the read, so that no change is missed.
+    if let Err(error) = watch.insert(FileWatch::of_file(&path).await) {
+        tracing::warn!(path = %path.display(), %error, "could not watch the plugin file for changes: restart the \
+            agent after changing the file");
     }
     let shown = path.display().to_string();
     let offer = run_blocking_io(move || OfferedVersion::read(&path, FileProvenance::Path)).await;

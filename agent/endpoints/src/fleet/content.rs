@@ -27,8 +27,8 @@ use super::restrictions;
 pub const INLINE_TEMPLATE_NAME: &str = "contents";
 
 /// The template fields that a hub cannot set.
-const TEMPLATE_FIELDS_DENIED_TO_HUB: [&str; 8] =
-    ["token", "source", "exec", "template_group", "for_each", "user", "group", "sandbox_path"];
+const TEMPLATE_FIELDS_DENIED_TO_HUB: [&str; 9] =
+    ["token", "source", "exec", "template_group", "for_each", "user", "group", "sandbox_path", "check_config"];
 
 /// The result of validating a definition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

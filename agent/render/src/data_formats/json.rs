@@ -114,6 +114,8 @@ impl Writer {
         for letter in text.chars() {
             match letter {
                 '"' | '\\' => self.out.extend(['\\', letter]),
+                '\u{8}' => self.out.push_str("\\b"),
+                '\u{c}' => self.out.push_str("\\f"),
                 '\n' => self.out.push_str("\\n"),
                 '\r' => self.out.push_str("\\r"),
                 '\t' => self.out.push_str("\\t"),

@@ -4,14 +4,16 @@ use agent_compat::go::{Notation, format_float};
 
 use crate::language::Value;
 
-/// Encodes a map as TOML.
+/// Encodes a map or a struct as a TOML document, and anything else as a TOML value.
 ///
 /// # Errors
-/// The value is not a map or struct, or contains a value that TOML cannot represent.
+/// TOML cannot represent the value.
 pub fn write(value: &Value) -> Result<String, String> {
     let mut out = String::new();
-    let members = table_entries(value).ok_or("toml: top-level values must be Go maps or structs")?;
-    write_table(&members, &mut Vec::new(), &mut out)?;
+    match table_entries(value) {
+        Some(members) => write_table(&members, &mut Vec::new(), &mut out)?,
+        None => write_plain_value(value, &mut out)?,
+    }
     Ok(out.trim().to_owned())
 }
 
@@ -33,7 +35,8 @@ fn table_entries(value: &Value) -> Option<Vec<(String, Value)>> {
 fn write_table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut String) -> Result<(), String> {
     let indent = "  ".repeat(path.len());
     let is_table = |value: &Value| matches!(value, Value::Map(_) | Value::Record(_));
-    let are_tables = |value: &Value| matches!(value, Value::List(items) if items.first().is_some_and(is_table));
+    let are_tables =
+        |value: &Value| matches!(value, Value::List(items) if !items.is_empty() && items.iter().all(is_table));
     for (name, value) in members.iter().filter(|(_, value)| !is_table(value) && !are_tables(value)) {
         // TOML cannot represent nil.
         if !matches!(value, Value::Nil | Value::Absent) {
@@ -51,7 +54,7 @@ fn write_table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut St
         path.push(format_key(name));
         let (open, close) = if are_tables(value) { ("[[", "]]") } else { ("[", "]") };
         for item in inner {
-            let members = self::table_entries(&item).ok_or("toml: array mixes tables with other values")?;
+            let members = self::table_entries(&item).unwrap_or_default();
             // Write an empty line before a top-level table, and before each table in an array of tables. Other nested
             // tables get no empty line.
             if !out.is_empty() && (path.len() == 1 || open == "[[") {
@@ -96,6 +99,15 @@ fn write_plain_value(value: &Value, out: &mut String) -> Result<(), String> {
                 write_plain_value(item, out)?;
             }
             out.push(']');
+        }
+        _ if let Some(members) = table_entries(value) => {
+            out.push('{');
+            let present = members.iter().filter(|(_, item)| !matches!(item, Value::Nil | Value::Absent));
+            for (place, (name, item)) in present.enumerate() {
+                out.push_str(&format!("{}{} = ", if place > 0 { ", " } else { "" }, format_key(name)));
+                write_plain_value(item, out)?;
+            }
+            out.push('}');
         }
         other => return Err(format!("toml: unsupported type: {}", other.type_name())),
     }

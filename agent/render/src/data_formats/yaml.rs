@@ -319,6 +319,8 @@ fn write_double_quoted(text: &str, indent: usize, column: usize, may_break: bool
             '\r' => "\\r".to_owned(),
             '\u{1b}' => "\\e".to_owned(),
             '\u{85}' => "\\N".to_owned(),
+            '\u{2028}' => "\\L".to_owned(),
+            '\u{2029}' => "\\P".to_owned(),
             '\u{feff}' => "\\uFEFF".to_owned(),
             other if other.is_control() => format!("\\x{:02X}", u32::from(*other)),
             other => other.to_string(),

@@ -44,7 +44,17 @@ impl<'a> Arguments<'a> {
         match self.value(place) {
             Value::Int(number) => Ok(*number),
             Value::Uint(number) => Ok(i64::try_from(*number).unwrap_or(i64::MAX)),
+            // Go converts a constant such as `2.0`.
+            Value::Float(number) if number.fract() == 0.0 => Ok(*number as i64),
             other => Err(wrong_type("int", other)),
+        }
+    }
+
+    /// A list argument that must not be nil.
+    pub fn existing_list(&self, place: usize) -> Result<&'a [Value], FunctionError> {
+        match self.value(place) {
+            Value::List(items) => Ok(items),
+            other => Err(wrong_type("[]interface {}", other)),
         }
     }
 

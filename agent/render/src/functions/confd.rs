@@ -1,6 +1,7 @@
 //! confd's template functions. They read prefetched keys.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use agent_compat::go::{self, clean_path, matches, parse_bool};
 use agent_compat::sort::CompactSort;
@@ -50,9 +51,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("gets", 1, |scope, given| {
         let pattern = given.text(0)?;
-        Ok(Value::list(
-            scope.keys.iter().filter(|(key, _)| matches(&pattern, key)).map(|(key, value)| kv_pair_value(key, value)),
-        ))
+        Ok(Value::list(matching_keys(scope.keys, &pattern).map(|(key, value)| kv_pair_value(key, value))))
     }),
     variadic_function("getv", 1, 2, |scope, given| {
         let key = given.text(0)?;
@@ -64,8 +63,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("getvs", 1, |scope, given| {
         let pattern = given.text(0)?;
-        let mut values: Vec<Text> =
-            scope.keys.iter().filter(|(key, _)| matches(&pattern, key)).map(|(_, value)| value.clone()).collect();
+        let mut values: Vec<Text> = matching_keys(scope.keys, &pattern).map(|(_, value)| value.clone()).collect();
         values.sort();
         Ok(Value::list(values.into_iter().map(Value::Text)))
     }),
@@ -246,16 +244,26 @@ fn child_names(scope: &RenderScope<'_>, folder: &str, only_folders: bool) -> BTr
     let folder = clean_path(folder);
     let start = if folder == "/" { folder.clone() } else { format!("{folder}/") };
     let mut found = BTreeSet::new();
-    for key in scope.keys.keys() {
-        if *key == folder && !only_folders {
-            found.insert(path_base_name(key));
-        } else if let Some(rest) = key.strip_prefix(&start) {
-            match rest.split_once('/') {
-                Some((name, _)) if folder != "/" => _ = found.insert(name.to_owned()),
-                None if !only_folders => _ = found.insert(rest.to_owned()),
-                _ => {}
-            }
+    if !only_folders && scope.keys.contains_key(&folder) {
+        found.insert(path_base_name(&folder));
+    }
+    for (key, _) in keys_with_prefix(scope.keys, &start).filter(|(key, _)| **key != folder) {
+        match key[start.len()..].split_once('/') {
+            Some((name, _)) if folder != "/" => _ = found.insert(name.to_owned()),
+            None if !only_folders => _ = found.insert(key[start.len()..].to_owned()),
+            _ => {}
         }
     }
     found
+}
+
+/// Returns the keys that match a glob pattern.
+fn matching_keys<'a>(keys: &'a Keys, pattern: &'a str) -> impl Iterator<Item = (&'a String, &'a Text)> {
+    let literal_start = pattern.split(['*', '?', '[', '\\']).next().unwrap_or_default();
+    keys_with_prefix(keys, literal_start).filter(move |(key, _)| matches(pattern, key))
+}
+
+fn keys_with_prefix<'a>(keys: &'a Keys, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a Text)> {
+    let from_prefix = keys.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+    from_prefix.inspect(|_| crate::count_work()).take_while(move |(key, _)| key.starts_with(prefix))
 }

@@ -41,7 +41,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("parseFloat", 1, |_, given| {
         parse_text_or_default(&given.text(0)?, Value::Float(0.0), "parseFloat", |text| {
-            text.parse().map(Value::Float).map_err(|_| strconv_error("ParseFloat", text, StrconvError::Syntax))
+            parse_float(text).map(Value::Float).map_err(|error| strconv_error("ParseFloat", text, error))
         })
     }),
     function("parseInt", 1, |_, given| {
@@ -97,6 +97,19 @@ fn parse_text_or_default(
         return Ok(empty);
     }
     read(text).map_err(|reason| format!("{name}: {reason}").into())
+}
+
+/// Parses a decimal number, which may have an underscore between two digits.
+pub fn parse_float(text: &str) -> Result<f64, StrconvError> {
+    let is_digit = |letter: char| letter.is_ascii_digit();
+    let is_between_digits = |(at, _)| text[..at].ends_with(is_digit) && text[at + 1..].starts_with(is_digit);
+    if !text.match_indices('_').all(is_between_digits) {
+        return Err(StrconvError::Syntax);
+    }
+    match text.replace('_', "").parse::<f64>() {
+        Ok(number) if number.is_infinite() && text.contains(is_digit) => Err(StrconvError::Range),
+        parsed => parsed.map_err(|_| StrconvError::Syntax),
+    }
 }
 
 /// Parses a decimal integer with an optional sign.

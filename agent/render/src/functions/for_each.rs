@@ -1,14 +1,20 @@
 //! `for_each`: renders one file per element of a list or map.
+//!
+//! An element is rendered again only if it has changed, or data that its file reads.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 
 use agent_compat::go::quote;
+use bytes::Bytes;
 
 use super::arguments::wrong_type;
-use super::{Dialect, RenderScope};
+use super::{Dialect, FileToWrite, RenderScope};
+use crate::dependency::Dependency;
 use crate::language::memory::MemoryCharge;
 use crate::language::{
-    Delimiters, FunctionError, Functions, Key, MissingKeyPolicy, RecordShape, Template, TemplateError, Value,
+    Delimiters, FunctionError, Functions, Key, MissingKeyPolicy, ModifiedMaps, RecordShape, Template, TemplateError,
+    Value,
 };
 
 /// The name of the internal function that receives the value of the `for_each` expression and collects its elements.
@@ -20,6 +26,54 @@ const FOR_EACH_FUNCTION_NAME: &str = "for_each";
 pub struct ForEach {
     elements: Template,
     destination: Template,
+    /// The files of the last render, by their paths.
+    rendered: BTreeMap<String, RenderedElement>,
+    /// The dependencies that have changed since then.
+    changed: BTreeSet<Dependency>,
+}
+
+/// The file of one element, and the effects of rendering it.
+#[derive(Debug)]
+struct RenderedElement {
+    element: Value,
+    text: Bytes,
+    used: BTreeSet<Dependency>,
+    files: Vec<FileToWrite>,
+    uses_secrets: bool,
+    holds_secrets: bool,
+    is_complete: bool,
+}
+
+impl RenderedElement {
+    /// Renders the file. The scope has all effects afterward, also after an error.
+    fn render(
+        element: Value,
+        template: &Template,
+        missing_key: MissingKeyPolicy,
+        scope: &mut RenderScope<'_>,
+    ) -> Result<RenderedElement, TemplateError> {
+        let used_before = mem::take(&mut scope.rendering.used);
+        let files_before = scope.rendering.files.len();
+        let text = template.run(&element, missing_key, scope);
+        let used = mem::replace(&mut scope.rendering.used, used_before);
+        scope.rendering.used.extend(used.iter().cloned());
+        Ok(RenderedElement {
+            element,
+            text: text?.into(),
+            used,
+            files: scope.rendering.files[files_before..].to_vec(),
+            uses_secrets: scope.rendering.uses_secrets,
+            holds_secrets: scope.holds_secrets,
+            is_complete: scope.rendering.missing.is_empty(),
+        })
+    }
+
+    fn repeat_effects(&self, scope: &mut RenderScope<'_>) {
+        scope.rendering.used.extend(self.used.iter().cloned());
+        scope.rendering.files.extend_from_slice(&self.files);
+        scope.rendering.uses_secrets |= self.uses_secrets;
+        scope.holds_secrets |= self.holds_secrets;
+    }
 }
 
 impl ForEach {
@@ -34,7 +88,14 @@ impl ForEach {
         Ok(ForEach {
             elements: parse("for_each", format!("{{{{ {FOR_EACH_FUNCTION_NAME} ({bare}) }}}}"))?,
             destination: parse("destination", destination.to_owned())?,
+            rendered: BTreeMap::new(),
+            changed: BTreeSet::new(),
         })
+    }
+
+    /// Notes that the files which read `dependency` are outdated.
+    pub(crate) fn note_change(&mut self, dependency: &Dependency) {
+        self.changed.insert(dependency.clone());
     }
 
     /// Renders the path and contents of each file.
@@ -42,36 +103,48 @@ impl ForEach {
     /// # Errors
     /// The `for_each` expression, a destination path or `template` fails to render, or two files have the same path.
     pub(super) fn run(
-        &self,
+        &mut self,
         template: &Template,
         missing_key: MissingKeyPolicy,
         scope: &mut RenderScope<'_>,
-    ) -> Result<Vec<(String, Vec<u8>)>, TemplateError> {
+    ) -> Result<Vec<(String, Bytes)>, TemplateError> {
+        let mut earlier = mem::take(&mut self.rendered);
+        let changed = mem::take(&mut self.changed);
         let mut taken = ElementCollector { scope, elements: Vec::new() };
         self.elements.run(&Value::Absent, missing_key, &mut taken)?;
         let elements = taken.elements;
         let wrong = |reason: String| Err(TemplateError(format!("template: destination: {reason}")));
         let hides_values = scope.hides_values();
         let shown = |path: &str| if hides_values { "an element's path".to_owned() } else { quote(path) };
-        let (mut files, mut paths) = (Vec::new(), BTreeSet::new());
+        let mut files = Vec::new();
         let mut output = MemoryCharge::default();
         for element in elements {
-            // Clear the scratch storage, so that a file's contents do not depend on the files rendered before it.
+            // A file's contents must not depend on the files rendered before it.
             scope.scratch.clear();
+            scope.edits = ModifiedMaps::default();
             let path = self.destination.run(&element, missing_key, scope)?;
             let path = String::from_utf8_lossy(&path).into_owned();
             if path.is_empty() || path.ends_with('/') {
                 return wrong(format!("{} is not a valid file name", shown(&path)));
             }
-            if !paths.insert(path.clone()) {
+            if self.rendered.contains_key(&path) {
                 return wrong(format!(
                     "for_each would write {} twice: give each element its own destination",
                     shown(&path)
                 ));
             }
-            let text = template.run(&element, missing_key, scope)?;
-            output.add(path.len() + text.len());
-            files.push((path, text));
+            let is_current =
+                |file: &RenderedElement| file.is_complete && file.element == element && file.used.is_disjoint(&changed);
+            let file = match earlier.remove(&path).filter(is_current) {
+                Some(file) => {
+                    file.repeat_effects(scope);
+                    file
+                }
+                None => RenderedElement::render(element, template, missing_key, scope)?,
+            };
+            output.add(path.len() + file.text.len());
+            files.push((path.clone(), file.text.clone()));
+            self.rendered.insert(path, file);
         }
         Ok(files)
     }
@@ -113,6 +186,10 @@ impl Functions for ElementCollector<'_, '_> {
         }
     }
 
+    fn modified_maps(&self) -> Option<&ModifiedMaps> {
+        self.scope.modified_maps()
+    }
+
     fn hides_values(&self) -> bool {
         self.scope.hides_values()
     }
@@ -140,11 +217,11 @@ mod tests {
     /// Renders a template with `for_each`. Returns each file's path and contents, or the error message if parsing or
     /// rendering fails.
     fn render_files(expression: &str, destination: &str, text: &str) -> Result<Vec<(String, String)>, String> {
-        let for_each = ForEach::parse(expression, destination).map_err(|error| error.to_string())?;
+        let mut for_each = ForEach::parse(expression, destination).map_err(|error| error.to_string())?;
         let template = Template::parse("t", text, &Delimiters::default(), &Dialect::ConsulTemplate)
             .map_err(|error| error.to_string())?;
         let rendering =
-            render(&template, Some(&for_each), &DependencyValues::new(), &FakeHost, &RenderOptions::default());
+            render(&template, Some(&mut for_each), &DependencyValues::new(), &FakeHost, &RenderOptions::default());
         let files = rendering.map_err(|(error, _)| error.to_string())?.each.expect("it has for_each");
         Ok(files.into_iter().map(|(path, text)| (path, String::from_utf8_lossy(&text).into_owned())).collect())
     }

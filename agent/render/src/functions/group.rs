@@ -1,14 +1,16 @@
 //! Functions that search, group and transform lists and maps.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use agent_compat::go::{self, atoi};
 
 use super::arguments::{Arguments, wrong_type};
 use super::text::split;
-use super::{Function, function};
+use super::value_set::ValueSet;
+use super::{Function, RenderScope, function};
 use crate::api_query::{field_text, worst_status};
-use crate::language::{FunctionError, Key, Map, Record, Value, format_value};
+use crate::language::{FunctionError, Key, Map, ModifiedMaps, Record, Value, format_value};
 
 pub const FUNCTIONS: &[Function] = &[
     // The `AggregatedStatus` method of a service instance's list of health checks.
@@ -52,8 +54,8 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(tree.into_value())
     }),
     function("in", 2, |_, given| Ok(Value::Bool(contains_value(given.value(0), given.value(1))))),
-    function("mergeMap", 2, |_, given| Ok(merge_maps(given.value(0), map_argument(given, 1)?, false))),
-    function("mergeMapWithOverride", 2, |_, given| Ok(merge_maps(given.value(0), map_argument(given, 1)?, true))),
+    function("mergeMap", 2, |scope, given| merge_arguments(scope, given, false)),
+    function("mergeMapWithOverride", 2, |scope, given| merge_arguments(scope, given, true)),
     function("splitToMap", 3, |_, given| {
         let (items, pair, text) = (given.text(0)?, given.text(1)?, given.text(2)?);
         let parts = split(text.trim(), &items);
@@ -70,7 +72,7 @@ pub const FUNCTIONS: &[Function] = &[
 ///
 /// # Errors
 /// The argument is not a map.
-pub fn map_argument<'a>(given: &Arguments<'a>, place: usize) -> Result<&'a Map, FunctionError> {
+pub fn map_argument<'a>(given: &Arguments<'a>, place: usize) -> Result<&'a Arc<Map>, FunctionError> {
     match given.value(place) {
         Value::Map(map) => Ok(map),
         other => Err(wrong_type("map[string]interface {}", other)),
@@ -168,24 +170,50 @@ fn contains_value(whole: &Value, part: &Value) -> bool {
 /// first argument, a list, and `found` is how many of its items occur in the second argument.
 fn evaluate_list_membership(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
     let wanted = given.list(0)?;
-    let found = wanted.iter().filter(|item| contains_value(given.value(1), item)).count();
+    let found = match given.value(1) {
+        Value::List(items) => {
+            let mut present = ValueSet::default();
+            let comparable =
+                items.iter().filter(|item| matches!(item, Value::Int(_) | Value::Float(_) | Value::Text(_)));
+            comparable.for_each(|item| _ = present.insert(item));
+            wanted.iter().filter(|item| present.contains(item)).count()
+        }
+        whole => wanted.iter().filter(|item| contains_value(whole, item)).count(),
+    };
     Ok(Value::Bool(decide(found, wanted.len())))
 }
 
-/// Merges `from` into a copy of `into`, and merges nested maps recursively. An existing value is replaced if it is
-/// empty, or if `overrides` is set and the new value is not empty.
-pub fn merge_maps(into: &Value, from: &Map, overrides: bool) -> Value {
-    let Value::Map(known) = into else { return Value::Map(std::sync::Arc::new(from.clone())) };
-    let mut entries = BTreeMap::from_iter(known.entries.clone());
-    for (key, value) in &from.entries {
-        let merged = match (entries.get(key), value) {
-            (Some(known @ Value::Map(_)), Value::Map(value)) => merge_maps(known, value, overrides),
-            (Some(known), value) if known.is_true() && !(overrides && value.is_true()) => known.clone(),
-            _ => value.clone(),
-        };
-        entries.insert(key.clone(), merged);
+/// Merges the other arguments into the first one, which is modified. Nil is an empty map.
+///
+/// # Errors
+/// An argument is not a map.
+pub fn merge_arguments(
+    scope: &mut RenderScope<'_>,
+    given: &Arguments<'_>,
+    overrides: bool,
+) -> Result<Value, FunctionError> {
+    let is_nil = |value: &Value| matches!(value, Value::Absent | Value::Nil);
+    let result = if is_nil(given.value(0)) { Value::map(BTreeMap::new()) } else { given.value(0).clone() };
+    let into = Arc::clone(map_argument(&Arguments(std::slice::from_ref(&result)), 0)?);
+    for place in (1..given.count()).filter(|place| !is_nil(given.value(*place))) {
+        merge_maps(&mut scope.edits, &into, map_argument(given, place)?, overrides)?;
     }
-    Value::map_with_default(entries, known.absent.clone())
+    Ok(result)
+}
+
+/// Merges `from` into `into`, and nested maps recursively. With `overrides`, every other value of `from` wins, also an
+/// empty one. Without it, a value only fills an entry that is missing or empty.
+fn merge_maps(edits: &mut ModifiedMaps, into: &Arc<Map>, from: &Map, overrides: bool) -> Result<(), String> {
+    for (key, value) in &from.entries {
+        let existing = edits.latest(into).entries.get(key).map(|known| edits.apply_edits_shallow(known.clone()));
+        match (existing, value) {
+            (Some(Value::Map(existing)), Value::Map(value)) => merge_maps(edits, &existing, value, overrides)?,
+            (_, Value::Absent | Value::Nil) if !overrides => {}
+            (Some(existing), _) if !overrides && existing.is_true() => {}
+            _ => edits.insert(into, key.clone(), value.clone())?,
+        }
+    }
+    Ok(())
 }
 
 /// The maximum number of path segments in a key. The limit prevents clients that write KV keys from creating

@@ -7,6 +7,7 @@ mod confd;
 mod encode;
 mod for_each;
 mod group;
+mod letter_case;
 mod number;
 mod pattern;
 mod policy_token;
@@ -16,20 +17,25 @@ mod spew;
 mod sprig;
 mod system;
 mod text;
+mod value_set;
 mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use agent_compat::go;
+use bytes::Bytes;
 
 use super::certificate_files::{CertificateFiles, missing_certificate};
 use super::dependency::Dependency;
-use super::language::{FunctionError, Functions, MissingKeyPolicy, Template, TemplateError, Value, memory};
-use super::secrecy::calls_secret_function;
+use super::language::{
+    FunctionError, Functions, MissingKeyPolicy, ModifiedMaps, Template, TemplateError, Value, memory,
+};
+use super::secrecy::may_print_secret;
 use arguments::Arguments;
 pub use confd::Keys;
 pub use for_each::ForEach;
+use pattern::RegexCache;
 pub use policy_token::TokensByPolicy;
 pub use sprig::crypto::{CertificateRequest, Issuer, KeyType};
 
@@ -171,7 +177,7 @@ pub struct RenderOutput {
     /// The rendered output. Valid only if no dependency is missing.
     pub printed: Vec<u8>,
     /// The path and contents of each output file, if the template uses `for_each`. In that case, `printed` is empty.
-    pub each: Option<Vec<(String, Vec<u8>)>>,
+    pub each: Option<Vec<(String, Bytes)>>,
     /// All dependencies that were read.
     pub used: BTreeSet<Dependency>,
     /// The dependencies that were read but have no value yet.
@@ -188,8 +194,8 @@ pub struct RenderOutput {
 /// The settings and restrictions of template functions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RenderOptions {
-    /// Whether a missing map key is an error.
-    pub error_on_missing_key: bool,
+    /// Whether a missing map key is an error. If this is not set, only printing the missing value is one.
+    pub error_on_missing_key: Option<bool>,
     /// Patterns of forbidden functions, with `*` as a wildcard.
     pub denied: Vec<String>,
     /// The directory that must contain the files that templates read; empty to allow any directory.
@@ -208,6 +214,12 @@ pub struct RenderOptions {
     pub token: Option<usize>,
 }
 
+impl RenderOptions {
+    fn missing_key_policy(&self, default: MissingKeyPolicy) -> MissingKeyPolicy {
+        if self.error_on_missing_key == Some(true) { MissingKeyPolicy::Refused } else { default }
+    }
+}
+
 /// Renders a template with the dependency values fetched so far.
 ///
 /// # Errors
@@ -215,13 +227,13 @@ pub struct RenderOptions {
 /// error, so templates need not guard against data that has not arrived.
 pub fn render(
     template: &Template,
-    for_each: Option<&ForEach>,
+    for_each: Option<&mut ForEach>,
     facts: &DependencyValues,
     host: &dyn RenderHost,
     options: &RenderOptions,
 ) -> Result<RenderOutput, (TemplateError, BTreeSet<Dependency>)> {
     let mut scope = RenderScope::new(Dialect::ConsulTemplate, facts, &NO_KEYS, host, options);
-    let missing_key = if options.error_on_missing_key { MissingKeyPolicy::Refused } else { MissingKeyPolicy::Zero };
+    let missing_key = options.missing_key_policy(MissingKeyPolicy::Zero);
     let (mut printed, mut each) = (Vec::new(), None);
     let ran = memory::with_memory_limit(host.memory_bytes_max(), || match for_each {
         None => template.run(&Value::Absent, missing_key, &mut scope).map(|text| printed = text),
@@ -229,7 +241,7 @@ pub fn render(
     });
     let mut rendering = scope.rendering;
     (rendering.printed, rendering.each) = (printed, each);
-    rendering.uses_secrets |= scope.holds_secrets || rendering.missing.is_empty() && calls_secret_function(template);
+    rendering.uses_secrets |= scope.holds_secrets || rendering.missing.is_empty() && may_print_secret(template);
     match missing_certificate(&rendering).cloned() {
         // The render is missing both a `pkiCert` certificate and other data. Before a new certificate is requested, the
         // template's output files are checked for one from an earlier run. But the paths of those files may depend on
@@ -258,11 +270,11 @@ pub fn render_confd_template(
     template: &Template,
     keys: &Keys,
     host: &dyn RenderHost,
+    options: &RenderOptions,
 ) -> Result<Vec<u8>, TemplateError> {
-    let options = RenderOptions::default();
-    let mut scope = RenderScope::new(Dialect::Confd, &NO_DEPENDENCY_VALUES, keys, host, &options);
+    let mut scope = RenderScope::new(Dialect::Confd, &NO_DEPENDENCY_VALUES, keys, host, options);
     memory::with_memory_limit(host.memory_bytes_max(), || {
-        template.run(&Value::Absent, MissingKeyPolicy::Absent, &mut scope)
+        template.run(&Value::Absent, options.missing_key_policy(MissingKeyPolicy::Absent), &mut scope)
     })
 }
 
@@ -279,6 +291,8 @@ pub struct RenderScope<'a> {
     options: &'a RenderOptions,
     rendering: RenderOutput,
     scratch: BTreeMap<String, Value>,
+    edits: ModifiedMaps,
+    regexes: RegexCache,
     /// Whether a Vault function or `policyToken` has been called.
     holds_secrets: bool,
 }
@@ -299,6 +313,8 @@ impl<'a> RenderScope<'a> {
             options,
             rendering: RenderOutput::default(),
             scratch: BTreeMap::new(),
+            edits: ModifiedMaps::default(),
+            regexes: RegexCache::default(),
             holds_secrets: false,
         }
     }
@@ -315,19 +331,26 @@ pub enum Dialect {
 
 impl Dialect {
     fn find_function(self, name: &str) -> Option<&'static Function> {
-        let among = |families: &[&'static [Function]], name: &str| {
-            families.iter().copied().flatten().find(|function| function.name == name)
-        };
-        match self {
-            Dialect::ConsulTemplate => match name.strip_prefix("sprig_") {
-                Some(name) => among(sprig::FUNCTION_TABLES, name),
-                None => among(FUNCTION_TABLES, name),
-            },
-            Dialect::Confd if confd::SPRIG_FUNCTION_NAMES.contains(&name) => among(sprig::FUNCTION_TABLES, name),
-            Dialect::Confd if confd::CONSUL_TEMPLATE_FUNCTION_NAMES.contains(&name) => among(FUNCTION_TABLES, name),
-            Dialect::Confd => among(&[confd::FUNCTIONS, METHODS], name),
+        static CONSUL_TEMPLATE: LazyLock<FunctionIndex> = LazyLock::new(|| index_of(FUNCTION_TABLES));
+        static SPRIG: LazyLock<FunctionIndex> = LazyLock::new(|| index_of(sprig::FUNCTION_TABLES));
+        static CONFD: LazyLock<FunctionIndex> = LazyLock::new(|| {
+            let mut index = index_of(&[confd::FUNCTIONS, METHODS]);
+            index.extend(confd::SPRIG_FUNCTION_NAMES.iter().map(|name| (*name, SPRIG[name])));
+            index.extend(confd::CONSUL_TEMPLATE_FUNCTION_NAMES.iter().map(|name| (*name, CONSUL_TEMPLATE[name])));
+            index
+        });
+        match (self, name.strip_prefix("sprig_")) {
+            (Dialect::ConsulTemplate, Some(name)) => SPRIG.get(name).copied(),
+            (Dialect::ConsulTemplate, None) => CONSUL_TEMPLATE.get(name).copied(),
+            (Dialect::Confd, _) => CONFD.get(name).copied(),
         }
     }
+}
+
+type FunctionIndex = BTreeMap<&'static str, &'static Function>;
+
+fn index_of(tables: &[&'static [Function]]) -> FunctionIndex {
+    tables.iter().copied().flatten().map(|function| (function.name, function)).collect()
 }
 
 impl Functions for Dialect {
@@ -375,12 +398,17 @@ impl Functions for RenderScope<'_> {
         self.dialect.execute_template()
     }
 
-    fn modifies_map(&self, name: &str) -> bool {
-        name.strip_prefix("sprig_").is_some_and(|name| sprig::MAP_MODIFYING_FUNCTIONS.contains(&name))
+    fn modified_maps(&self) -> Option<&ModifiedMaps> {
+        Some(&self.edits)
     }
 
     fn is_shallow(&self, name: &str) -> bool {
-        name.strip_prefix("sprig_").is_some_and(|name| sprig::SHALLOW_FUNCTIONS.contains(&name))
+        name.starts_with("scratch.") || sprig::SHALLOW_FUNCTIONS.contains(&name.trim_prefix("sprig_"))
+    }
+
+    fn may_print_missing_values(&self) -> bool {
+        // A render that lacks data continues, to find the rest of the data that it needs.
+        self.options.error_on_missing_key == Some(false) || !self.rendering.missing.is_empty()
     }
 
     fn hides_values(&self) -> bool {
@@ -447,44 +475,4 @@ const FUNCTION_TABLES: &[&[Function]] = &[
 ];
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::data_formats::{json, toml, yaml};
-    use crate::language::Key;
-
-    /// Returns edge case values: nil, extreme numbers, multibyte characters, and strings with special syntax.
-    fn edge_case_values() -> Vec<Value> {
-        let map = Value::map([(Key::from("é"), Value::from("b"))].into());
-        let texts = ["", "éé/b", "2006 года .000", "%070000d", "[\\", "a,b", "$1", "{a: [b]}"].map(Value::from);
-        let numbers = [i64::MIN, -1, 0, 3, i64::MAX].map(Value::Int);
-        let others = [Value::Nil, Value::Bool(true), Value::Uint(u64::MAX), Value::Float(f64::NAN), Value::Float(-0.5)];
-        let lists = [Value::list([]), Value::list([Value::from("é"), Value::Int(1), map.clone()]), map];
-        texts.into_iter().chain(numbers).chain(others).chain(lists).collect()
-    }
-
-    /// A panic in a template function would crash the agent.
-    #[test]
-    fn template_functions_do_not_panic_on_edge_case_arguments() {
-        let (values, facts, options) = (edge_case_values(), DependencyValues::new(), RenderOptions::default());
-        let families = FUNCTION_TABLES.iter().chain(sprig::FUNCTION_TABLES).copied().chain([confd::FUNCTIONS]);
-        for function in families.flatten() {
-            for count in function.least..=function.most.min(function.least.max(3)) {
-                // Try every combination of values for the first two arguments. To limit the number of cases, derive the
-                // other arguments from those two. The arguments are `values[i]`, `values[j]`, `values[i + 1]`,
-                // `values[j + 1]` and so on, wrapping around.
-                let all = values.len().pow(u32::try_from(count.min(2)).expect("at most two"));
-                for number in 0..all {
-                    let value = |place| {
-                        values[(number / values.len().pow(place % 2) + place as usize / 2) % values.len()].clone()
-                    };
-                    let arguments: Vec<Value> = (0..u32::try_from(count).expect("a few")).map(value).collect();
-                    let mut scope = RenderScope::new(Dialect::Confd, &facts, &NO_KEYS, &NullHost, &options);
-                    let _ = (function.run)(&mut scope, &Arguments(&arguments));
-                }
-            }
-        }
-        for value in &values {
-            let _ = (json::write(value, json::Style::PRETTY), toml::write(value), yaml::write(value));
-        }
-    }
-}
+mod tests;

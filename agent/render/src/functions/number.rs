@@ -1,5 +1,7 @@
 //! Arithmetic functions.
 
+use std::cmp::Ordering;
+
 use agent_compat::go;
 
 use super::{Function, function, variadic_function};
@@ -83,6 +85,10 @@ fn min_or_max(name: &str, one: &Value, other: &Value) -> Result<Value, FunctionE
     let (Some(first), Some(second)) = (as_float(one), as_float(other)) else {
         return Err(unknown_type_error(name, if as_float(one).is_none() { one } else { other }));
     };
-    let is_first = if name == "minimum" { first < second } else { first > second };
+    let order = match (one, other) {
+        (Value::Int(first), Value::Int(second)) => first.partial_cmp(second),
+        _ => first.partial_cmp(&second),
+    };
+    let is_first = order == Some(if name == "minimum" { Ordering::Less } else { Ordering::Greater });
     Ok(if is_first { one.clone() } else { other.clone() })
 }

@@ -1,11 +1,43 @@
-//! Translates Go's regular expression syntax to that of the `regex` crate.
+//! Compiles Go's regular expressions, whose syntax is translated to that of the `regex` crate.
 //!
 //! Go treats more characters as literals than the `regex` crate does: braces that do not form a repetition, and `\<`.
 //! Inside a character class, `[`, `&&` and `--` are literals too. Go also has `\Q...\E` and octal escapes. Invalid
 //! syntax is passed through, so that the regex compiler reports it.
 
+use std::collections::VecDeque;
+
+use agent_compat::go;
+use regex::Regex;
+
+use crate::language::FunctionError;
+
+/// More than the loop of a realistic template uses. A compiled pattern can take much memory.
+const CACHED_PATTERNS_MAX: usize = 32;
+
+/// The patterns that a render has compiled last, oldest first.
+#[derive(Default)]
+pub struct RegexCache(VecDeque<(String, Regex)>);
+
+impl RegexCache {
+    /// Compiles a regular expression.
+    ///
+    /// # Errors
+    /// The expression is invalid. The message matches Go's and quotes the expression.
+    pub fn compile(&mut self, written: &str) -> Result<&Regex, FunctionError> {
+        if let Some(place) = self.0.iter().position(|(known, _)| known == written) {
+            return Ok(&self.0[place].1);
+        }
+        let compiled = go::regex(&translate_go_regex(written));
+        let regex = compiled.map_err(|reason| format!("error parsing regexp: {reason}: `{written}`"))?;
+        if self.0.len() == CACHED_PATTERNS_MAX {
+            self.0.pop_front();
+        }
+        Ok(&self.0.push_back_mut((written.to_owned(), regex)).1)
+    }
+}
+
 /// Translates a Go pattern to the syntax of the `regex` crate.
-pub fn translate_go_regex(pattern: &str) -> String {
+fn translate_go_regex(pattern: &str) -> String {
     let mut translator = Translator { rest: pattern, out: String::with_capacity(pattern.len()) };
     while let Some(letter) = translator.next() {
         match letter {

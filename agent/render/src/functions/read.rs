@@ -4,7 +4,7 @@
 
 use super::arguments::Arguments;
 use super::{ANY_ARGUMENT_COUNT, Function, RenderScope, function, variadic_function};
-use crate::api_query::field_text;
+use crate::api_query::field_str;
 use crate::dependency::Dependency;
 use crate::language::{FunctionError, Value};
 use crate::secrecy::is_secret_name;
@@ -157,11 +157,11 @@ fn read_kv_pairs(
     }
     let keys = Dependency::parse_keys(prefix)?;
     let found = match scope.read(keys.clone()) {
-        Some(Value::List(pairs)) => Value::list(pairs.iter().filter(|pair| wanted(&field_text(pair, "Key"))).cloned()),
+        Some(Value::List(pairs)) => Value::list(pairs.iter().filter(|pair| wanted(&field_str(pair, "Key"))).cloned()),
         _ => Value::list([]),
     };
     if let Value::List(pairs) = &found {
-        scope.rendering.uses_secrets |= pairs.iter().any(|pair| is_secret_name(&field_text(pair, "Key")));
+        scope.rendering.uses_secrets |= pairs.iter().any(|pair| is_secret_name(&field_str(pair, "Key")));
     }
     if must_be_some && !found.is_true() {
         scope.mark_dependency_missing(keys);

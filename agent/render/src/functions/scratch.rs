@@ -16,7 +16,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("scratch.MapSetX", 3, |scope, given| set_in_map(scope, given, false)),
     function("scratch.MapValues", 1, |scope, given| {
         Ok(match scope.scratch.get(&*given.text(0)?) {
-            Some(Value::Map(map)) => Value::list(map.entries.values().cloned()),
+            Some(Value::Map(map)) => Value::list(scope.edits.latest(map).entries.values().cloned()),
             _ => Value::list([]),
         })
     }),
@@ -36,9 +36,8 @@ fn set_in_map(scope: &mut RenderScope<'_>, given: &Arguments<'_>, replaces: bool
     let Value::Map(map) = known else {
         return Err(format!("{} is not a map", go::quote(&name)).into());
     };
-    let map = std::sync::Arc::make_mut(map);
-    if replaces || !map.entries.contains_key(&key) {
-        map.insert(key, given.value(2).clone())?;
+    if replaces || !scope.edits.latest(map).entries.contains_key(&key) {
+        scope.edits.insert(map, key, given.value(2).clone())?;
     }
     Ok(Value::from(""))
 }

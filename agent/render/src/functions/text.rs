@@ -1,9 +1,8 @@
 //! String functions.
 
-use agent_compat::go;
 use regex::{Captures, Regex};
 
-use super::pattern::translate_go_regex;
+use super::letter_case::{to_lower_case, to_title_case, to_upper_case};
 use super::{Function, function};
 use crate::language::memory::{self, text_bytes_max};
 use crate::language::{FunctionError, Value};
@@ -24,9 +23,12 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(text.split_inclusive('\n').flat_map(indented).collect::<String>()))
     }),
     function("join", 2, |_, given| Ok(Value::from(join_strings(given.list(1)?, given.bytes(0)?.bytes())?))),
-    function("regexMatch", 2, |_, given| Ok(Value::Bool(compile_regex(&given.text(0)?)?.is_match(&given.text(1)?)))),
-    function("regexReplaceAll", 3, |_, given| {
-        Ok(Value::from(replace_regex_matches(&given.text(0)?, &given.text(2)?, &given.text(1)?)?))
+    function("regexMatch", 2, |scope, given| {
+        Ok(Value::Bool(scope.regexes.compile(&given.text(0)?)?.is_match(&given.text(1)?)))
+    }),
+    function("regexReplaceAll", 3, |scope, given| {
+        let pattern = scope.regexes.compile(&given.text(0)?)?;
+        Ok(Value::from(replace_regex_matches(pattern, &given.text(2)?, &given.text(1)?)?))
     }),
     function("replaceAll", 3, |_, given| {
         Ok(Value::from(replace_occurrences(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
@@ -35,9 +37,9 @@ pub const FUNCTIONS: &[Function] = &[
         let (separator, text) = (given.text(0)?, given.text(1)?);
         Ok(Value::string_list(split(text.trim(), &separator)))
     }),
-    function("toLower", 1, |_, given| Ok(Value::from(given.text(0)?.to_lowercase()))),
+    function("toLower", 1, |_, given| Ok(Value::from(to_lower_case(&given.text(0)?)))),
     function("toTitle", 1, |_, given| Ok(Value::from(to_title_case(&given.text(0)?)))),
-    function("toUpper", 1, |_, given| Ok(Value::from(given.text(0)?.to_uppercase()))),
+    function("toUpper", 1, |_, given| Ok(Value::from(to_upper_case(&given.text(0)?)))),
     function("trim", 2, |_, given| {
         let (letters, text) = (given.text(0)?, given.text(1)?);
         Ok(Value::from(text.trim_matches(|letter| letters.contains(letter))))
@@ -89,8 +91,8 @@ pub fn replace_occurrences(text: &str, from: &str, to: &str, count: usize) -> Re
 }
 
 /// Replaces all matches of a regular expression. `$1` in `to` expands to the first capture group.
-pub fn replace_regex_matches(pattern: &str, text: &str, to: &str) -> Result<String, FunctionError> {
-    let (pattern, mut length) = (compile_regex(pattern)?, text.len());
+pub fn replace_regex_matches(pattern: &Regex, text: &str, to: &str) -> Result<String, FunctionError> {
+    let mut length = text.len();
     let (mut refused, references) = (Ok(()), to.matches('$').count());
     let new = pattern.replace_all(text, |found: &Captures<'_>| {
         let mut new = String::new();
@@ -116,27 +118,4 @@ pub fn split(text: &str, separator: &str) -> Vec<String> {
         (text, "") => text.chars().map(String::from).collect(),
         (text, separator) => text.split(separator).map(str::to_owned).collect(),
     }
-}
-
-/// Compiles a regular expression.
-///
-/// # Errors
-/// The expression is invalid. The message matches Go's and quotes the expression.
-pub fn compile_regex(written: &str) -> Result<Regex, FunctionError> {
-    go::regex(&translate_go_regex(written))
-        .map_err(|reason| format!("error parsing regexp: {reason}: `{written}`").into())
-}
-
-/// Capitalizes the first letter of each word. An apostrophe within a word does not start a new word.
-pub fn to_title_case(text: &str) -> String {
-    let mut in_word = false;
-    let mut out = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter.is_alphanumeric() && !in_word {
-            true => out.extend(letter.to_uppercase()),
-            false => out.push(letter),
-        }
-        in_word = letter.is_alphanumeric() || in_word && matches!(letter, '\'' | '’' | '_' | '.');
-    }
-    out
 }

@@ -167,7 +167,11 @@ fn println(values: &[Value]) -> Result<Value, FunctionError> {
 
 /// Formats all values as one string.
 fn concatenate_values(values: &[Value]) -> String {
-    String::from_utf8_lossy(&print_values_to_bytes(values)).into_owned()
+    let shown = |value: &Value| match value {
+        Value::Absent | Value::Nil => Value::from("<no value>"),
+        value => value.clone(),
+    };
+    String::from_utf8_lossy(&print_values_to_bytes(&Vec::from_iter(values.iter().map(shown)))).into_owned()
 }
 
 fn escape_html(text: &str) -> String {

@@ -13,10 +13,13 @@ impl FunctionCallFinder<'_> {
     pub fn visit_nodes(&mut self, nodes: &[Node]) {
         for node in nodes {
             match node {
-                Node::Action(pipeline) | Node::Call { data: Some(pipeline), .. } => self.visit_pipeline(pipeline),
+                Node::Action(pipeline) => self.visit_pipeline(pipeline),
+                Node::Call { data: Some(pipeline), .. } => self.visit_pipeline(pipeline),
                 Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
-                    self.visit_pipeline(&branch.test);
-                    self.visit_nodes(&branch.then);
+                    for arm in &branch.arms {
+                        self.visit_pipeline(&arm.test);
+                        self.visit_nodes(&arm.then);
+                    }
                     self.visit_nodes(&branch.otherwise);
                 }
                 Node::Text(_) | Node::Call { data: None, .. } | Node::Break | Node::Continue => {}

@@ -207,7 +207,7 @@ impl<'a> Lexer<'a> {
         let rest = self.rest();
         let mut length = 0;
         let mut before = ' ';
-        let is_hexadecimal = rest.trim_start_matches(['+', '-']).to_ascii_lowercase().starts_with("0x");
+        let is_hexadecimal = matches!(rest.trim_prefix(['+', '-']).as_bytes(), [b'0', b'x' | b'X', ..]);
         for letter in rest.chars() {
             let is_sign = matches!(letter, '+' | '-');
             let may_be_signed = length == 0 || !is_hexadecimal && matches!(before, 'e' | 'E');

@@ -8,6 +8,7 @@ mod builtin;
 mod calls;
 mod compare;
 mod edits;
+mod identity;
 mod lexer;
 pub(crate) mod memory;
 mod parser;
@@ -18,11 +19,12 @@ mod run;
 mod tree;
 mod value;
 
+pub use edits::ModifiedMaps;
 pub use print::{format_value, print, print_values_to_bytes};
 pub use printf::printf;
 pub use value::{Key, Map, Record, RecordShape, Text, Value, is_record_of_type};
 
-use parser::Templates;
+use parser::ParsedSource;
 
 /// The strings that open and close an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,15 +102,19 @@ pub trait Functions {
         ""
     }
 
-    /// Whether the function `name` modifies the map in its first argument. The function's result then replaces every
-    /// reference to that map.
-    fn modifies_map(&self, _name: &str) -> bool {
-        false
+    /// The maps that functions have modified, if any function can do that.
+    fn modified_maps(&self) -> Option<&ModifiedMaps> {
+        None
     }
 
     /// Whether the function `name` ignores the contents of nested maps, which then need not be brought up to date.
     fn is_shallow(&self, _name: &str) -> bool {
         false
+    }
+
+    /// Whether the template may print a missing value, as `<no value>`.
+    fn may_print_missing_values(&self) -> bool {
+        true
     }
 
     /// Whether errors must not quote values.
@@ -122,7 +128,7 @@ pub trait Functions {
 pub struct Template {
     name: String,
     source: String,
-    templates: Templates,
+    parsed: ParsedSource,
 }
 
 impl Template {
@@ -140,8 +146,19 @@ impl Template {
         let knows = |function: &str| {
             builtin::is_builtin(function) || functions.knows(function) || functions.execute_template() == function
         };
-        let templates = parser::parse(name, &source, delimiters, &knows)?;
-        Ok(Template { name: name.to_owned(), source, templates })
+        let parsed = parser::parse(name, &source, delimiters, &knows)?;
+        Ok(Template { name: name.to_owned(), source, parsed })
+    }
+
+    /// Whether any action calls `function`.
+    #[must_use]
+    pub fn calls(&self, function: &str) -> bool {
+        self.parsed.function_names.contains(function)
+    }
+
+    /// The names of all fields that actions access, such as `Port` in `.Port`.
+    pub fn field_names(&self) -> impl Iterator<Item = &str> {
+        self.parsed.field_names.iter().map(String::as_str)
     }
 
     /// Finds the calls of `function`, without running the template. Returns the argument of each call, or `None` for a
@@ -149,7 +166,7 @@ impl Template {
     #[must_use]
     pub fn literal_arguments_of(&self, function: &str) -> Vec<Option<String>> {
         let mut search = calls::FunctionCallFinder { function, arguments: Vec::new() };
-        self.templates.values().for_each(|nodes| search.visit_nodes(nodes));
+        self.parsed.templates.values().for_each(|nodes| search.visit_nodes(nodes));
         search.arguments
     }
 

@@ -1,11 +1,11 @@
 //! Parses a template into a syntax tree. Error messages match Go's `text/template`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use agent_compat::go;
 
 use super::lexer::{SpannedToken, Token, is_space, tokenize_action};
-use super::tree::{Branch, Command, Node, Operand, OperandKind, Pipeline, Span};
+use super::tree::{Arm, Branch, Command, FieldName, Node, Operand, OperandKind, Pipeline, Span};
 use super::{Delimiters, TemplateError};
 
 /// The maximum nesting depth of actions and parentheses.
@@ -14,8 +14,16 @@ const NESTING_DEPTH_MAX: usize = 100;
 /// The keywords that can start an action.
 const KEYWORDS: [&str; 10] = ["block", "break", "continue", "define", "else", "end", "if", "range", "template", "with"];
 
-/// The nodes of each template, by name.
-pub type Templates = BTreeMap<String, Vec<Node>>;
+/// A template and the templates that it defines.
+#[derive(Debug, Default)]
+pub struct ParsedSource {
+    /// The nodes of each template, by name.
+    pub templates: BTreeMap<String, Vec<Node>>,
+    /// The functions that they call.
+    pub function_names: BTreeSet<String>,
+    /// The fields that they access.
+    pub field_names: BTreeSet<String>,
+}
 
 /// Parses a template and the templates it defines. `knows` reports whether a function exists.
 ///
@@ -26,7 +34,7 @@ pub fn parse(
     source: &str,
     delimiters: &Delimiters,
     knows: &dyn Fn(&str) -> bool,
-) -> Result<Templates, TemplateError> {
+) -> Result<ParsedSource, TemplateError> {
     let mut parser = Parser {
         source,
         delimiters,
@@ -38,14 +46,14 @@ pub fn parse(
         variables: vec![String::new()],
         loops: 0,
         depth: 0,
-        defined: Templates::new(),
+        parsed: ParsedSource::default(),
     };
     let read = parser.parse_nodes(false).and_then(|(nodes, _)| parser.add_definition(name, nodes, 0));
     read.map_err(|(place, message)| {
         let line = 1 + source[..place.min(source.len())].matches('\n').count();
         TemplateError(format!("template: {name}:{line}: {message}"))
     })?;
-    Ok(parser.defined)
+    Ok(parser.parsed)
 }
 
 /// A source offset and an error message.
@@ -75,7 +83,7 @@ struct Parser<'a> {
     /// The number of enclosing loops.
     loops: usize,
     depth: usize,
-    defined: Templates,
+    parsed: ParsedSource,
 }
 
 impl Parser<'_> {
@@ -94,7 +102,7 @@ impl Parser<'_> {
                 break NodeListTerminator::Source;
             }
             let place = self.next_token_offset();
-            let end = match self.peek_keyword().as_deref() {
+            let end = match self.peek_keyword() {
                 Some("end") => NodeListTerminator::End,
                 Some("else") => NodeListTerminator::Else,
                 _ => {
@@ -110,6 +118,7 @@ impl Parser<'_> {
             break end;
         };
         self.depth -= 1;
+        pieces.shrink_to_fit();
         Ok((pieces, end))
     }
 
@@ -165,9 +174,9 @@ impl Parser<'_> {
     }
 
     /// The next token, if it is a keyword.
-    fn peek_keyword(&self) -> Option<String> {
+    fn peek_keyword(&self) -> Option<&'static str> {
         match &self.words.get(self.next)?.token {
-            Token::Name(name) if KEYWORDS.contains(&name.as_str()) => Some(name.clone()),
+            Token::Name(name) => KEYWORDS.into_iter().find(|keyword| keyword == name),
             _ => None,
         }
     }
@@ -180,7 +189,7 @@ impl Parser<'_> {
             return Ok(Some(Node::Action(pipeline)));
         };
         self.next += 1;
-        match keyword.as_str() {
+        match keyword {
             "if" => self.parse_branch("if").map(Node::If).map(Some),
             "with" => self.parse_branch("with").map(Node::With).map(Some),
             "range" => self.parse_branch("range").map(Node::Range).map(Some),
@@ -202,7 +211,7 @@ impl Parser<'_> {
         let name = self.parse_quoted_name("template clause")?;
         let data = match self.words.get(self.next) {
             None => None,
-            Some(_) => Some(self.parse_pipeline("template clause")?),
+            Some(_) => Some(Box::new(self.parse_pipeline("template clause")?)),
         };
         self.expect_end_of_action("template clause")?;
         Ok(Node::Call { name, data, at: Span::new(place, self.last_token_end_offset()) })
@@ -226,7 +235,7 @@ impl Parser<'_> {
         let at = Span::new(place, self.last_token_end_offset());
         let nodes = self.parse_definition_body(place, "block clause")?;
         self.add_definition(&name, nodes, place)?;
-        Ok(Node::Call { name, data: Some(data), at })
+        Ok(Node::Call { name, data: Some(Box::new(data)), at })
     }
 
     /// Parses the body of a nested template definition, which cannot see the enclosing variables.
@@ -250,12 +259,12 @@ impl Parser<'_> {
         let is_empty = |nodes: &[Node]| {
             nodes.iter().all(|node| matches!(node, Node::Text(at) if self.source[at.start..at.end].trim().is_empty()))
         };
-        match self.defined.get(name) {
+        match self.parsed.templates.get(name) {
             Some(_) if is_empty(&nodes) => {}
             Some(known) if !is_empty(known) => {
                 return Err((place, format!("template: multiple definition of template {}", go::quote(name))));
             }
-            _ => _ = self.defined.insert(name.to_owned(), nodes),
+            _ => _ = self.parsed.templates.insert(name.to_owned(), nodes),
         }
         Ok(())
     }
@@ -270,68 +279,43 @@ impl Parser<'_> {
         }
     }
 
-    /// Parses the part common to `if`, `with` and `range`.
+    /// Parses the part common to `if`, `with` and `range`. Each `else if` or `else with` shares the same `end`.
     fn parse_branch(&mut self, keyword: &str) -> Result<Branch, SyntaxError> {
         let known = self.variables.len();
-        let test = self.parse_pipeline(keyword)?;
-        self.expect_end_of_action(keyword)?;
         let is_loop = keyword == "range";
-        self.loops += usize::from(is_loop);
-        let (then, end) = self.parse_nodes(true)?;
-        self.loops -= usize::from(is_loop);
-        let otherwise = match end {
-            NodeListTerminator::Else => self.parse_else(keyword)?,
-            NodeListTerminator::End | NodeListTerminator::Source => {
-                self.expect_end_of_action("end clause")?;
-                Vec::new()
+        let mut arms = Vec::with_capacity(1);
+        let otherwise = loop {
+            let test = self.parse_pipeline(keyword)?;
+            self.expect_end_of_action(keyword)?;
+            self.loops += usize::from(is_loop);
+            let (then, end) = self.parse_nodes(true)?;
+            self.loops -= usize::from(is_loop);
+            arms.push(Arm { test, then });
+            match end {
+                NodeListTerminator::Else if !is_loop && self.peek_keyword() == Some(keyword) => self.next += 1,
+                NodeListTerminator::Else => break self.parse_else()?,
+                NodeListTerminator::End | NodeListTerminator::Source => break Vec::new(),
             }
         };
+        self.expect_end_of_action("end clause")?;
         self.variables.truncate(known);
-        Ok(Branch { test, then, otherwise })
+        Ok(Branch { arms, otherwise })
     }
 
-    /// Parses an `else` branch, which may be another `if` or `with` that shares the same `end`.
-    fn parse_else(&mut self, keyword: &str) -> Result<Vec<Node>, SyntaxError> {
-        match (keyword, self.peek_keyword().as_deref()) {
-            ("if", Some("if")) => {
-                self.next += 1;
-                self.parse_nested_action(|parser| parser.parse_branch("if").map(Node::If))
-            }
-            ("with", Some("with")) => {
-                self.next += 1;
-                self.parse_nested_action(|parser| parser.parse_branch("with").map(Node::With))
-            }
-            _ => {
-                self.expect_end_of_action("else clause")?;
-                let place = self.at;
-                let (nodes, end) = self.parse_nodes(true)?;
-                if end == NodeListTerminator::Else {
-                    return Err((place, "expected end; found {{else}}".to_owned()));
-                }
-                self.expect_end_of_action("end clause")?;
-                Ok(nodes)
-            }
+    fn parse_else(&mut self) -> Result<Vec<Node>, SyntaxError> {
+        self.expect_end_of_action("else clause")?;
+        let place = self.at;
+        match self.parse_nodes(true)? {
+            (_, NodeListTerminator::Else) => Err((place, "expected end; found {{else}}".to_owned())),
+            (nodes, _) => Ok(nodes),
         }
-    }
-
-    fn parse_nested_action(
-        &mut self,
-        read: impl FnOnce(&mut Self) -> Result<Node, SyntaxError>,
-    ) -> Result<Vec<Node>, SyntaxError> {
-        self.depth += 1;
-        if self.depth > NESTING_DEPTH_MAX {
-            return Err((self.at, format!("actions are nested more than {NESTING_DEPTH_MAX} levels deep")));
-        }
-        let node = read(self)?;
-        self.depth -= 1;
-        Ok(vec![node])
     }
 
     /// Parses commands up to the end of the action or a closing parenthesis.
     fn parse_pipeline(&mut self, context: &str) -> Result<Pipeline, SyntaxError> {
         let start = self.next_token_offset();
         let (variables, assigns) = self.parse_declarations(context)?;
-        let mut commands: Vec<Command> = Vec::new();
+        let mut commands: Vec<Command> = Vec::with_capacity(1);
         while let Some(word) = self.words.get(self.next).filter(|word| word.token != Token::Close) {
             let place = word.at.start;
             if matches!(word.token, Token::Declare | Token::Assign | Token::Comma | Token::Pipe | Token::Sign(_)) {
@@ -399,6 +383,7 @@ impl Parser<'_> {
             }
             operands.push(self.parse_operand()?);
         }
+        operands.shrink_to_fit();
         Ok(Command { operands })
     }
 
@@ -408,7 +393,7 @@ impl Parser<'_> {
         let behind = self.next_token_offset();
         let mut fields = Vec::new();
         while let Some(SpannedToken { token: Token::Field(name), is_apart: false, .. }) = self.words.get(self.next) {
-            fields.push(name.clone());
+            fields.push(self.field_name(name.clone()));
             self.next += 1;
         }
         if fields.is_empty() {
@@ -442,6 +427,11 @@ impl Parser<'_> {
         Ok(Operand { kind, at })
     }
 
+    fn field_name(&mut self, name: String) -> FieldName {
+        self.parsed.field_names.insert(name.clone());
+        FieldName { key: name.as_str().into(), name }
+    }
+
     fn parse_term(&mut self) -> Result<Operand, SyntaxError> {
         let Some(word) = self.words.get(self.next).cloned() else { return Err(self.unexpected_token_error("operand")) };
         let kind = match word.token {
@@ -449,10 +439,13 @@ impl Parser<'_> {
                 "true" | "false" => OperandKind::Bool(name == "true"),
                 "nil" => OperandKind::Nil,
                 keyword if KEYWORDS.contains(&keyword) => return Err(self.unexpected_token_error("operand")),
-                _ if (self.knows)(&name) => OperandKind::Function(name),
+                _ if (self.knows)(&name) => {
+                    self.parsed.function_names.insert(name.clone());
+                    OperandKind::Function(name)
+                }
                 _ => return Err((word.at.start, format!("function {} not defined", go::quote(&name)))),
             },
-            Token::Field(name) => OperandKind::Field(vec![name]),
+            Token::Field(name) => OperandKind::Field(vec![self.field_name(name)]),
             Token::Variable(name) => {
                 self.require_declared(&name)?;
                 OperandKind::Variable(name, Vec::new())

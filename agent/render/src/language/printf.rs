@@ -62,14 +62,23 @@ impl Printer<'_> {
             rest = after;
         }
         rest = self.parse_argument_index(rest);
-        (layout.width, rest) = self.parse_width_or_precision(rest);
+        if rest.starts_with(b"*")
+            && let Some(Value::Int(width @ ..0)) = self.values.get(self.next)
+        {
+            self.next += 1;
+            rest = &rest[1..];
+            let width = usize::try_from(width.unsigned_abs()).unwrap_or(WIDTH_MAX).min(WIDTH_MAX);
+            layout = VerbOptions { minus: true, zero: false, width: Some(width), ..layout };
+        } else {
+            (layout.width, rest) = self.parse_width_or_precision(rest);
+        }
         if let Some(after) = rest.strip_prefix(b".") {
             let after = self.parse_argument_index(after);
             (layout.precision, rest) = self.parse_width_or_precision(after);
             layout.precision = Some(layout.precision.unwrap_or(0));
         }
         rest = self.parse_argument_index(rest);
-        let letters = String::from_utf8_lossy(&rest[..rest.len().min(4)]).into_owned();
+        let letters = String::from_utf8_lossy(&rest[..rest.len().min(4)]);
         let Some(verb) = letters.chars().next() else {
             self.out.extend_from_slice(b"%!(NOVERB)");
             return rest;

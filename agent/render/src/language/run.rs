@@ -2,11 +2,10 @@
 
 use agent_compat::go;
 
-use super::edits::ModifiedMaps;
 use super::memory::{self, MemoryCharge, text_bytes_max};
 use super::redact::redact;
-use super::tree::{Branch, Command, Node, Operand, OperandKind, Pipeline, Span};
-use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, nesting_limit_message};
+use super::tree::{Arm, Branch, Command, FieldName, Node, Operand, OperandKind, Pipeline, Span};
+use super::value::{DEPTH_MAX as NESTED_MAX, Value, nesting_limit_message};
 use super::{FunctionError, Functions, MissingKeyPolicy, Template, TemplateError, builtin, print};
 
 /// The maximum nesting depth of template calls and actions.
@@ -18,6 +17,12 @@ const STEPS_MAX: u64 = 50_000_000;
 
 /// The maximum number of source characters quoted in an error.
 const ERROR_EXCERPT_CHARS_MAX: usize = 200;
+
+const MISSING_VALUE_MESSAGE: &str = "the value is missing, and would be printed as <no value>: give it a default, or \
+                                     set error_on_missing_key = false";
+
+/// The built-in functions that turn any value into text.
+const FORMATTING_FUNCTIONS: [&str; 6] = ["html", "js", "print", "printf", "println", "urlquery"];
 
 pub fn run(
     template: &Template,
@@ -34,7 +39,7 @@ pub fn run(
         printed: Vec::new(),
         depth: 0,
         steps: 0,
-        edits: ModifiedMaps::default(),
+        has_formatted_missing_value: false,
     };
     run.execute_named_template(&template.name, data, Span::default())?;
     run.check_memory(Span::default())?;
@@ -60,7 +65,8 @@ struct Evaluator<'t, 'f> {
     printed: Vec<u8>,
     depth: usize,
     steps: u64,
-    edits: ModifiedMaps,
+    /// Whether the last call has turned a missing value into text.
+    has_formatted_missing_value: bool,
 }
 
 impl<'t> Evaluator<'t, '_> {
@@ -98,7 +104,7 @@ impl<'t> Evaluator<'t, '_> {
 
     /// Executes the named template in a new variable scope.
     fn execute_named_template(&mut self, name: &str, data: &Value, at: Span) -> Result<(), TemplateError> {
-        let Some((name, nodes)) = self.template.templates.get_key_value(name) else {
+        let Some((name, nodes)) = self.template.parsed.templates.get_key_value(name) else {
             return self.fail(at, format!("template {} not defined", go::quote(name)));
         };
         let outer = (self.name, std::mem::replace(&mut self.variables, vec![("", data.clone())]));
@@ -134,11 +140,10 @@ impl<'t> Evaluator<'t, '_> {
             }
             Node::Action(pipeline) => {
                 self.count_step_and_check_limits(pipeline.at)?;
+                self.has_formatted_missing_value = false;
                 let value = self.evaluate_pipeline(pipeline, dot)?;
                 if pipeline.variables.is_empty() {
-                    let value = self.edits.apply_edits_deep(&value).or_else(|reason| self.fail(pipeline.at, reason))?;
-                    self.check_printed_size(pipeline.at, std::slice::from_ref(&value))?;
-                    print::print(&value, &mut self.printed);
+                    self.print(value, pipeline.at)?;
                 }
             }
             Node::If(branch) | Node::With(branch) => return self.execute_if_or_with(node, branch, dot),
@@ -155,6 +160,33 @@ impl<'t> Evaluator<'t, '_> {
             Node::Continue => return Ok(LoopControl::Continue),
         }
         Ok(LoopControl::On)
+    }
+
+    fn print(&mut self, value: Value, at: Span) -> Result<(), TemplateError> {
+        let is_missing = self.has_formatted_missing_value || matches!(value, Value::Absent | Value::Nil);
+        if is_missing && !self.functions.may_print_missing_values() {
+            return self.fail_without_redaction(at, MISSING_VALUE_MESSAGE);
+        }
+        let value = self.apply_edits_deep(value).or_else(|reason| self.fail(at, reason))?;
+        self.check_printed_size(at, std::slice::from_ref(&value))?;
+        print::print(&value, &mut self.printed);
+        Ok(())
+    }
+
+    fn apply_edits_shallow(&self, value: Value) -> Value {
+        match value {
+            Value::Map(_) if let Some(edits) = self.functions.modified_maps() => edits.apply_edits_shallow(value),
+            _ => value,
+        }
+    }
+
+    fn apply_edits_deep(&self, value: Value) -> Result<Value, String> {
+        match value {
+            Value::List(_) | Value::Map(_) if let Some(edits) = self.functions.modified_maps() => {
+                edits.apply_edits_deep(value)
+            }
+            _ => Ok(value),
+        }
     }
 
     /// Counts a step and enforces the step, output and memory limits.
@@ -191,30 +223,34 @@ impl<'t> Evaluator<'t, '_> {
         branch: &'t Branch,
         dot: &Value,
     ) -> Result<LoopControl, TemplateError> {
-        let at = branch.test.at;
-        self.count_step_and_check_limits(at)?;
         let known = self.variables.len();
-        let value = self.evaluate_pipeline(&branch.test, dot)?;
-        let flow = match (value.is_true(), node) {
-            (true, Node::With(_)) => self.execute_nodes(&branch.then, &value, at)?,
-            (true, _) => self.execute_nodes(&branch.then, dot, at)?,
-            (false, _) => self.execute_nodes(&branch.otherwise, dot, at)?,
-        };
+        let mut chosen = (&branch.otherwise, None);
+        for Arm { test, then } in &branch.arms {
+            self.count_step_and_check_limits(test.at)?;
+            let value = self.evaluate_pipeline(test, dot)?;
+            if value.is_true() {
+                chosen = (then, matches!(node, Node::With(_)).then_some(value));
+                break;
+            }
+        }
+        let (body, new_dot) = chosen;
+        let flow = self.execute_nodes(body, new_dot.as_ref().unwrap_or(dot), branch.arms[0].test.at)?;
         self.variables.truncate(known);
         Ok(flow)
     }
 
     fn execute_range(&mut self, branch: &'t Branch, dot: &Value) -> Result<LoopControl, TemplateError> {
-        let at = branch.test.at;
+        let Arm { test, then } = &branch.arms[0];
+        let at = test.at;
         self.count_step_and_check_limits(at)?;
         let known = self.variables.len();
-        let value = self.evaluate_pipeline(&branch.test, dot)?;
+        let value = self.evaluate_pipeline(test, dot)?;
         let mut any = false;
         let mut each = |run: &mut Self, index: Value, element: Value| {
             any = true;
             run.count_step_and_check_limits(at)?;
-            run.set_loop_variables(&branch.test, index, &element);
-            let flow = run.execute_nodes(&branch.then, &element, at)?;
+            run.set_loop_variables(test, index, &element);
+            let flow = run.execute_nodes(then, &element, at)?;
             Ok(flow != LoopControl::Break)
         };
         match &value {
@@ -280,7 +316,7 @@ impl<'t> Evaluator<'t, '_> {
         let mut value = None;
         for command in &pipeline.commands {
             let result = self.evaluate_command(command, dot, value)?;
-            value = Some(self.edits.apply_edits_shallow(result));
+            value = Some(self.apply_edits_shallow(result));
         }
         let value = value.unwrap_or(Value::Absent);
         for name in &pipeline.variables {
@@ -353,16 +389,17 @@ impl<'t> Evaluator<'t, '_> {
         &mut self,
         operand: &Operand,
         value: &Value,
-        names: &[String],
+        names: &[FieldName],
     ) -> Result<Value, TemplateError> {
         let mut value = value.clone();
-        for name in names {
-            value = self.edits.apply_edits_shallow(value);
-            value = match look_up_field(&value, name, self.missing_key) {
+        for field in names {
+            let name = &field.name;
+            value = self.apply_edits_shallow(value);
+            value = match look_up_field(&value, field, self.missing_key) {
                 Ok(field) => field,
                 Err(reason) => {
                     match function_name_for_method(&value, name).filter(|method| self.functions.knows(method)) {
-                        Some(method) => self.call(&method, name, [operand.at; 2], &[value])?,
+                        Some(method) => self.call(&method, name, [operand.at; 2], vec![value])?,
                         None => return self.fail(operand.at, reason),
                     }
                 }
@@ -376,19 +413,20 @@ impl<'t> Evaluator<'t, '_> {
         &mut self,
         operand: &'t Operand,
         value: &Value,
-        names: &[String],
+        names: &[FieldName],
         arguments: &'t [Operand],
         dot: &Value,
         last: Option<Value>,
     ) -> Result<Value, TemplateError> {
-        let Some((name, before)) = names.split_last() else { return Ok(value.clone()) };
+        let Some((field, before)) = names.split_last() else { return Ok(value.clone()) };
+        let name = &field.name;
         let value = self.evaluate_field_chain(operand, value, before)?;
         if let Some(method) = function_name_for_method(&value, name).filter(|method| self.functions.knows(method)) {
             let mut arguments = self.evaluate_arguments(arguments, dot, last)?;
             if !matches!(value, Value::Object(_)) {
                 arguments.insert(0, value);
             }
-            return self.call(&method, name, [operand.at; 2], &arguments);
+            return self.call(&method, name, [operand.at; 2], arguments);
         }
         if value == Value::Absent {
             return Ok(value);
@@ -396,7 +434,7 @@ impl<'t> Evaluator<'t, '_> {
         if !arguments.is_empty() || last.is_some() {
             return self.fail(operand.at, format!("{name} has arguments but cannot be invoked as function"));
         }
-        self.evaluate_field_chain(operand, &value, std::slice::from_ref(name))
+        self.evaluate_field_chain(operand, &value, std::slice::from_ref(field))
     }
 
     fn evaluate_arguments(
@@ -423,13 +461,15 @@ impl<'t> Evaluator<'t, '_> {
         last: Option<Value>,
     ) -> Result<Value, TemplateError> {
         if name == "and" || name == "or" {
-            return self.evaluate_and_or(name, at[0], operands, dot, last);
+            let value = self.evaluate_and_or(name, at[0], operands, dot, last);
+            self.has_formatted_missing_value = false;
+            return value;
         }
         let arguments = self.evaluate_arguments(operands, dot, last)?;
         if name == self.functions.execute_template() {
             return self.render_template_to_string(&arguments, at[1]);
         }
-        self.call(name, name, at, &arguments)
+        self.call(name, name, at, arguments)
     }
 
     /// Evaluates `and` or `or`: returns the first argument that decides the result, without evaluating the rest.
@@ -444,7 +484,7 @@ impl<'t> Evaluator<'t, '_> {
         let mut value = None;
         for operand in operands {
             let found = self.evaluate_operand(operand, dot)?;
-            let found = self.edits.apply_edits_shallow(found);
+            let found = self.apply_edits_shallow(found);
             let decides = found.is_true() == (name == "or");
             value = Some(found);
             if decides {
@@ -466,6 +506,7 @@ impl<'t> Evaluator<'t, '_> {
         let printed = std::mem::take(&mut self.printed);
         let _outer_output = MemoryCharge::new(printed.len());
         self.execute_named_template(&name.chars(), &data, at)?;
+        self.has_formatted_missing_value = false;
         let text = std::mem::replace(&mut self.printed, printed);
         Ok(Value::from(text))
     }
@@ -475,26 +516,21 @@ impl<'t> Evaluator<'t, '_> {
         full_name: &str,
         name: &str,
         [name_at, at]: [Span; 2],
-        arguments: &[Value],
+        mut arguments: Vec<Value>,
     ) -> Result<Value, TemplateError> {
-        if let ("index", [container, keys @ ..]) = (full_name, arguments)
+        if let ("index", [container, keys @ ..]) = (full_name, &arguments[..])
             && keys.len() > 1
         {
-            let look_up = |found, key: &Value| self.call(full_name, name, [name_at, at], &[found, key.clone()]);
+            let look_up = |found, key: &Value| self.call(full_name, name, [name_at, at], vec![found, key.clone()]);
             return keys.iter().try_fold(container.clone(), look_up);
         }
-        let is_shallow = matches!(full_name, "len" | "index") || self.functions.is_shallow(full_name);
-        let current: Result<Vec<Value>, String> = match is_shallow {
-            true => Ok(arguments.iter().map(|value| self.edits.apply_edits_shallow(value.clone())).collect()),
-            false => arguments.iter().map(|value| self.edits.apply_edits_deep(value)).collect(),
-        };
-        if let (Ok(arguments), false) = (&current, matches!(full_name, "len" | "index")) {
-            self.check_printed_size(at, arguments)?;
-        }
-        let given = current.map_err(FunctionError::Failed).and_then(|arguments| match builtin::is_builtin(full_name) {
+        self.update_arguments(full_name, &mut arguments, at)?;
+        self.has_formatted_missing_value = arguments.iter().any(|value| matches!(value, Value::Absent | Value::Nil))
+            && FORMATTING_FUNCTIONS.contains(&full_name);
+        let given = match builtin::is_builtin(full_name) {
             true => builtin::call(full_name, &arguments),
             false => self.functions.call(full_name, &arguments),
-        });
+        };
         self.check_memory(at)?;
         let max = text_bytes_max();
         match given {
@@ -504,19 +540,30 @@ impl<'t> Evaluator<'t, '_> {
             Ok(value) if value.depth() > NESTED_MAX => {
                 self.fail(at, format!("error calling {name}: {}", nesting_limit_message()))
             }
-            Ok(value) => Ok(match arguments.first() {
-                Some(original) if self.functions.modifies_map(full_name) => self.edits.replace_map(original, value),
-                _ => value,
-            }),
+            Ok(value) => Ok(value),
             Err(FunctionError::Call(reason)) => self.fail(name_at, reason),
             Err(FunctionError::Constant(reason)) => {
                 self.fail_without_redaction(at, &format!("error calling {name}: {reason}"))
             }
-            Err(FunctionError::Failed(reason)) if self.is_literal_assertion(full_name, arguments) => {
+            Err(FunctionError::Failed(reason)) if self.is_literal_assertion(full_name, &arguments) => {
                 self.fail_without_redaction(at, &format!("error calling {name}: {reason}"))
             }
             Err(FunctionError::Failed(reason)) => self.fail(at, format!("error calling {name}: {reason}")),
         }
+    }
+
+    /// Brings the maps in `arguments` up to date, as deeply as the function `name` looks into them.
+    fn update_arguments(&self, name: &str, arguments: &mut [Value], at: Span) -> Result<(), TemplateError> {
+        let has_containers = arguments.iter().any(|value| value.depth() > 0);
+        if has_containers && (matches!(name, "len" | "index" | "not") || self.functions.is_shallow(name)) {
+            arguments.iter_mut().for_each(|value| *value = self.apply_edits_shallow(value.clone()));
+            return Ok(());
+        }
+        for value in arguments.iter_mut().filter(|value| value.depth() > 0) {
+            let updated = self.apply_edits_deep(value.clone());
+            *value = updated.or_else(|reason| self.fail(at, format!("error calling {name}: {reason}")))?;
+        }
+        self.check_printed_size(at, arguments)
     }
 
     /// Whether the call's error quotes only a string literal that the template's author has written for that purpose.
@@ -537,20 +584,21 @@ fn function_name_for_method(value: &Value, name: &str) -> Option<String> {
 }
 
 /// Looks up a struct field or a map entry.
-fn look_up_field(value: &Value, name: &str, missing_key: MissingKeyPolicy) -> Result<Value, String> {
+fn look_up_field(value: &Value, field: &FieldName, missing_key: MissingKeyPolicy) -> Result<Value, String> {
+    let FieldName { name, key } = field;
     match value {
         Value::Absent if missing_key == MissingKeyPolicy::Refused => {
             Err(format!("nil data; no entry for key {}", go::quote(name)))
         }
         Value::Absent => Ok(Value::Absent),
         Value::Nil => Err(format!("nil pointer evaluating interface {{}}.{name}")),
-        Value::Map(map) => match (map.entries.get(&Key::from(name)), missing_key) {
+        Value::Map(map) => match (map.entries.get(key), missing_key) {
             (Some(value), _) => Ok(value.clone()),
             (None, MissingKeyPolicy::Absent) => Ok(Value::Absent),
             (None, MissingKeyPolicy::Zero) => Ok(map.absent.clone()),
             (None, MissingKeyPolicy::Refused) => Err(format!("map has no entry for key {}", go::quote(name))),
         },
-        Value::Record(record) if record.get(name).is_some() => Ok(record.get(name).cloned().unwrap_or(Value::Nil)),
+        Value::Record(record) if let Some(value) = record.get(name) => Ok(value.clone()),
         other => Err(format!("can't evaluate field {name} in type {}", other.type_name())),
     }
 }

@@ -62,6 +62,16 @@ fn ranging_over_an_integer_starts_at_zero() {
 }
 
 #[test]
+fn a_chain_of_else_if_does_not_count_as_nested() {
+    for keyword in ["if", "with"] {
+        let arms = String::from_iter((1..1000).map(|n| format!("{{{{ else {keyword} eq $n {n} }}}}arm {n}")));
+        let chain =
+            |n| run(&format!("{{{{ $n := {n} }}}}{{{{ {keyword} false }}}}{arms}{{{{ else }}}}none{{{{ end }}}}"));
+        assert_eq!([chain(999).unwrap(), chain(1000).unwrap()], ["arm 999", "none"]);
+    }
+}
+
+#[test]
 fn template_recursion_and_nesting_and_result_size_are_limited() {
     let deep = run("{{ define \"a\" }}{{ template \"a\" }}{{ end }}{{ template \"a\" }}").expect_err("it calls itself");
     assert!(deep.contains("exceeded maximum template depth (250)"), "{deep}");

@@ -1,6 +1,6 @@
 //! The syntax tree of a parsed template.
 
-use super::value::Text;
+use super::value::{Key, Text};
 
 /// A byte range in the template's source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub enum Node {
         /// The template's name.
         name: String,
         /// The data passed to the template.
-        data: Option<Pipeline>,
+        data: Option<Box<Pipeline>>,
         /// The span of the action.
         at: Span,
     },
@@ -49,15 +49,31 @@ pub enum Node {
     Continue,
 }
 
-/// The condition and bodies of an `if`, `with` or `range`.
+/// The conditions and bodies of an `if`, `with` or `range`.
 #[derive(Debug, PartialEq)]
 pub struct Branch {
+    /// The first condition, and then one for each `else if` or `else with`.
+    pub arms: Vec<Arm>,
+    /// The `else` body.
+    pub otherwise: Vec<Node>,
+}
+
+/// A condition and its body.
+#[derive(Debug, PartialEq)]
+pub struct Arm {
     /// The condition, or the value to iterate over.
     pub test: Pipeline,
     /// The body that runs if the value is true, or for each element.
     pub then: Vec<Node>,
-    /// The `else` body.
-    pub otherwise: Vec<Node>,
+}
+
+/// The name of a field or a method.
+#[derive(Debug, PartialEq)]
+pub struct FieldName {
+    /// The name.
+    pub name: String,
+    /// The name as the key of a map.
+    pub key: Key,
 }
 
 /// A sequence of commands, each of which receives the previous one's result.
@@ -107,11 +123,11 @@ pub enum OperandKind {
     /// A number with a fraction or an exponent.
     Float(f64),
     /// `.Name.Name`
-    Field(Vec<String>),
+    Field(Vec<FieldName>),
     /// `$name.Name`, without the `$`.
-    Variable(String, Vec<String>),
+    Variable(String, Vec<FieldName>),
     /// `(…).Name` or `function.Name`
-    Chain(Box<Operand>, Vec<String>),
+    Chain(Box<Operand>, Vec<FieldName>),
     /// The name of a function.
     Function(String),
     /// `(…)`

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use imbl::OrdMap;
 
+use super::identity::{MapIdentities, MapIdentity};
 use super::memory::{self, MemoryCharge};
 
 /// The memory overhead of a string, in bytes.
@@ -56,6 +56,7 @@ impl Text {
 
 impl PartialEq for Text {
     fn eq(&self, other: &Text) -> bool {
+        crate::count_work();
         self.bytes == other.bytes
     }
 }
@@ -70,6 +71,7 @@ impl PartialOrd for Text {
 
 impl Ord for Text {
     fn cmp(&self, other: &Text) -> std::cmp::Ordering {
+        crate::count_work();
         self.bytes.cmp(&other.bytes)
     }
 }
@@ -141,12 +143,19 @@ impl Key {
 pub const DEPTH_MAX: usize = 500;
 
 /// A list of values.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 pub struct List {
     items: Vec<Value>,
     depth: usize,
     printed_bytes: usize,
+    nested_maps: MapIdentities,
     _charge: MemoryCharge,
+}
+
+impl PartialEq for List {
+    fn eq(&self, other: &List) -> bool {
+        self.items == other.items
+    }
 }
 
 impl Deref for List {
@@ -158,7 +167,7 @@ impl Deref for List {
 }
 
 /// A map. Its entries are sorted by key, which is also how Go prints a map.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 pub struct Map {
     /// The entries. A modified copy shares most of them with the original.
     pub entries: OrdMap<Key, Value>,
@@ -168,22 +177,12 @@ pub struct Map {
     printed_bytes: usize,
     charge: MemoryCharge,
     pub(super) identity: MapIdentity,
+    pub(super) nested_maps: MapIdentities,
 }
 
-/// A map's ID. It distinguishes maps with equal contents, as a map's address does in Go. Comparisons ignore the ID.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct MapIdentity(pub(super) u64);
-
-impl MapIdentity {
-    fn new() -> MapIdentity {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        MapIdentity(NEXT.fetch_add(1, Ordering::Relaxed))
-    }
-}
-
-impl PartialEq for MapIdentity {
-    fn eq(&self, _: &MapIdentity) -> bool {
-        true
+impl PartialEq for Map {
+    fn eq(&self, other: &Map) -> bool {
+        self.entries == other.entries
     }
 }
 
@@ -198,6 +197,7 @@ impl Map {
             return Err(nesting_limit_message());
         }
         self.depth = depth;
+        self.nested_maps = self.nested_maps.union(value.map_identities());
         let key_bytes = key.value().estimated_printed_bytes();
         self.printed_bytes = self.printed_bytes.saturating_add(value.estimated_printed_bytes());
         self.printed_bytes = match self.entries.insert(key, value) {
@@ -255,6 +255,10 @@ fn container_depth<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
     1 + values.into_iter().map(Value::depth).max().unwrap_or(0)
 }
 
+fn nested_maps<'a>(values: impl IntoIterator<Item = &'a Value>) -> MapIdentities {
+    values.into_iter().map(Value::map_identities).fold(MapIdentities::NONE, MapIdentities::union)
+}
+
 fn sum_printed_bytes<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
     values.into_iter().map(Value::estimated_printed_bytes).fold(SCALAR_SIZE_ESTIMATE_BYTES, usize::saturating_add)
 }
@@ -299,7 +303,8 @@ impl Value {
         let mut charge = MemoryCharge::new(size_of::<List>());
         let items: Vec<Value> = items.into_iter().take_while(|_| charge.add(size_of::<Value>())).collect();
         let (depth, printed_bytes) = (container_depth(&items), sum_printed_bytes(&items));
-        Value::List(Arc::new(List { items, depth, printed_bytes, _charge: charge }))
+        let nested_maps = nested_maps(&items);
+        Value::List(Arc::new(List { items, depth, printed_bytes, nested_maps, _charge: charge }))
     }
 
     /// A list of strings.
@@ -321,8 +326,10 @@ impl Value {
         let key_bytes = entries.keys().map(|key| key.value().estimated_printed_bytes());
         let printed_bytes = key_bytes.fold(sum_printed_bytes(entries.values()), usize::saturating_add);
         let charge = MemoryCharge::new(size_of::<Map>() + entries.len().next_multiple_of(8) * MAP_ENTRY_OVERHEAD_BYTES);
+        let nested_maps = nested_maps(entries.values());
         let entries = entries.into_iter().collect();
-        Value::Map(Arc::new(Map { entries, absent, depth, printed_bytes, charge, identity: MapIdentity::new() }))
+        let identity = MapIdentity::new();
+        Value::Map(Arc::new(Map { entries, absent, depth, printed_bytes, charge, identity, nested_maps }))
     }
 
     /// Creates a struct value. `values` has one value for each field of `shape`, in the same order.
@@ -347,6 +354,15 @@ impl Value {
                 end.saturating_sub(*start).clamp(1, 1 << 20) as usize * SCALAR_SIZE_ESTIMATE_BYTES
             }
             _ => SCALAR_SIZE_ESTIMATE_BYTES,
+        }
+    }
+
+    /// Covers this map, and the maps that this list or map contains at any depth.
+    pub(super) fn map_identities(&self) -> MapIdentities {
+        match self {
+            Value::List(list) => list.nested_maps,
+            Value::Map(map) => map.nested_maps.union(map.identity.into()),
+            _ => MapIdentities::NONE,
         }
     }
 

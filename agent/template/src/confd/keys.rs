@@ -1,6 +1,5 @@
 //! The `env` and `file` backends of confd.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use agent_compat::go::{format_io_error, join_path, matches};
@@ -10,6 +9,7 @@ use agent_render::language::{Text, format_value};
 use agent_render::{Keys, Value};
 
 use crate::directory::files_below;
+use crate::input_file::read_input_file;
 
 /// Returns the environment variables under the given key prefixes. `NGINX_DOMAIN` maps to `/nginx/domain`.
 pub fn from_environment(keys: &[String]) -> Keys {
@@ -40,7 +40,7 @@ pub fn from_files(paths: &[PathBuf], filter: &str, keys: &[String]) -> Result<Ke
         let is_wanted = |file: &PathBuf| file == path || matches(filter, &file_name(file));
         for file in files.into_iter().filter(is_wanted) {
             let shown = file.display();
-            let bytes = fs::read(&file).map_err(|error| format!("{shown}: {}", format_io_error(&error)))?;
+            let bytes = read_input_file(&file).map_err(|error| format!("{shown}: {}", format_io_error(&error)))?;
             let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
             let value = yaml::read(&text).map_err(|reason| format!("{shown}: {reason}"))?;
             flatten(&value, "/", &mut found);
@@ -68,24 +68,28 @@ fn flatten(value: &Value, path: &str, found: &mut Keys) {
             }
         }
         Value::Nil | Value::Absent => {}
+        // As in confd, without an exponent.
+        Value::Float(number) => _ = found.insert(path.to_owned(), Text::from(number.to_string().into_bytes())),
         plain => _ = found.insert(path.to_owned(), Text::from(format_value(plain))),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
     fn yaml_files_are_flattened_into_keys() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        fs::write(folder.path().join("a.yaml"), "nginx:\n  domain: example.com\n  ports: [80, 443]\nother: 1\n")
+        fs::write(folder.path().join("a.yaml"), "nginx:\n  domain: example.com\n  ports: [80, 2500000.5]\nother: 1\n")
             .expect("a new file");
         fs::write(folder.path().join("b.txt"), "{").expect("a new file");
         let found = from_files(&[folder.path().to_owned()], "*.yaml", &["/nginx".to_owned()]).expect("it is YAML");
         let found: Vec<(String, String)> =
             found.into_iter().map(|(key, value)| (key, value.chars().into_owned())).collect();
-        let expected = [("/nginx/domain", "example.com"), ("/nginx/ports/0", "80"), ("/nginx/ports/1", "443")];
+        let expected = [("/nginx/domain", "example.com"), ("/nginx/ports/0", "80"), ("/nginx/ports/1", "2500000.5")];
         assert_eq!(found, expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
         let wrong = from_files(&[folder.path().join("b.txt")], "*", &[]).expect_err("it is not YAML");
         assert!(wrong.contains("b.txt: yaml: line "), "{wrong}");

@@ -2,18 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::future::{pending, poll_fn};
-use std::path::Path;
+use std::future::pending;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use agent_compat::go::{clean_path, format_io_error, quote};
 use agent_compat::text;
 use agent_render::language::{Record, Text};
 use agent_render::secrecy::is_secret_name;
-use agent_render::{Delimiters, Dependency, Dialect, Keys, Template, Value, render_confd_template};
-use agent_runtime::file_watch::FileWatch;
+use agent_render::{Delimiters, Dependency, Dialect, Keys, RenderOptions, Template, Value, render_confd_template};
+use agent_runtime::file_watch::{Depth, FileWatch};
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use tokio::sync::mpsc;
@@ -21,14 +19,16 @@ use tokio::sync::mpsc;
 use super::keys::{from_environment, from_files};
 use super::resource::{Resource, read_resources};
 use super::settings::{Backend, Settings};
+use crate::check::{last_lines, run_with_output};
 use crate::consul::RetryPolicy;
+use crate::data_source::DataSource;
+use crate::failed_command::FailureMark;
 use crate::files::{Target, stage};
 use crate::host::SystemHost;
-use crate::program::{expand_command, run_shell_line};
+use crate::input_file::read_input_file;
+use crate::program::{expand_command, run_line};
 use crate::runner::LogCallback;
-use crate::watcher::{
-    DataSource, DependencyUpdate, QueryOptions, build_dependency_request, emptied_list_warning, watch_dependency,
-};
+use crate::watcher::{DependencyUpdate, QueryOptions, build_dependency_request, watch_dependency};
 
 /// The wait time of blocking queries.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(60);
@@ -89,11 +89,15 @@ impl Confd {
             }
             Backend::File { paths, .. } => loop {
                 // Start watching before reading, so that no change is missed.
-                let watches: Vec<FileWatch> = paths.iter().filter_map(|path| watch_path(path)).collect();
+                let watch = FileWatch::of_paths(paths.clone(), Depth::Tree).await;
                 self.render_all_resources(resources).await;
-                match watches.is_empty() {
-                    true => tokio::time::sleep(self.settings.interval).await,
-                    false => wait_for_any_change(&watches).await,
+                match watch {
+                    Ok(watch) => watch.changed().await,
+                    Err(error) => {
+                        let reason = format_io_error(&error);
+                        (self.report)(Level::Warn, &format!("cannot watch the files, so they are polled: {reason}"));
+                        tokio::time::sleep(self.settings.interval).await;
+                    }
                 }
             },
         }
@@ -121,8 +125,7 @@ impl Confd {
                         known.insert(dependency.clone(), value);
                         changed.push(dependency);
                     }
-                    DependencyUpdate::Recovered(_) | DependencyUpdate::Emptied(_, false) => {}
-                    DependencyUpdate::Emptied(list, true) => (self.report)(Level::Warn, &emptied_list_warning(&list)),
+                    DependencyUpdate::Recovered(_) => {}
                     DependencyUpdate::Failed(dependency, reason, _)
                     | DependencyUpdate::RetriesExhausted(dependency, reason) => {
                         (self.report)(Level::Error, &format!("{dependency}: {reason}"));
@@ -179,18 +182,18 @@ impl Confd {
         let dest = resource.dest.display();
         let Some(staged) = staged.await.map_err(|error| error.to_string())?? else {
             (self.report)(Level::Debug, &format!("Target config {dest} in sync"));
-            return Ok(());
+            let is_owed = resource.reload.is_some() && FailureMark::of_file(&resource.dest).exists().await;
+            return if is_owed && !self.settings.noop { self.reload(resource).await } else { Ok(()) };
         };
         if self.settings.noop {
             (self.report)(Level::Warn, &format!("Noop mode enabled. {dest} will not be modified"));
             return Ok(());
         }
         (self.report)(Level::Info, &format!("Target config {dest} out of sync"));
-        let runs = !self.settings.sync_only;
-        if let Some(check) = resource.check.as_ref().filter(|_| runs) {
-            let command = expand_command(check, &staged.staged_path().to_string_lossy(), &dest.to_string())?;
-            let checked = run_shell_line(&command, resource.check_timeout, &Vec::new()).await;
-            checked.map_err(|reason| format!("Config check failed: {dest}: {reason}"))?;
+        if let Some(check) = resource.check.as_ref().filter(|_| !self.settings.sync_only) {
+            let command = expand_command(check, &[("src", staged.staged_path()), ("dest", &resource.dest)])?;
+            let (result, printed) = run_with_output(&command, resource.check_timeout).await;
+            result.map_err(|error| format!("Config check failed: {dest}: {}{}", error.reason, last_lines(&printed)))?;
         }
         if self.settings.keeps_staged {
             let kept = staged.staged_path().with_extension("staged");
@@ -201,12 +204,17 @@ impl Confd {
         let placed = spawn_blocking(move || staged.install());
         placed.await.map_err(|error| error.to_string())??;
         (self.report)(Level::Info, &format!("Target config {dest} has been updated"));
-        if let Some(reload) = resource.reload.as_ref().filter(|_| runs) {
-            let command = expand_command(reload, &dest.to_string(), &dest.to_string())?;
-            let reloaded = run_shell_line(&command, resource.reload_timeout, &Vec::new()).await;
-            reloaded.map_err(|reason| format!("reload_cmd {} failed for {dest}: {reason}", quote(reload)))?;
-        }
-        Ok(())
+        self.reload(resource).await
+    }
+
+    /// Runs `reload_cmd`. After a failure, it runs again the next time that the resource is rendered.
+    async fn reload(&self, resource: &Resource) -> Result<(), String> {
+        let Some(reload) = resource.reload.as_ref().filter(|_| !self.settings.sync_only) else { return Ok(()) };
+        let command = expand_command(reload, &[("src", &resource.dest), ("dest", &resource.dest)])?;
+        let result = run_line(&command, resource.reload_timeout).await;
+        FailureMark::of_file(&resource.dest).update(&result, &self.report).await;
+        let dest = resource.dest.display();
+        result.map_err(|error| format!("reload_cmd {} failed for {dest}: {}", quote(reload), error.reason))
     }
 
     /// Loads a resource's keys and their values. The resource's prefix is stripped from each key.
@@ -241,25 +249,8 @@ impl Confd {
     async fn fetch(&self, dependency: &Arc<Dependency>) -> Result<Value, String> {
         let failed = |error| format!("{dependency}: {error}");
         let fetched = build_dependency_request(&*self.data, dependency).await.map_err(failed)?.await.map_err(failed)?;
-        if fetched.is_emptied {
-            (self.report)(Level::Warn, &emptied_list_warning(dependency));
-        }
         Ok(fetched.value)
     }
-}
-
-/// Watches a file or directory for changes. Returns `None` if the watch can't be set up.
-fn watch_path(path: &Path) -> Option<FileWatch> {
-    if path.is_dir() { FileWatch::for_directory(path).ok() } else { FileWatch::new(path).ok() }
-}
-
-async fn wait_for_any_change(watches: &[FileWatch]) {
-    let mut changes: Vec<_> = watches.iter().map(|watch| Box::pin(watch.changed())).collect();
-    poll_fn(|context| match changes.iter_mut().any(|change| change.as_mut().poll(context).is_ready()) {
-        true => Poll::Ready(()),
-        false => Poll::Pending,
-    })
-    .await;
 }
 
 /// Returns a KV prefix query for each key.
@@ -284,13 +275,14 @@ fn extract_kv_pairs(value: &Value) -> Vec<(String, Text)> {
 /// Renders a resource's template with its keys.
 fn render_resource_template(resource: &Resource, keys: &Keys, host: &SystemHost) -> Result<Vec<u8>, String> {
     let src = resource.src.display();
-    let bytes =
-        fs::read(&resource.src).map_err(|error| format!("Missing template: {src}: {}", format_io_error(&error)))?;
+    let bytes = read_input_file(&resource.src)
+        .map_err(|error| format!("Missing template: {src}: {}", format_io_error(&error)))?;
     let text = text::decode(&bytes).map_err(|error| format!("{src}: {error}"))?;
     let name = resource.src.file_name().unwrap_or_default().to_string_lossy();
     let template = Template::parse(&name, text.into_owned(), &Delimiters::default(), &Dialect::Confd);
     let template = template.map_err(|error| format!("Unable to process template {src}, {error}"))?;
-    render_confd_template(&template, keys, host).map_err(|error| error.to_string())
+    let options = RenderOptions { error_on_missing_key: resource.error_on_missing_key, ..RenderOptions::default() };
+    render_confd_template(&template, keys, host, &options).map_err(|error| error.to_string())
 }
 
 /// Whether `text` contains the value of a key or an environment variable that has the name of a secret. A resource

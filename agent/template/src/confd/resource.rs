@@ -1,6 +1,5 @@
 //! Template resources: each file in `conf.d` describes one template and its destination.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,9 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::config_block::ConfigBlock;
 use crate::directory::files_below;
-
-/// The maximum size of a TOML file, in bytes.
-const FILE_BYTES_MAX: usize = 8 << 20;
+use crate::input_file::read_input_file;
 
 /// A template with its keys, destination and commands.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,6 +36,8 @@ pub struct Resource {
     pub check_timeout: Duration,
     /// The timeout of the reload command, or 0 for none.
     pub reload_timeout: Duration,
+    /// As in a `template` block.
+    pub error_on_missing_key: Option<bool>,
     /// The unknown keys in the resource file. They are ignored, as in confd.
     pub ignored: Vec<String>,
 }
@@ -49,13 +48,7 @@ pub struct Resource {
 /// The file can't be read or parsed. The message includes the path and, for syntax errors, the line.
 pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
     let shown = path.display();
-    let bytes = fs::read(path).map_err(|error| format!("{shown}: {}", format_io_error(&error)))?;
-    if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!(
-            "{shown}: the file size of {} bytes exceeds the limit of {FILE_BYTES_MAX} bytes",
-            bytes.len()
-        ));
-    }
+    let bytes = read_input_file(path).map_err(|error| format!("{shown}: {}", format_io_error(&error)))?;
     let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
         let place = error.span().map_or(0, |span| span.start);
@@ -129,6 +122,7 @@ fn decode(mut block: ConfigBlock, folder: &Path, prefix: &str) -> Result<Resourc
         reload: command(block.take_string("reload_cmd")?),
         check_timeout: block.take_duration("check_cmd_timeout")?.unwrap_or_default(),
         reload_timeout: block.take_duration("reload_cmd_timeout")?.unwrap_or_default(),
+        error_on_missing_key: block.take_bool("error_on_missing_key")?,
         ignored: block.remaining_keys(),
     })
 }
@@ -142,6 +136,8 @@ impl Resource {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

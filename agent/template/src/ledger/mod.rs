@@ -249,7 +249,7 @@ impl Ledger {
             return Ok(());
         }
         self.0.running.lock().clone_from(&destinations);
-        let result = program::run(&exec, &Vec::new()).await;
+        let result = program::run(&exec, &Vec::new()).await.map_err(|error| error.reason);
         if result.is_err() {
             sleep(FAILURE_RECORDING_DELAY).await;
         }

@@ -133,13 +133,14 @@ impl Vault {
         let TokenSource::File(path) = &self.settings.token else { return pending().await };
         loop {
             // Start watching the file before reading it, so that no change is missed.
-            let watch = FileWatch::new(Path::new(path));
+            let watch = FileWatch::of_file(Path::new(path)).await;
             match self.configured_token().await {
                 Ok(token) if Some(token.as_str()) != known => return token,
                 _ => {}
             }
-            if async { watch?.changed().await }.await.is_err() {
-                sleep(FILE_POLL_INTERVAL).await;
+            match watch {
+                Ok(watch) => watch.changed().await,
+                Err(_) => sleep(FILE_POLL_INTERVAL).await,
             }
         }
     }

@@ -72,9 +72,11 @@ fn a_template_reads_the_catalog_without_a_token_and_never_empties_a_file_in_sile
     client.run_ok(
         "lictor acl set-agent-token -token-file=/etc/lictor.d/agent.token default $(cat /etc/lictor.d/web.token)",
     );
-    wait_for_file(&client, "denied", "keys:");
-    retry_script_until_success(&client, &format!("{DOCTOR} | grep 'catalog got an empty list for'"));
-    retry_script_until_success(&client, "grep 'WARN.*kv.list(app).*ACLs hide its items' /var/lib/lictor/agent.log");
+    retry_script_until_success(
+        &client,
+        &format!("{DOCTOR} | grep 'catalog cannot read its data.*hide the whole list'"),
+    );
+    assert_eq!(client.run_ok("cat /var/lib/lictor/denied"), "working");
     assert!(!client.run_ok(&format!("{DOCTOR} || true")).contains("permissions of the default token"));
     kill_agent(&client);
     client.run_ok(r#"echo 'client_addr = "0.0.0.0"' >/etc/lictor.d/open.hcl; lictor init -start"#);

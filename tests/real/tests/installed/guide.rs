@@ -59,6 +59,12 @@ fn the_guide_works_as_printed_and_after_a_reboot() {
     assert!(host.run_ok("sudo lictor members; sudo lictor reload; sudo lictor invite").contains("alive"));
     host.run_ok("sudo lictor snapshot save backup.snap");
 
+    let working = host.run_ok("cat /etc/nginx/conf.d/web.conf");
+    host.run_ok("sudo sed -i s/proxy_pass/proxy_past/ /etc/lictor.d/nginx.hcl; sudo lictor reload");
+    host.wait_for_output(DOCTOR, r#"unknown directive "proxy_past" in /etc/nginx/conf.d/web.conf:6"#);
+    assert_eq!(host.run_ok("cat /etc/nginx/conf.d/web.conf"), working);
+    host.run_ok("sudo sed -i s/proxy_past/proxy_pass/ /etc/lictor.d/nginx.hcl");
+
     // nginx resolves this name when it starts, and fails without an answer.
     let resolver =
         blocks(include_str!("../../../../docs/guide/services.md")).into_iter().find(|it| it.language == "ini");

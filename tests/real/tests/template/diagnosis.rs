@@ -11,7 +11,7 @@ use super::vault::MockVault;
 use super::*;
 
 /// Starts an agent whose templates have these contents.
-fn start_agent_with_templates(folder: &Path, config: &str, templates: &[&str]) -> Agent {
+pub(super) fn start_agent_with_templates(folder: &Path, config: &str, templates: &[&str]) -> Agent {
     let block = |(place, text)| {
         format!("\ntemplate {{ contents = {text:?} destination = \"{}/out{place}\" }}", folder.display())
     };
@@ -140,4 +140,55 @@ fn the_validate_command_warns_about_unusable_templates_and_addresses() {
         assert!(code == Some(0) && text.contains(expected) && !text.contains("hunter2"), "{config}: {text}");
         assert_eq!(text.is_empty(), expected.is_empty(), "{config}: {text}");
     }
+}
+
+#[test]
+fn a_deleted_key_is_a_finding_until_it_is_back() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut agent = start_agent_with_templates(directory.path(), "", &[r#"{{ key "k" }}"#]);
+    put(agent.address, "/v1/kv/k", "1");
+    wait_for_file_content(&directory.path().join("out0"), "1");
+
+    agent.run_cli_ok(&["kv", "delete", "k"]);
+
+    agent.wait_for_line("files are not being updated: templates are waiting for kv.");
+    assert!(doctor_finding(&agent).contains("is no longer updated"), "{}", doctor_finding(&agent));
+    put(agent.address, "/v1/kv/k", "2");
+    wait_for_file_content(&directory.path().join("out0"), "2");
+    assert_eq!(doctor_finding(&agent), "");
+}
+
+#[test]
+fn a_vanished_field_is_an_error_and_keeps_the_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let agent = start_agent_with_templates(directory.path(), "", &[r#"{{ (key "k" | parseJSON).user }}"#]);
+    put(agent.address, "/v1/kv/k", r#"{"user": "a"}"#);
+    wait_for_file_content(&directory.path().join("out0"), "a");
+
+    put(agent.address, "/v1/kv/k", r#"{"name": "a"}"#);
+
+    wait_for_error(&agent, "error_on_missing_key");
+    assert_eq!(fs::read_to_string(directory.path().join("out0")).unwrap(), "a");
+}
+
+#[test]
+fn a_failed_check_says_why_without_the_values_in_the_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let shown = directory.path().display();
+    let config = format!(
+        r#"template {{
+          contents     = "pasword {{{{ key \"k\" }}}}"
+          destination  = "{shown}/out"
+          check        = "echo unknown directive $(sh {{{{.config}}}}) >&2; false"
+          check_config = "cat {{{{.src}}}}"
+        }}"#
+    );
+    let agent = start_agent_with_templates(directory.path(), &config, &[]);
+
+    put(agent.address, "/v1/kv/k", "sesame");
+
+    wait_for_error(&agent, "status: 1: unknown directive pasword <hidden>");
+    poll_until(AGENT_TIMEOUT, "the removal of the temporary files", || {
+        (fs::read_dir(directory.path()).unwrap().count() == 1).then_some(())
+    });
 }

@@ -119,3 +119,77 @@ fn a_file_appears_when_its_directory_does_but_rejected_content_is_not_tried_agai
     wait_for_file_content(&directory.path().join("late/out"), "x");
     assert_eq!(fs::read_to_string(directory.path().join("checks")).unwrap(), "x");
 }
+
+#[test]
+fn a_reload_writes_a_deleted_file_of_for_each_again_and_a_change_leaves_the_others_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    let (folder, shown) = (directory.path(), directory.path().display());
+    let config = format!(
+        r#"template {{ for_each = "ls \"a\"" contents = "{{{{ .Value }}}}" destination = "{shown}/out/{{{{ .Key }}}}" }}"#
+    );
+    let agent = diagnosis::start_agent_with_templates(folder, &config, &[]);
+    for (key, value) in [("x", "1"), ("y", "2")] {
+        put(agent.address, &format!("/v1/kv/a/{key}"), value);
+        wait_for_file_content(&folder.join("out").join(key), value);
+    }
+    fs::remove_file(folder.join("out/x")).unwrap();
+    put(agent.address, "/v1/kv/a/y", "3");
+    wait_for_file_content(&folder.join("out/y"), "3");
+    assert!(!folder.join("out/x").exists());
+
+    put(agent.address, "/v1/agent/reload", "");
+
+    wait_for_file_content(&folder.join("out/x"), "1");
+}
+
+#[test]
+fn a_failed_command_runs_again_after_a_restart_unless_it_was_interrupted() {
+    let directory = tempfile::tempdir().unwrap();
+    let folder = directory.path();
+    write_config_file(folder, "in", "x");
+    let run = |template: &str| {
+        let output = template_command(folder, unique_address(), &["-once", "-template", template]).output().unwrap();
+        output.status.code()
+    };
+    let template = "in:out:echo >>log; test -e flag";
+    assert_eq!([run(template), run(template)], [Some(14), Some(14)]);
+    write_config_file(folder, "flag", "");
+    assert_eq!([run(template), run(template)], [Some(0), Some(0)]);
+    assert_eq!(fs::read_to_string(folder.join("log")).unwrap(), "\n\n\n");
+
+    let like_a_reboot = "in:other:kill $$";
+    assert_eq!([run(like_a_reboot), run(like_a_reboot)], [Some(14), Some(0)]);
+}
+
+#[test]
+fn a_file_follows_local_data_after_a_restart_while_another_datacenter_is_down() {
+    let directory = tempfile::tempdir().unwrap();
+    let (folder, address) = (directory.path(), unique_address());
+    let template = r#"{{ keyOrDefault \"k\" \"-\" }} {{ range service \"web@far\" }}{{ .Port }}{{ end }}"#;
+    let config = format!(r#"template {{ contents = "{template}" destination = "{}/out" }}"#, folder.display());
+    let config = format!("-config-file={}", write_config_file(folder, "agent.hcl", &config));
+    let start = || {
+        let mut agent = Agent::start_member(folder, "n1", address, &[], &["-server", "-bootstrap", &config]);
+        agent.wait_for_leadership();
+        agent
+    };
+    let near = start();
+    let join = format!("-retry-join-wan={}", near.invite(&["-wan"]));
+    let flags = ["-server", "-bootstrap", "-datacenter=far", &join];
+    let mut far = Agent::start_member(folder, "n2", unique_address(), &[], &flags);
+    far.wait_for_leadership();
+    put(far.address, "/v1/agent/service/register", r#"{"Name": "web", "Port": 8123}"#);
+    wait_for_file_content(&folder.join("out"), "- 8123");
+    poll_until(AGENT_TIMEOUT, "the saved response", || {
+        let mut search = Command::new("grep");
+        search.args(["-rq", "--exclude=*.*", r#""Port":8123"#]).arg(folder.join("n1"));
+        search.status().unwrap().success().then_some(())
+    });
+    far.kill();
+    near.kill();
+
+    let _near = start();
+    put(address, "/v1/kv/k", "local");
+
+    wait_for_file_content(&folder.join("out"), "local 8123");
+}

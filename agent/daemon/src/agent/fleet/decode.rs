@@ -186,6 +186,7 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
         for_each,
         group,
         check,
+        check_config,
         source,
         contents,
         destination,
@@ -209,6 +210,7 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
     for (text, field) in texts.into_iter().chain([(&*owning_group, "group"), (&options.sandbox, "sandbox_path")]) {
         reject_field_if_set(!text.is_empty(), field)?;
     }
+    reject_field_if_set(!check_config.is_empty(), "check_config")?;
     reject_field_if_set(!token.0.is_empty(), "token")?;
     reject_field_if_set(perms.is_some_and(|mode| mode > 0o777), "a setuid, setgid or sticky bit in perms")?;
     (options.sandbox, *is_confined) = (allowed_directory_containing(destination, &limits.template_directories)?, true);

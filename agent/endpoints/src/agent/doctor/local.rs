@@ -64,8 +64,6 @@ pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
         config,
         ..Facts::default()
     };
-    let emptied = api.templates.emptied_lists().into_iter().chain(api.hub_templates.emptied_lists());
-    facts.templates_with_hidden_data = emptied.map(|(subject, cause)| ComponentFailure { subject, cause }).collect();
     for template in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
         let subject = template.destination.clone();
         if let Some(error) = &template.data_error {
@@ -77,9 +75,13 @@ pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
         } else if slots.contains_key(&template.source) {
             // A plugin renders this template. If the template is not rendered yet, it is waiting for that plugin, not
             // for data. Report nothing here, because the doctor's `plugins` check already reports plugin problems.
-        } else if template.data_error.is_none() && template.rendered.is_empty() && !template.waits_for.is_empty() {
+        } else if template.data_error.is_none() && !template.waits_for.is_empty() {
             let (data, needs_vault) = (template.waits_for.join(", "), template.waits_for_vault);
-            facts.waiting_templates.push(UnrenderedTemplate { destination: subject, data, needs_vault });
+            if template.rendered.is_empty() {
+                facts.waiting_templates.push(UnrenderedTemplate { destination: subject, data, needs_vault });
+            } else {
+                facts.outdated_templates.push(ComponentFailure { subject, cause: data });
+            }
         }
     }
     facts

@@ -1,11 +1,13 @@
 //! Sprig's number, hash, encoding, path and default-value functions.
 
+use std::num::IntErrorKind;
+
 use agent_compat::go;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest;
 
-use super::super::encode::encode_hex;
+use super::super::encode::{encode_hex, parse_float};
 use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic_function};
 use super::base32;
 use crate::data_formats::json;
@@ -16,12 +18,16 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::Int(given.0.iter().map(to_integer).fold(0, i64::wrapping_add)))
     }),
     function("add1", 1, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_add(1)))),
-    function("add1f", 1, |_, given| Ok(Value::Float(to_float(given.value(0)) + 1.0))),
-    variadic_function("addf", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(to_float).sum()))),
     function("adler32sum", 1, |_, given| Ok(Value::from(adler32(given.bytes(0)?.bytes()).to_string()))),
     variadic_function("all", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().all(Value::is_true)))),
     variadic_function("any", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().any(Value::is_true)))),
-    function("atoi", 1, |_, given| Ok(Value::Int(go::atoi(&given.text(0)?).unwrap_or(0)))),
+    function("atoi", 1, |_, given| {
+        Ok(Value::Int(given.text(0)?.parse::<i64>().unwrap_or_else(|error| match error.kind() {
+            IntErrorKind::PosOverflow => i64::MAX,
+            IntErrorKind::NegOverflow => i64::MIN,
+            _ => 0,
+        })))
+    }),
     function("b32dec", 1, |_, given| {
         Ok(Value::from(base32::decode(given.bytes(0)?.bytes()).unwrap_or_else(String::into_bytes)))
     }),
@@ -37,19 +43,12 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(given.0.iter().find(|value| value.is_true()).cloned().unwrap_or(Value::Nil))
     }),
     function("deepEqual", 2, |_, given| Ok(Value::Bool(given.value(0) == given.value(1)))),
-    variadic_function("default", 1, 2, |_, given| {
+    variadic_function("default", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let value = given.value(1);
-        Ok(if given.count() == 2 && value.is_true() { value.clone() } else { given.value(0).clone() })
+        Ok(if value.is_true() { value.clone() } else { given.value(0).clone() })
     }),
     function("dir", 1, |_, given| Ok(Value::from(path_directory(&given.text(0)?)))),
     function("div", 2, |_, given| divide_integers(given.value(0), given.value(1), i64::wrapping_div)),
-    variadic_function("divf", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        let divided = |number: f64, by: &Value| match to_float(by) {
-            0.0 => Err(FunctionError::from("division by zero")),
-            by => Ok(number / by),
-        };
-        Ok(Value::Float(given.0[1..].iter().try_fold(to_float(given.value(0)), divided)?))
-    }),
     function("empty", 1, |_, given| Ok(Value::Bool(!given.value(0).is_true()))),
     function("ext", 1, |_, given| {
         let path = given.text(0)?;
@@ -81,24 +80,21 @@ pub const FUNCTIONS: &[Function] = &[
     variadic_function("mul", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Int(given.0.iter().map(to_integer).fold(1, i64::wrapping_mul)))
     }),
-    variadic_function("mulf", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        Ok(Value::Float(given.0.iter().map(to_float).product()))
-    }),
     function("mustFromJson", 1, |_, given| Ok(json::read(&given.text(0)?)?)),
     function("mustToJson", 1, |_, given| to_json_string(given.value(0), json::Style::COMPACT)),
     function("mustToPrettyJson", 1, |_, given| to_json_string(given.value(0), json::Style::PRETTY)),
     function("mustToRawJson", 1, |_, given| to_json_string(given.value(0), json::Style::default())),
     variadic_function("round", 2, 3, |_, given| {
         let scale = 10_f64.powi(i32::try_from(given.integer(1)?).unwrap_or(0));
-        Ok(Value::Float((to_float(given.value(0)) * scale).round() / scale))
+        let threshold = if given.count() == 3 { to_float(given.value(2)) } else { 0.5 };
+        let scaled = to_float(given.value(0)) * scale;
+        let size = if scaled.abs().fract() >= threshold { scaled.abs().ceil() } else { scaled.abs().floor() };
+        Ok(Value::Float(size.copysign(scaled) / scale))
     }),
     function("sha1sum", 1, |_, given| Ok(hex_digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, given.bytes(0)?.bytes()))),
     function("sha256sum", 1, |_, given| Ok(hex_digest(&digest::SHA256, given.bytes(0)?.bytes()))),
     function("sha512sum", 1, |_, given| Ok(hex_digest(&digest::SHA512, given.bytes(0)?.bytes()))),
     function("sub", 2, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_sub(to_integer(given.value(1)))))),
-    variadic_function("subf", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        Ok(Value::Float(given.0[1..].iter().map(to_float).fold(to_float(given.value(0)), |number, less| number - less)))
-    }),
     function("ternary", 3, |_, given| Ok(given.value(if given.value(2).is_true() { 0 } else { 1 }).clone())),
     function("toDecimal", 1, |_, given| {
         Ok(Value::Int(i64::from_str_radix(&format_value(given.value(0)), 8).unwrap_or(0)))
@@ -107,13 +103,19 @@ pub const FUNCTIONS: &[Function] = &[
     function("toPrettyJson", 1, |_, given| to_json_or_empty(given.value(0), json::Style::PRETTY)),
     function("toRawJson", 1, |_, given| to_json_or_empty(given.value(0), json::Style::default())),
     function("toString", 1, |_, given| Ok(Value::from(format_value(given.value(0))))),
-    function("typeIs", 2, |_, given| Ok(Value::Bool(given.value(1).type_name() == given.text(0)?))),
+    function("typeIs", 2, |_, given| Ok(Value::Bool(has_type(given.value(1), &given.text(0)?)))),
     function("typeIsLike", 2, |_, given| {
-        let (wanted, found) = (given.text(0)?, given.value(1).type_name());
-        Ok(Value::Bool(found == wanted || found.strip_prefix('*') == Some(&*wanted)))
+        let (wanted, value) = (given.text(0)?, given.value(1));
+        Ok(Value::Bool(has_type(value, &wanted) || has_type(value, &format!("*{wanted}"))))
     }),
-    function("typeOf", 1, |_, given| Ok(Value::from(given.value(0).type_name()))),
+    function("typeOf", 1, |_, given| Ok(Value::from(go_type_name(given.value(0))))),
 ];
+
+/// Values do not record which of Go's integer or list types they would have, so each of these matches.
+fn has_type(value: &Value, name: &str) -> bool {
+    matches!((value, name), (Value::Int(_), "int64") | (Value::List(_), "[]interface {}"))
+        || go_type_name(value) == name
+}
 
 fn hex_digest(algorithm: &'static digest::Algorithm, bytes: &[u8]) -> Value {
     encode_hex(digest::digest(algorithm, bytes).as_ref())
@@ -157,12 +159,17 @@ pub fn to_integer(value: &Value) -> i64 {
     }
 }
 
-fn to_float(value: &Value) -> f64 {
+/// Converts a value to a float, or to 0 if it is not convertible.
+pub fn to_float(value: &Value) -> f64 {
     match value {
         Value::Float(number) => *number,
-        Value::Text(text) => text.chars().parse().unwrap_or(0.0),
+        Value::Text(text) => parse_float(&text.chars()).unwrap_or(0.0),
         other => to_integer(other) as f64,
     }
+}
+
+fn go_type_name(value: &Value) -> &'static str {
+    if matches!(value, Value::Absent | Value::Nil) { "<nil>" } else { value.type_name() }
 }
 
 /// Go's name for the value's kind.
@@ -171,7 +178,8 @@ fn go_kind_name(value: &Value) -> &'static str {
         Value::Absent | Value::Nil => "invalid",
         Value::List(_) => "slice",
         Value::Map(_) => "map",
-        Value::Record(_) => "ptr",
+        Value::Record(record) if record.shape.name.starts_with('*') => "ptr",
+        Value::Record(_) | Value::Time(_) => "struct",
         other => other.type_name(),
     }
 }

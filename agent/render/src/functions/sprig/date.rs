@@ -61,10 +61,10 @@ fn nanoseconds_since(scope: &RenderScope<'_>, at: i64) -> i64 {
     scope.host.now_ms().saturating_sub(at).saturating_mul(MILLISECOND)
 }
 
-/// Formats a duration in its largest unit, truncating the remainder.
+/// Formats the length of a duration in the largest unit that it exceeds, truncating the remainder.
 fn format_rounded_duration(nanoseconds: i64) -> String {
-    match UNITS.iter().find(|(size, _)| nanoseconds.unsigned_abs() >= size.unsigned_abs()) {
-        Some((size, unit)) => format!("{}{unit}", nanoseconds / size),
+    match UNITS.iter().find(|(size, _)| nanoseconds.unsigned_abs() > size.unsigned_abs()) {
+        Some((size, unit)) => format!("{}{unit}", (nanoseconds / size).abs()),
         None => "0s".to_owned(),
     }
 }

@@ -1,20 +1,13 @@
 //! Sprig's dictionary functions.
-//!
-//! Template values are immutable, so the [`MAP_MODIFYING_FUNCTIONS`] return a modified copy of the map. The evaluator
-//! then uses that copy in place of the original.
+
+use std::collections::BTreeSet;
 
 use imbl::OrdMap;
 
-use super::super::group::{map_argument, merge_maps};
+use super::super::arguments::{Arguments, wrong_type};
+use super::super::group::{map_argument, merge_arguments};
 use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic_function};
-use crate::language::{Key, Value, format_value};
-
-/// The functions that modify their first argument.
-pub const MAP_MODIFYING_FUNCTIONS: &[&str] =
-    &["merge", "mergeOverwrite", "mustMerge", "mustMergeOverwrite", "set", "unset"];
-
-/// The functions that do not look into the values of a map.
-pub const SHALLOW_FUNCTIONS: &[&str] = &["get", "hasKey", "keys", "set", "unset"];
+use crate::language::{FunctionError, Key, Value, format_value};
 
 pub const FUNCTIONS: &[Function] = &[
     function("deepCopy", 1, |_, given| Ok(deep_copy(given.value(0)))),
@@ -25,12 +18,12 @@ pub const FUNCTIONS: &[Function] = &[
             .map(|pair| (Key::from(format_value(&pair[0])), pair.get(1).cloned().unwrap_or_else(|| Value::from(""))));
         Ok(Value::map(pairs.collect()))
     }),
-    variadic_function("dig", 3, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("dig", 3, ANY_ARGUMENT_COUNT, |scope, given| {
         let last = given.count() - 1;
         let mut found = given.value(last).clone();
         for place in 0..last - 1 {
-            let Value::Map(map) = &found else { return Ok(given.value(last - 1).clone()) };
-            match map.entries.get(&Key::Text(given.bytes(place)?.clone())) {
+            let Value::Map(map) = &found else { return Err(wrong_type("map[string]interface {}", &found)) };
+            match scope.edits.latest(map).entries.get(&Key::Text(given.bytes(place)?.clone())) {
                 Some(value) => found = value.clone(),
                 None => return Ok(given.value(last - 1).clone()),
             }
@@ -51,21 +44,16 @@ pub const FUNCTIONS: &[Function] = &[
         }
         Ok(Value::list(all))
     }),
-    variadic_function("merge", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        (1..given.count())
-            .try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map_argument(given, place)?, false)))
-    }),
-    variadic_function("mergeOverwrite", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        (1..given.count())
-            .try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map_argument(given, place)?, true)))
-    }),
+    variadic_function("merge", 1, ANY_ARGUMENT_COUNT, |scope, given| merge_arguments(scope, given, false)),
+    variadic_function("mergeOverwrite", 1, ANY_ARGUMENT_COUNT, |scope, given| merge_arguments(scope, given, true)),
     variadic_function("omit", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        let names = given.strings_starting_at(1)?;
-        Ok(filter_by_key(&map_argument(given, 0)?.entries, |key| !names.iter().any(|name| *key == Key::from(name))))
+        let named = named_keys(given)?;
+        Ok(filter_by_key(&map_argument(given, 0)?.entries, |key| !named.contains(key)))
     }),
     variadic_function("pick", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        let names = given.strings_starting_at(1)?;
-        Ok(filter_by_key(&map_argument(given, 0)?.entries, |key| names.iter().any(|name| *key == Key::from(name))))
+        let entries = &map_argument(given, 0)?.entries;
+        let entry = |key: Key| entries.get(&key).map(|value| (key, value.clone()));
+        Ok(Value::map(named_keys(given)?.into_iter().filter_map(entry).collect()))
     }),
     variadic_function("pluck", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let key = Key::Text(given.bytes(0)?.clone());
@@ -75,18 +63,21 @@ pub const FUNCTIONS: &[Function] = &[
         }
         Ok(Value::list(found))
     }),
-    function("set", 3, |_, given| {
-        let mut copy = map_argument(given, 0)?.clone();
-        copy.insert(Key::Text(given.bytes(1)?.clone()), given.value(2).clone())?;
-        Ok(Value::Map(copy.into()))
+    function("set", 3, |scope, given| {
+        scope.edits.insert(map_argument(given, 0)?, Key::Text(given.bytes(1)?.clone()), given.value(2).clone())?;
+        Ok(given.value(0).clone())
     }),
-    function("unset", 2, |_, given| {
-        let mut copy = map_argument(given, 0)?.clone();
-        copy.entries.remove(&Key::Text(given.bytes(1)?.clone()));
-        Ok(Value::Map(copy.into()))
+    function("unset", 2, |scope, given| {
+        scope.edits.remove(map_argument(given, 0)?, &Key::Text(given.bytes(1)?.clone()));
+        Ok(given.value(0).clone())
     }),
     function("values", 1, |_, given| Ok(Value::list(map_argument(given, 0)?.entries.values().cloned()))),
 ];
+
+/// The arguments after the first, as keys.
+fn named_keys(given: &Arguments<'_>) -> Result<BTreeSet<Key>, FunctionError> {
+    Ok(given.strings_starting_at(1)?.into_iter().map(Key::from).collect())
+}
 
 /// Copies a value recursively, so that modifying a map in the copy does not affect the original.
 fn deep_copy(value: &Value) -> Value {

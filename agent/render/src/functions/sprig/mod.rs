@@ -10,6 +10,7 @@ mod base32;
 pub mod convert;
 pub mod crypto;
 mod date;
+mod decimal;
 mod dict;
 pub mod list;
 mod random;
@@ -18,7 +19,12 @@ mod url;
 mod version;
 
 use super::Function;
-pub use dict::{MAP_MODIFYING_FUNCTIONS, SHALLOW_FUNCTIONS};
+
+/// The functions that only pass on the values of a list or a map, and do not look into them.
+pub const SHALLOW_FUNCTIONS: &[&str] = &[
+    "append", "coalesce", "default", "dig", "empty", "first", "get", "hasKey", "keys", "last", "list", "set",
+    "ternary", "unset",
+];
 
 /// The function table of each submodule. The tables use Sprig's own names, without the prefix `sprig_`.
 pub const FUNCTION_TABLES: &[&[Function]] = &[
@@ -26,6 +32,7 @@ pub const FUNCTION_TABLES: &[&[Function]] = &[
     convert::FUNCTIONS,
     crypto::FUNCTIONS,
     date::FUNCTIONS,
+    decimal::FUNCTIONS,
     dict::FUNCTIONS,
     list::FUNCTIONS,
     random::FUNCTIONS,

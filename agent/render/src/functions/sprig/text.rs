@@ -1,12 +1,16 @@
 //! Sprig's string functions.
 
 use agent_compat::go;
+use regex::Regex;
 
 use super::super::arguments::Arguments;
+use super::super::letter_case::{
+    capitalize_after_separators, swap_case, to_connected_lower_case, to_lower_case, to_pascal_case, to_upper_case,
+};
 use super::super::pattern::quote_meta;
-use super::super::text::{SPLIT_PART_OVERHEAD_BYTES, compile_regex, replace_occurrences, replace_regex_matches};
+use super::super::text::{replace_occurrences, replace_regex_matches};
 use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic_function};
-use crate::language::memory::{self, text_bytes_max};
+use crate::language::memory::text_bytes_max;
 use crate::language::{FunctionError, Value, format_value};
 
 pub const FUNCTIONS: &[Function] = &[
@@ -19,15 +23,7 @@ pub const FUNCTIONS: &[Function] = &[
         let (offset, width, text) = (size_argument(given, 0)?, size_argument(given, 1)?, given.text(2)?);
         Ok(Value::from(abbreviate(&text, offset, width)))
     }),
-    function("camelcase", 1, |_, given| {
-        let word = |word: String| {
-            let mut letters = word.chars();
-            letters
-                .next()
-                .map(|first| first.to_uppercase().chain(letters.flat_map(char::to_lowercase)).collect::<String>())
-        };
-        Ok(Value::from(split_into_words(&given.text(0)?).into_iter().filter_map(word).collect::<String>()))
-    }),
+    function("camelcase", 1, |_, given| Ok(Value::from(to_pascal_case(&given.text(0)?)))),
     variadic_function("cat", 0, ANY_ARGUMENT_COUNT, |_, given| {
         let shown = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent)).map(format_value);
         Ok(Value::from(shown.collect::<Vec<_>>().join(" ")))
@@ -40,8 +36,8 @@ pub const FUNCTIONS: &[Function] = &[
         let text = given.text(0)?;
         Ok(Value::from(text.split_whitespace().filter_map(|word| word.chars().next()).collect::<String>()))
     }),
-    function("kebabcase", 1, |_, given| Ok(Value::from(split_into_words(&given.text(0)?).join("-").to_lowercase()))),
-    function("lower", 1, |_, given| Ok(Value::from(given.text(0)?.to_lowercase()))),
+    function("kebabcase", 1, |_, given| Ok(Value::from(to_connected_lower_case(&given.text(0)?, '-')))),
+    function("lower", 1, |_, given| Ok(Value::from(to_lower_case(&given.text(0)?)))),
     function("nindent", 2, |_, given| Ok(Value::from(format!("\n{}", indent_lines(given)?)))),
     function("nospace", 1, |_, given| Ok(Value::from(given.text(0)?.replace(char::is_whitespace, "")))),
     function("plural", 3, |_, given| {
@@ -49,31 +45,34 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(given.value(if one { 0 } else { 1 }).clone())
     }),
     variadic_function("quote", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(quote_arguments(given, go::quote)))),
-    function("regexFind", 2, |_, given| {
-        let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
-        Ok(Value::from(pattern.find(&text).map_or("", |found| found.as_str())))
+    function("regexFind", 2, |scope, given| {
+        let pattern = scope.regexes.compile(&given.text(0)?)?;
+        Ok(Value::from(pattern.find(&given.text(1)?).map_or("", |found| found.as_str())))
     }),
-    function("regexFindAll", 3, |_, given| {
-        let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
+    function("regexFindAll", 3, |scope, given| {
+        let pattern = scope.regexes.compile(&given.text(0)?)?;
         let most = usize::try_from(given.integer(2)?).unwrap_or(usize::MAX);
-        Ok(Value::string_list(pattern.find_iter(&text).take(most).map(|found| found.as_str())))
+        Ok(Value::string_list(pattern.find_iter(&given.text(1)?).take(most).map(|found| found.as_str())))
     }),
-    function("regexMatch", 2, |_, given| Ok(Value::Bool(compile_regex(&given.text(0)?)?.is_match(&given.text(1)?)))),
+    function("regexMatch", 2, |scope, given| {
+        Ok(Value::Bool(scope.regexes.compile(&given.text(0)?)?.is_match(&given.text(1)?)))
+    }),
     function("regexQuoteMeta", 1, |_, given| Ok(Value::from(quote_meta(&given.text(0)?)))),
-    function("regexReplaceAll", 3, |_, given| {
-        Ok(Value::from(replace_regex_matches(&given.text(0)?, &given.text(1)?, &given.text(2)?)?))
+    function("regexReplaceAll", 3, |scope, given| {
+        let pattern = scope.regexes.compile(&given.text(0)?)?;
+        Ok(Value::from(replace_regex_matches(pattern, &given.text(1)?, &given.text(2)?)?))
     }),
-    function("regexReplaceAllLiteral", 3, |_, given| {
-        let new = given.text(2)?.replace('$', "$$");
-        Ok(Value::from(replace_regex_matches(&given.text(0)?, &given.text(1)?, &new)?))
+    function("regexReplaceAllLiteral", 3, |scope, given| {
+        let pattern = scope.regexes.compile(&given.text(0)?)?;
+        Ok(Value::from(replace_regex_matches(pattern, &given.text(1)?, &given.text(2)?.replace('$', "$$"))?))
     }),
-    function("regexSplit", 3, |_, given| {
-        let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
+    function("regexSplit", 3, |scope, given| {
+        let pattern = scope.regexes.compile(&given.text(0)?)?;
         let most = usize::try_from(given.integer(2)?).unwrap_or(usize::MAX);
-        Ok(Value::string_list(pattern.splitn(&text, most)))
+        Ok(Value::string_list(split_at_matches(pattern, &given.text(1)?, most)))
     }),
     function("repeat", 2, |_, given| {
-        let (count, text) = (size_argument(given, 0)?, given.text(1)?);
+        let (count, text) = (count_argument(given, 0)?, given.text(1)?);
         if text.len().saturating_mul(count) > text_bytes_max() {
             return Err("the repeated text is too long: lower the repeat count".into());
         }
@@ -82,7 +81,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("replace", 3, |_, given| {
         Ok(Value::from(replace_occurrences(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
     }),
-    function("snakecase", 1, |_, given| Ok(Value::from(split_into_words(&given.text(0)?).join("_").to_lowercase()))),
+    function("snakecase", 1, |_, given| Ok(Value::from(to_connected_lower_case(&given.text(0)?, '_')))),
     variadic_function("squote", 0, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::from(quote_arguments(given, |text| format!("'{text}'"))))
     }),
@@ -90,15 +89,13 @@ pub const FUNCTIONS: &[Function] = &[
         let (start, end, text) = (given.integer(0)?, given.integer(1)?, given.text(2)?);
         let start = usize::try_from(start).unwrap_or(0);
         let end = usize::try_from(end).unwrap_or(usize::MAX);
+        if start > end.min(text.chars().count()) {
+            return Err("slice index out of range".into());
+        }
         Ok(Value::from(text.chars().take(end).skip(start).collect::<String>()))
     }),
-    function("swapcase", 1, |_, given| {
-        let swapped = |letter: char| -> String {
-            if letter.is_uppercase() { letter.to_lowercase().collect() } else { letter.to_uppercase().collect() }
-        };
-        Ok(Value::from(given.text(0)?.chars().map(swapped).collect::<String>()))
-    }),
-    function("title", 1, |_, given| Ok(Value::from(super::super::text::to_title_case(&given.text(0)?)))),
+    function("swapcase", 1, |_, given| Ok(Value::from(swap_case(&given.text(0)?)))),
+    function("title", 1, |_, given| Ok(Value::from(capitalize_after_separators(&given.text(0)?)))),
     function("trim", 1, |_, given| Ok(Value::from(given.text(0)?.trim()))),
     function("trimAll", 2, |_, given| {
         let letters = given.text(0)?;
@@ -128,10 +125,12 @@ pub const FUNCTIONS: &[Function] = &[
         };
         Ok(Value::from(given.text(0)?.chars().map(letter).collect::<String>()))
     }),
-    function("upper", 1, |_, given| Ok(Value::from(given.text(0)?.to_uppercase()))),
-    function("wrap", 2, |_, given| Ok(Value::from(wrap_lines(&given.text(1)?, size_argument(given, 0)?, "\n")?))),
+    function("upper", 1, |_, given| Ok(Value::from(to_upper_case(&given.text(0)?)))),
+    function("wrap", 2, |_, given| {
+        Ok(Value::from(wrap_lines(&given.text(1)?, size_argument(given, 0)?, "\n", false)?))
+    }),
     function("wrapWith", 3, |_, given| {
-        Ok(Value::from(wrap_lines(&given.text(2)?, size_argument(given, 0)?, &given.text(1)?)?))
+        Ok(Value::from(wrap_lines(&given.text(2)?, size_argument(given, 0)?, &given.text(1)?, true)?))
     }),
 ];
 
@@ -159,6 +158,20 @@ fn size_argument(given: &Arguments<'_>, place: usize) -> Result<usize, FunctionE
     Ok(usize::try_from(given.integer(place)?).unwrap_or(0))
 }
 
+fn count_argument(given: &Arguments<'_>, place: usize) -> Result<usize, FunctionError> {
+    usize::try_from(given.integer(place)?).map_err(|_| "the count must not be negative".into())
+}
+
+/// Splits a string into at most `most` parts. An empty match at either end gives no part.
+fn split_at_matches<'t>(pattern: &'t Regex, text: &'t str, most: usize) -> impl Iterator<Item = &'t str> {
+    let is_inside = move |found: &regex::Match<'_>| found.end() > 0 && found.start() < text.len();
+    let separators = pattern.find_iter(text).filter(is_inside).take(most.saturating_sub(1)).map(|found| found.range());
+    let mut start = 0;
+    let has_parts = most > 0 && !(text.is_empty() && pattern.as_str().is_empty());
+    let ends = separators.chain(has_parts.then_some(text.len()..text.len()));
+    ends.map(move |separator| &text[std::mem::replace(&mut start, separator.end)..separator.start])
+}
+
 /// Quotes each value and joins them with spaces. Nil values are skipped.
 fn quote_arguments(given: &Arguments<'_>, quote: fn(&str) -> String) -> String {
     let values = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent));
@@ -167,7 +180,7 @@ fn quote_arguments(given: &Arguments<'_>, quote: fn(&str) -> String) -> String {
 
 /// Indents every line, including empty ones.
 fn indent_lines(given: &Arguments<'_>) -> Result<String, FunctionError> {
-    let (spaces, text) = (size_argument(given, 0)?, given.text(1)?);
+    let (spaces, text) = (count_argument(given, 0)?, given.text(1)?);
     if spaces.saturating_mul(text.matches('\n').count() + 1) > text_bytes_max() {
         return Err("the indented text is too long".into());
     }
@@ -175,52 +188,27 @@ fn indent_lines(given: &Arguments<'_>) -> Result<String, FunctionError> {
     Ok(format!("{indent}{}", text.replace('\n', &format!("\n{indent}"))))
 }
 
-/// The words of a name such as `FirstName`, `first_name` or `first name`.
-fn split_into_words(name: &str) -> Vec<String> {
-    let mut words: Vec<String> = Vec::new();
-    if !memory::admit_allocation(name.len() / 2 * SPLIT_PART_OVERHEAD_BYTES) {
-        return words;
-    }
-    let letters: Vec<char> = name.chars().collect();
-    let mut begins = true;
-    for (place, letter) in letters.iter().enumerate() {
-        if matches!(letter, '_' | '-' | ' ' | '.' | '/') {
-            begins = true;
+/// Wraps lines at spaces, to `width` characters. A longer word stays whole, unless `splits_words` is set.
+fn wrap_lines(text: &str, width: usize, end: &str, splits_words: bool) -> Result<String, FunctionError> {
+    let end = if end.is_empty() { "\n" } else { end };
+    let mut out = String::new();
+    let mut rest = text;
+    while let Some((limit, beyond)) = rest.char_indices().nth(width.max(1)) {
+        if let Some(trimmed) = rest.strip_prefix(' ') {
+            rest = trimmed;
             continue;
         }
-        let before = place.checked_sub(1).map(|place| letters[place]);
-        let is_followed_by_lower = letters.get(place + 1).is_some_and(|next| next.is_lowercase());
-        let is_new =
-            letter.is_uppercase() && before.is_some_and(|before| !before.is_uppercase() || is_followed_by_lower);
-        if begins || is_new {
-            words.push(String::new());
-            begins = false;
-        }
-        if let Some(word) = words.last_mut() {
-            word.push(*letter);
-        }
-    }
-    words
-}
-
-/// Wraps lines at spaces, to `width` characters.
-fn wrap_lines(text: &str, width: usize, end: &str) -> Result<String, FunctionError> {
-    let mut out = String::new();
-    let mut column = 0;
-    for word in text.split(' ') {
-        let length = word.chars().count();
-        if column > 0 && column + 1 + length > width {
-            out.push_str(end);
-            column = 0;
-        } else if column > 0 {
-            out.push(' ');
-            column += 1;
-        }
-        out.push_str(word);
-        column += length;
+        let (line, next) = match rest[..limit + beyond.len_utf8()].rfind(' ') {
+            Some(space) => (&rest[..space], &rest[space + 1..]),
+            None if splits_words => rest.split_at(limit),
+            None if let Some(parts) = rest.split_once(' ') => parts,
+            None => break,
+        };
+        out.extend([line, end]);
+        rest = next;
         if out.len() > text_bytes_max() {
             return Err("the text exceeds the size limit after line wrapping".into());
         }
     }
-    Ok(out)
+    Ok(out + rest)
 }

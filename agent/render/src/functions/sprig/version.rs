@@ -66,6 +66,8 @@ fn satisfies_all_constraints(list: &str, version: &Version<'_>) -> Option<bool> 
     let mut words = list.split([' ', ',']).filter(|word| !word.is_empty()).peekable();
     words.peek()?;
     let mut meets = true;
+    // A prerelease satisfies the list only if one of its bounds is a prerelease too.
+    let mut is_eligible = version.prerelease.is_empty();
     while let Some(word) = words.next() {
         let (operator, mut bound) =
             word.split_at(word.find(|sign: char| !"=!<>~^".contains(sign)).unwrap_or(word.len()));
@@ -73,6 +75,7 @@ fn satisfies_all_constraints(list: &str, version: &Version<'_>) -> Option<bool> 
             bound = words.next()?;
         }
         let bound = Version::parse_lenient(bound, true)?;
+        is_eligible |= !bound.prerelease.is_empty();
         if operator.is_empty() && words.next_if_eq(&"-").is_some() {
             let end = Version::parse_lenient(words.next()?, true)?;
             meets &= version.satisfies_comparison(">=", &bound)? && version.satisfies_comparison("<=", &end)?;
@@ -80,7 +83,7 @@ fn satisfies_all_constraints(list: &str, version: &Version<'_>) -> Option<bool> 
             meets &= version.satisfies_comparison(operator, &bound)?;
         }
     }
-    Some(meets)
+    Some(meets && is_eligible)
 }
 
 impl<'t> Version<'t> {
@@ -138,7 +141,7 @@ impl<'t> Version<'t> {
         // A partial bound such as `1.2` stands for all versions with that prefix, so 1.2.3 is neither newer nor older
         // than the bound.
         let order_to_all = if given == 3 { order } else { self.numbers[..given].cmp(&bound.numbers[..given]) };
-        let meets = match operator {
+        Some(match operator {
             "" | "=" if given == 3 => order.is_eq(),
             "" | "=" | "~" | "~>" => order.is_ge() && begins_with(given.min(2)),
             "!=" => order_to_all.is_ne(),
@@ -152,9 +155,7 @@ impl<'t> Version<'t> {
                 order.is_ge() && begins_with(first.map_or(given, |place| place + 1))
             }
             _ => return None,
-        };
-        // A prerelease version can satisfy a bound only if the bound is also a prerelease.
-        Some(meets && (self.prerelease.is_empty() || !bound.prerelease.is_empty()))
+        })
     }
 }
 
