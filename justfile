@@ -412,8 +412,9 @@ device-footprint *OPTIONS: (device-install "--footprint" OPTIONS)
 [group("benchmarks")]
 bench *ARGS:
     cargo build --release --quiet -p bench
-    cargo build --release --quiet --manifest-path plugins/Cargo.toml --target wasm32-wasip2 --target-dir "$plugins" -p ping -p script
-    LICTOR="${LICTOR:-$(cross/binary "$(uname -m)" full)}"; CONSUL="${CONSUL:-$(tests/real/get-consul --etcd)}"; \
+    cargo build --release --quiet --manifest-path plugins/Cargo.toml --target wasm32-wasip2 --target-dir "$plugins"
+    case " {{ARGS}} " in *" templates "*) export VAULT="${VAULT:-$(tests/ecosystem/install vault)/vault}" ;; esac; \
+        LICTOR="${LICTOR:-$(cross/binary "$(uname -m)" full)}"; CONSUL="${CONSUL:-$(tests/real/get-consul --etcd)}"; \
         EDGE="${EDGE-$(cross/binary "$(uname -m)" edge)}"; export LICTOR EDGE CONSUL; "${CARGO_TARGET_DIR:-target}/release/bench" {{ARGS}}
 
 # Measure the traffic of idle sites behind NATs, in about 10 minutes. LICTOR=path skips the build. Needs root.

@@ -17,6 +17,7 @@ pub const USAGE: &str = "usage: bench [--rounds N] [--long-rounds N] [--seconds 
   BASELINE=path   an earlier lictor to compare with; also BASELINE_EDGE and BASELINE_ARM_EDGE
   CONSUL=path     the real Consul 1.8.7 (default: where tests/real/get-consul puts it)
   ETCD=path       etcd 3.5 (default: where `tests/real/get-consul --etcd` puts it)
+  VAULT=path      Vault, whose agent embeds consul-template (default: in PATH)
 `release` selects the parts of the release targets. Parts:";
 
 /// The command-line name that selects the benchmarks for the performance targets that a release must meet.
@@ -77,6 +78,8 @@ pub struct Options {
     pub consul: PathBuf,
     /// The path of etcd.
     pub etcd: PathBuf,
+    /// The path of Vault.
+    pub vault: PathBuf,
     /// The number of runs of each part against each system.
     pub rounds: usize,
     /// Like `rounds`, for the benchmarks that are marked as `long`.
@@ -174,6 +177,7 @@ impl Options {
             lictor: env::var_os("LICTOR").map_or(own.with_file_name("lictor"), PathBuf::from),
             consul: env::var_os("CONSUL").map_or_else(|| cache("consul/usr/bin/consul"), PathBuf::from),
             etcd: env::var_os("ETCD").map_or_else(|| cache("etcd-server/usr/bin/etcd"), PathBuf::from),
+            vault: env::var_os("VAULT").map_or_else(|| "vault".into(), PathBuf::from),
             is_baseline: false,
             rounds: 3,
             long_rounds: 1,

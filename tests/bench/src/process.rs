@@ -66,6 +66,11 @@ impl CpuTimer {
         Ok(CpuTimer { id, start: read_thread_cpu_times(id)? })
     }
 
+    /// Measures the process `id` from its own start.
+    pub fn since_process_start(id: u32) -> CpuTimer {
+        CpuTimer { id, start: BTreeMap::new() }
+    }
+
     /// The CPU time since the start.
     ///
     /// # Errors

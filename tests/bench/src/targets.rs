@@ -2,6 +2,7 @@
 
 use crate::benchmarks::churn::{deployment, edge, reads};
 use crate::benchmarks::instructions::{INSTRUCTIONS, SMALL_SERVICE_HEALTH_LABEL};
+use crate::benchmarks::template_engine::{ENGINE_CPU, ENGINE_GROWTH, ENGINE_MEMORY, WORKLOADS};
 use crate::benchmarks::{
     backup, catalog, checks, cluster, dns, failover, federation, federation_scale, fleet, idle, key, mesh, mesh_http,
     ping, plugin, pool, register, restart, script, sites, size, snapshot, soak, start, streams, template, tls, token,
@@ -205,6 +206,17 @@ const OTHER_TARGETS: &[(&str, Metric, TargetBound)] = &[
     (soak::SOAK_LABEL, MEMORY_GROWTH, TargetBound::AtMost(10.0)),
 ];
 
+/// The targets that a release need not meet.
+fn other_targets() -> impl Iterator<Item = (&'static str, Metric, TargetBound)> {
+    let engine = WORKLOADS.iter().flat_map(|workload| {
+        let line = workload.labels[1];
+        let shares = [(line, ENGINE_CPU, TargetBound::Share(0.5)), (line, ENGINE_MEMORY, TargetBound::Share(0.25))];
+        let growth = (line, ENGINE_GROWTH, TargetBound::AtMost(12.0));
+        shares.into_iter().filter(|_| workload.peer.is_some()).chain([growth])
+    });
+    OTHER_TARGETS.iter().copied().chain(engine)
+}
+
 /// Whether the benchmark `name` measures a performance target that a release must meet.
 pub fn is_required_for_release(name: &str) -> bool {
     REQUIRED_TARGETS.iter().any(|(part, ..)| *part == name)
@@ -213,14 +225,14 @@ pub fn is_required_for_release(name: &str) -> bool {
 /// Whether this metric of a report line has a target.
 pub fn has_performance_target(line: &str, metric: Metric) -> bool {
     REQUIRED_TARGETS.iter().any(|target| (target.1, target.2) == (line, metric))
-        || OTHER_TARGETS.iter().any(|target| (target.0, target.1) == (line, metric))
+        || other_targets().any(|target| (target.0, target.1) == (line, metric))
 }
 
 /// Prints the performance targets of the benchmarks that ran. Returns false if a target was missed, or if `is_release`
 /// is set and a target in `REQUIRED_TARGETS` was not measured.
 pub fn print_and_check(report: &Report, parts: &[&str], is_release: bool) -> bool {
     let is_measured = |line: &str, metric: Metric| report.row(line, metric).is_some();
-    let others = OTHER_TARGETS.iter().copied().filter(|(line, metric, _)| is_measured(line, *metric));
+    let others = other_targets().filter(|(line, metric, _)| is_measured(line, *metric));
     let release = REQUIRED_TARGETS.iter().filter(|target| parts.contains(&target.0));
     let others = print_targets(report, "other targets", others);
     let release = print_targets(report, "release targets", release.map(|target| (target.1, target.2, target.3)));

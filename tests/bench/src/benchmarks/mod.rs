@@ -30,6 +30,7 @@ pub mod soak;
 pub mod start;
 pub mod streams;
 pub mod template;
+pub mod template_engine;
 pub mod tls;
 pub mod token;
 pub mod watch;
@@ -256,6 +257,15 @@ pub const PARTS: &[BenchmarkPart] = &[
         NO_REFERENCE_SYSTEMS,
         template::measure_templates,
     ),
+    BenchmarkPart {
+        long: true,
+        ..define_benchmark(
+            "templates",
+            "the template engine and the renderer plugins; the column Consul is consul-template",
+            ONLY_CONSUL,
+            template_engine::measure_engine,
+        )
+    },
     define_benchmark("failover", "kill -9 of the leader of three servers", ONLY_CONSUL, failover::measure_failover),
     BenchmarkPart {
         long: true,
