@@ -20,7 +20,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::session::{HOLD_TIME, LockSession, RENEW_INTERVAL, STOP_TIME, hold_time_for};
+use self::session::{HOLD_TIME, LockSession, STOP_TIME, hold_time_for};
 use crate::kv::{Condition, KvEntry};
 use crate::session::{Behavior, NewSession};
 use crate::{Client, Error, Request};
@@ -160,7 +160,7 @@ impl Lock {
         }
     }
 
-    /// How long the lock counts as held without a renewal: 14 seconds, or up to 54 seconds on a slow link.
+    /// How long the lock counts as held without a renewal: 24 seconds, or up to 54 seconds on a slow link.
     pub fn hold_time(&self) -> Duration {
         self.sessions().map(|session| session.hold_time).min().unwrap_or_default()
     }
@@ -182,7 +182,7 @@ impl Lock {
 
     async fn wait_until_hold_time_ends(&self) {
         while !self.is_held.load(Ordering::Acquire) {
-            sleep(RENEW_INTERVAL).await;
+            sleep(RETRY_DELAY).await;
         }
         while Instant::now() < self.held_until() {
             sleep_until(self.held_until()).await;
@@ -441,7 +441,7 @@ mod tests {
     use super::*;
     use crate::{Call, RawResponse, Transport};
 
-    const LOCK_DELAY: Duration = Duration::from_secs(20);
+    const LOCK_DELAY: Duration = Duration::from_secs(30);
 
     struct OfflineTransport;
 
@@ -483,7 +483,7 @@ mod tests {
     #[test]
     fn the_hold_time_grows_with_slow_writes_as_far_as_a_lock_delay_can_cover_it() {
         let seconds = [999, 1_000, 2_100, 60_000].map(|ms| hold_time_for(Duration::from_millis(ms)).as_secs());
-        assert_eq!(seconds, [14, 30, 47, 54]);
+        assert_eq!(seconds, [24, 40, 54, 54]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub const COMMANDS: &[Command] = &[Command {
     arguments: "[options] prefix child...",
     about: "Acquires a lock at a key prefix, runs a command, and releases the lock. If the lock is\n\
         lost, the command and all its child processes get SIGTERM, then SIGKILL after 5 seconds.\n\
-        The lock also counts as lost when the servers have not confirmed it for 14 seconds,\n\
+        The lock also counts as lost when the servers have not confirmed it for 24 seconds,\n\
         or for up to 54 seconds on a slow link.\n\
         If -n is greater than 1, the lock is a semaphore that up to -n processes can hold.",
     examples: &["lock jobs/backup ./backup.sh", "lock -n=3 -timeout=10s jobs/import ./import.sh"],

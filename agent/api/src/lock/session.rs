@@ -12,16 +12,17 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::session::NewSession;
 use crate::{Client, Error};
 
-/// How often the session is renewed.
-pub(super) const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a session is renewed within its hold time.
+const RENEWALS_PER_HOLD_TIME: u32 = 8;
 
-/// Enough to start a renewal on time throughout `HOLD_TIME`.
-const RENEWALS_IN_FLIGHT_MAX: usize = 7;
+/// Further renewals would only queue up on a slow link, and each holds one of the agent's connections.
+const RENEWALS_IN_FLIGHT_MAX: usize = 2;
 
 const RENEW_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// How long the lock counts as held after a successful renewal was sent. It outlasts an election.
-pub(super) const HOLD_TIME: Duration = Duration::from_secs(14);
+/// How long the lock counts as held after a successful renewal was sent. It outlasts an election, and the three
+/// round trips of a handover on a link that has become slow.
+pub(super) const HOLD_TIME: Duration = Duration::from_secs(24);
 
 /// If requests take this long, retransmissions or an election can outlast `HOLD_TIME`.
 const SLOW_REQUEST_TIME: Duration = Duration::from_secs(1);
@@ -32,7 +33,10 @@ pub(super) const HOLD_TIME_MAX: Duration = Duration::from_secs(54);
 /// The time that a holder has to stop its work after the hold time.
 pub(super) const STOP_TIME: Duration = Duration::from_secs(5);
 
-/// Extends the session's TTL and lock delay, to allow for clocks that run at different rates.
+/// A session expires after twice its TTL, which must be well after the hold time.
+const TTL_MARGIN: Duration = Duration::from_secs(3);
+
+/// Extends the session's lock delay, to allow for clocks that run at different rates.
 const CLOCK_MARGIN: Duration = Duration::from_secs(1);
 
 /// A session whose lock delay covers a hold time.
@@ -55,7 +59,7 @@ impl LockSession {
     /// Creates a session with the name and the behavior of `settings`.
     pub async fn create(client: &Client, settings: &NewSession, hold_time: Duration) -> Result<LockSession, Error> {
         let settings = NewSession {
-            ttl: Some(hold_time + CLOCK_MARGIN),
+            ttl: Some(hold_time / 2 + TTL_MARGIN),
             lock_delay: Some(hold_time + STOP_TIME + CLOCK_MARGIN),
             ..settings.clone()
         };
@@ -111,7 +115,7 @@ impl LockSession {
                     if running.len() < RENEWALS_IN_FLIGHT_MAX {
                         running.push(self.try_renew());
                     }
-                    due = Instant::now() + RENEW_INTERVAL;
+                    due = Instant::now() + self.hold_time / RENEWALS_PER_HOLD_TIME;
                 }
             }
         }

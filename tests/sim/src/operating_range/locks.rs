@@ -31,7 +31,7 @@ pub fn run_on_an_uplink_that_gets_slow(seed: u64, limit: usize) -> Report {
         world.ground.net.set_link(&[CLIENT.ip()], &SERVERS.map(Node::ip), LinkConditions::WORST_UPLINK);
         world.run_for(SHORT)?;
         world.ground.net.set_partitions(&SERVERS.map(Node::ip), |from, to| from != to);
-        world.run_for(Duration::from_secs(20))?;
+        world.run_for(Duration::from_secs(26))?;
         world.ground.net.heal();
         world.run_for(Duration::from_mins(1))?;
         verify_succession(world, &holder, limit)
