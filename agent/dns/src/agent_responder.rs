@@ -18,7 +18,7 @@ use arc_swap::ArcSwap;
 
 use super::cache::Cache;
 use super::forward::{Forwarder, RemoteResolver};
-use super::last_known::with_checks;
+use super::last_known::with_writes;
 use super::packet::{self, Request};
 use super::respond::{
     NextStep, QueryKind, ResponseOutcome, Transport, respond, respond_or_defer_to_servers, respond_with_remote_result,
@@ -154,7 +154,7 @@ impl Responder {
                 let config = self.config.load();
                 let contents = asking.servers.current_view(bytes, &config).or_else(|| {
                     // A server or a cached response would still list this agent's failed instance.
-                    self.last_known.as_ref()?.unsynced_failures(bytes, &config, &asking.nothing).first()?;
+                    self.last_known.as_ref()?.unsynced_writes(bytes, &config, &asking.nothing).first()?;
                     asking.servers.last_view(bytes, &config)
                 });
                 let local = contents.as_ref().and_then(|contents| contents.as_instances_view());
@@ -187,7 +187,7 @@ impl Responder {
     ///
     /// The catalog may wrongly list this agent as failed. A lookup of one of the agent's services would then return
     /// NXDOMAIN. In that case, this function answers with the agent's own instances instead. It also leaves out the
-    /// agent's instances that have failed, while the catalog still lists them as healthy.
+    /// agent's instances that have failed or are removed, while the catalog still lists them as healthy.
     fn finish_response(
         &self,
         view: AnswerInputs<'_>,
@@ -196,10 +196,10 @@ impl Responder {
         transport: Transport,
         out: &mut Vec<u8>,
     ) -> ResponseOutcome {
-        let failures = self.last_known.as_ref().map(|known| known.unsynced_failures(bytes, view.config, view.state));
-        if let Some(failures) = failures.filter(|failures| !failures.is_empty()) {
+        let writes = self.last_known.as_ref().map(|known| known.unsynced_writes(bytes, view.config, view.state));
+        if let Some(writes) = writes.filter(|writes| !writes.is_empty()) {
             let responded =
-                respond(AnswerInputs { state: &with_checks(view.state, failures), ..view }, bytes, transport, out);
+                respond(AnswerInputs { state: &with_writes(view.state, writes), ..view }, bytes, transport, out);
             return match responded.next {
                 // That step would answer from the catalog again.
                 NextStep::Resolve { .. } => ResponseOutcome { next: NextStep::Send, ..responded },

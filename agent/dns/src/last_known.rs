@@ -14,7 +14,7 @@ use agent_core::digest::Digest;
 use agent_core::dns::name::{Question, parse};
 use agent_core::dns::{AnswerInputs, DnsConfig};
 use agent_core::last_known::{ResponseOrder, SavedResultKind};
-use agent_core::local::LocalView;
+use agent_core::local::{LocalService, LocalView};
 use agent_core::mesh::gateway::TERMINATING_SERVICE_KIND;
 use agent_core::query::Query;
 use agent_core::state::catalog::{HealthInstance, SERF_HEALTH};
@@ -158,19 +158,28 @@ impl LastKnownDns {
         }
     }
 
-    /// Returns this agent's failed checks that bear on `request`, and that the catalog may not show yet. Without a quorum,
-    /// that lasts until the quorum returns. `state` has the prepared queries, if this agent is a server.
-    pub(super) fn unsynced_failures(&self, request: &[u8], config: &DnsConfig, state: &State) -> Vec<Check> {
-        let Some(local) = self.local.get().map(|view| view()).filter(|local| !local.unsynced_failures.is_empty())
-        else {
-            return Vec::new();
-        };
+    /// Returns the writes that take this agent's failed or removed instances out of the answer to `request`, and that the
+    /// catalog may not show yet. Without a quorum, that lasts until the quorum returns. `state` has the prepared queries,
+    /// if this agent is a server.
+    pub(super) fn unsynced_writes(&self, request: &[u8], config: &DnsConfig, state: &State) -> Vec<Command> {
+        let has_any =
+            |local: &Arc<LocalView>| !local.unsynced_failures.is_empty() || !local.unsynced_removals.is_empty();
+        let Some(local) = self.local.get().map(|view| view()).filter(has_any) else { return Vec::new() };
         let subject = queried_service(request, config, &self.datacenter);
         let Some(subject) = subject.or_else(|| service_of_prepared_query(request, config, state)) else {
             return Vec::new();
         };
-        let owners = own_instances(&local, &subject).flat_map(|service| ["", &service.id]).collect::<BTreeSet<_>>();
-        owners.into_iter().flat_map(|owner| local.unsynced_failures_of(owner)).cloned().collect()
+        let own = instances_among(local.services.values(), &subject);
+        let owners: BTreeSet<&str> = own.flat_map(|service| ["", &service.id]).collect();
+        // A check whose service is not in the catalog is refused, and must not take the others with it.
+        let fail = |check: &Check| Command::Txn(vec![TxnOp::Check { verb: CatalogVerb::Set, check: check.clone() }]);
+        let remove = |service: &Service| Command::Deregister {
+            node: self.node.name.clone(),
+            service_id: Some(service.id.clone()),
+            check_id: None,
+        };
+        let failures = owners.into_iter().flat_map(|owner| local.unsynced_failures_of(owner)).map(fail);
+        failures.chain(instances_among(local.unsynced_removals.values(), &subject).map(remove)).collect()
     }
 
     /// Builds a new response to `request` from `view`. If that response is NOERROR, it replaces the one in `out`.
@@ -240,7 +249,7 @@ impl LastKnownDns {
     }
 
     fn local_instances(&self, local: &LocalView, subject: &Subject) -> Vec<InstanceRecords> {
-        let services = own_instances(local, subject);
+        let services = instances_among(local.services.values(), subject);
         let instances = services.filter(|service| !local.blocked.contains(&service.id)).filter_map(|service| {
             let statuses = local.checks_of("").chain(local.checks_of(&service.id)).map(|known| known.check.status);
             let service = Arc::new(Service { node: self.node.name.clone(), ..service.clone() });
@@ -264,12 +273,10 @@ impl LastKnownDns {
     }
 }
 
-/// Returns `state` as it will be when `checks` have reached the catalog.
-pub(super) fn with_checks(state: &State, checks: Vec<Check>) -> State {
+/// Returns `state` as it will be after `writes`.
+pub(super) fn with_writes(state: &State, writes: Vec<Command>) -> State {
     let mut state = state.clone();
-    for check in checks {
-        // A check whose service is not in the catalog is refused, and must not take the others with it.
-        let command = Command::Txn(vec![TxnOp::Check { verb: CatalogVerb::Set, check }]);
+    for command in writes {
         let index = state.index + 1;
         apply(&mut state, index, &Proposal { id: 0, now_ms: 0, command });
     }
@@ -283,8 +290,11 @@ fn service_of_prepared_query(request: &[u8], config: &DnsConfig, state: &State) 
     Subject::new(&wanted.service, wanted.connect)
 }
 
-fn own_instances<'a>(local: &'a LocalView, subject: &'a Subject) -> impl Iterator<Item = &'a Service> {
-    local.services.values().map(|known| &known.service).filter(move |service| match subject {
+fn instances_among<'a>(
+    services: impl Iterator<Item = &'a Arc<LocalService>>,
+    subject: &'a Subject,
+) -> impl Iterator<Item = &'a Service> {
+    services.map(|known| &known.service).filter(move |service| match subject {
         Subject::Service(name) => service.name.eq_ignore_ascii_case(name),
         // Skip terminating gateways, because only the servers know which services such a gateway represents.
         Subject::Connect(name) => service.kind != TERMINATING_SERVICE_KIND && service.accepts_mesh_traffic_for(name),

@@ -171,6 +171,10 @@ impl LocalState {
         for key in in_catalog.cloned().collect::<Vec<_>>() {
             self.forget_unsynced_failure(&key);
         }
+        let removed = self.view.unsynced_removals.keys().filter(|id| !self.pending.gone_services.contains(*id));
+        for id in removed.cloned().collect::<Vec<_>>() {
+            self.forget_unsynced_removal(&id);
+        }
         for (id, tags) in tags {
             let defined_tags = self.without_check_tags(&id, &tags);
             if let Some(local) = self.view.services.get_mut(&id).map(Arc::make_mut) {
@@ -183,6 +187,12 @@ impl LocalState {
 
     fn forget_unsynced_failure(&mut self, key: &(ServiceId, CheckId)) {
         if self.view.unsynced_failures.remove(key).is_some() {
+            self.mark_view_changed();
+        }
+    }
+
+    fn forget_unsynced_removal(&mut self, id: &str) {
+        if self.view.unsynced_removals.remove(id).is_some() {
             self.mark_view_changed();
         }
     }
@@ -306,6 +316,7 @@ impl LocalState {
             }
             RecordToSync::GoneService(id) => {
                 self.pending.gone_services.remove(&id);
+                self.forget_unsynced_removal(&id);
                 self.service_removal_tokens.remove(&id);
             }
             RecordToSync::GoneCheck(id) => {

@@ -314,6 +314,7 @@ impl LocalState {
         };
         self.view.services.insert(id.clone(), Arc::new(local));
         self.pending.gone_services.remove(&id);
+        self.view.unsynced_removals.remove(&id);
         self.mark_alias_target_changed(&id);
         self.pending.services.insert(id);
         self.mark_view_changed();
@@ -485,6 +486,7 @@ impl LocalState {
         self.view.proxies.remove(id);
         self.pending.services.remove(id);
         self.pending.gone_services.insert(id.to_owned());
+        self.view.unsynced_removals.insert(id.to_owned(), Arc::clone(&service));
         if !service.token.is_empty() {
             self.service_removal_tokens.insert(id.to_owned(), service.token.clone());
         }

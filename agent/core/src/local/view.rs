@@ -105,6 +105,8 @@ pub struct LocalView {
     /// The checks that have become critical, and that the catalog may still list with their previous status. The keys
     /// are those of `checks_by_service`.
     pub unsynced_failures: OrdSet<(ServiceId, CheckId)>,
+    /// The services that have been removed, and that the catalog may still list.
+    pub unsynced_removals: OrdMap<ServiceId, Arc<LocalService>>,
     /// Whether a service of the last reload has yet to be sent to the catalog.
     pub is_syncing_reload: bool,
     /// The services whose last registration in the catalog was denied by ACLs.

@@ -67,6 +67,11 @@ fn without_a_quorum_dns_omits_the_own_instance_whose_check_has_failed() {
         });
     }
     assert_eq!(look_up_name(server.address, "nearest.query.consul.").1, ["10.0.0.1", "10.0.0.2"]);
+
+    for (agent, others) in [(&server, ["10.0.0.1", "10.0.0.2"]), (&client, ["10.0.0.0", "10.0.0.1"])] {
+        assert_eq!(request(agent.address, "PUT", "/v1/agent/service/deregister/web", b"").status, 200);
+        assert_eq!(look_up(agent.address, "web").1, others);
+    }
 }
 
 #[test]
