@@ -9,7 +9,7 @@ use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{LookupIpStrategy, NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::proto::rr::{Name, RData};
+use hickory_resolver::proto::rr::{Name, RData, RecordType};
 use hickory_resolver::system_conf::parse_resolv_conf;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -97,7 +97,18 @@ impl Configuration {
     }
 
     async fn addresses(&self, name: &str) -> io::Result<Vec<IpAddr>> {
-        let query = |resolver: TokioResolver, name| async move { Ok(resolver.lookup_ip(name).await?.iter().collect()) };
+        let query = |resolver: TokioResolver, name: Name| async move {
+            // Some servers never respond to an AAAA query, whose timeout would outlast a check's.
+            let only_ipv4 = async {
+                sleep(NEXT_SERVER_DELAY).await;
+                resolver.lookup(name.clone(), RecordType::A).await
+            };
+            tokio::select! {
+                biased;
+                both = resolver.lookup_ip(name.clone()) => Ok(both?.iter().collect()),
+                Ok(found) = only_ipv4 => Ok(found.answers().iter().filter_map(|record| record.data.ip_addr()).collect()),
+            }
+        };
         self.search(name, query).await
     }
 
@@ -180,7 +191,7 @@ fn not_found_error() -> io::Error {
 #[cfg(test)]
 mod tests {
     use hickory_resolver::proto::op::{Message, ResponseCode};
-    use hickory_resolver::proto::rr::{Record, RecordType};
+    use hickory_resolver::proto::rr::Record;
     use tokio::net::UdpSocket;
 
     use super::*;
@@ -204,6 +215,7 @@ mod tests {
                     (true, RecordType::A) => {
                         message.add_answer(Record::from_rdata(name, 0, RData::from(IpAddr::from([10, 0, 0, 7]))));
                     }
+                    (true, _) if known.starts_with("silent.") => continue,
                     (true, _) => message.metadata.response_code = ResponseCode::ServFail,
                     (false, _) => message.metadata.response_code = ResponseCode::NXDomain,
                 }
@@ -223,6 +235,15 @@ mod tests {
         let server = server_with("plc_7.hall.shop.test.").await;
         assert_eq!(look_up(vec![server.clone()], "PLC_7.hall").await, Ok(vec![IpAddr::from([10, 0, 0, 7])]));
         assert_eq!(look_up(vec![server], "plc8.hall").await, Err(io::ErrorKind::NotFound));
+    }
+
+    #[tokio::test]
+    async fn an_unanswered_aaaa_query_is_not_awaited() {
+        let servers = vec![server_with("silent.shop.test.").await];
+        let mut configuration = Configuration { servers, ..Configuration::parse(b"").unwrap() };
+        configuration.options.timeout = Duration::from_hours(1);
+        let found = tokio::time::timeout(Duration::from_secs(30), configuration.addresses("silent.shop.test")).await;
+        assert_eq!(found.unwrap().unwrap(), [IpAddr::from([10, 0, 0, 7])]);
     }
 
     #[tokio::test]
