@@ -117,7 +117,7 @@ impl ChangeStreams {
         !self.is_unsupported.load(Ordering::Relaxed)
     }
 
-    /// Waits for a permit to fetch a result. Each fetch opens a connection, so concurrent fetches are limited.
+    /// Waits for a permit to fetch a result. Each fetch needs a connection, so concurrent fetches are limited.
     pub(crate) async fn acquire_fetch_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.fetches.acquire().await.ok()
     }

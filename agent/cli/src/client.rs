@@ -116,7 +116,11 @@ impl Client {
 
     /// Returns a data source through which templates read from the agent.
     pub fn template_source(&self) -> Arc<RemoteDataSource> {
-        Arc::new(RemoteDataSource { client: self.api.clone(), streams: ChangeStreams::new(self.http.clone()) })
+        let transport = ObservingTransport(self.http.clone().with_connection_reuse(), self.observations.clone());
+        Arc::new(RemoteDataSource {
+            client: agent_api::Client::new(transport),
+            streams: ChangeStreams::new(self.http.clone()),
+        })
     }
 
     /// Blocks until a request or any other future completes.

@@ -218,6 +218,7 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
             return parse_response::<Vec<KvPair<'_>>>(body)?.first().map_or(Ok(Value::Nil), KvPair::decoded_value);
         }
         (200, Dependency::Keys { prefix, .. }) => return convert_kv_pairs(parse_response(body)?, prefix),
+        (200, Dependency::Service(asked)) => return Ok(select_instances(asked, parse_response(body)?)),
         (200, _) => {}
         (404, Dependency::Key { .. }) => return Ok(Value::Nil),
         (404, Dependency::Keys { .. }) => return Ok(Value::list([])),
@@ -229,7 +230,6 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
     let json: Json = parse_response(body)?;
     let items = || json.as_array().map(Vec::as_slice).unwrap_or_default();
     Ok(match dependency {
-        Dependency::Service(asked) => convert_instances(asked, items()),
         Dependency::Services { .. } => {
             let services = json.as_object().into_iter().flatten();
             Value::list(
@@ -270,6 +270,7 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
         Dependency::Leaf { .. } => convert_leaf_certificate(&json),
         Dependency::Key { .. }
         | Dependency::Keys { .. }
+        | Dependency::Service(_)
         | Dependency::File { .. }
         | Dependency::Vault(_)
         | Dependency::WithToken { .. } => json_to_template_value(&json),
@@ -319,18 +320,22 @@ fn convert_kv_pairs(pairs: Vec<KvPair<'_>>, prefix: &str) -> Result<Value, Strin
     Ok(Value::list(pairs.into_iter().map(convert).collect::<Result<Vec<_>, String>>()?))
 }
 
-fn convert_instances(asked: &InstanceSelector, entries: &[Json]) -> Value {
-    let accepts = |status: &str| asked.statuses.iter().any(|accepted| accepted == status || accepted == "any");
-    let mut found: Vec<Value> = Vec::with_capacity(entries.len());
-    for entry in entries {
+/// An entry of a health response. Each is converted as soon as it is parsed, because its JSON needs far more memory.
+#[derive(Deserialize)]
+#[serde(from = "Json")]
+struct Instance {
+    #[serde(skip)]
+    status: &'static str,
+    value: Value,
+}
+
+impl From<Json> for Instance {
+    fn from(entry: Json) -> Instance {
         let (node, service, checks) = (&entry["Node"], &entry["Service"], &entry["Checks"]);
         let status = aggregate_check_status(checks);
-        if !accepts(status) {
-            continue;
-        }
         let own = service["Address"].as_str().unwrap_or_default();
         let address = if own.is_empty() { convert_string(&node["Address"]) } else { Value::from(own) };
-        found.push(Value::record(
+        let value = Value::record(
             &INSTANCE_SHAPE,
             vec![
                 convert_string(&node["Node"]),
@@ -355,8 +360,15 @@ fn convert_instances(asked: &InstanceSelector, entries: &[Json]) -> Value {
                     ],
                 ),
             ],
-        ));
+        );
+        Instance { status, value }
     }
+}
+
+fn select_instances(asked: &InstanceSelector, all: Option<Vec<Instance>>) -> Value {
+    let accepts = |status: &str| asked.statuses.iter().any(|accepted| accepted == status || accepted == "any");
+    let accepted = all.into_iter().flatten().filter(|instance| accepts(instance.status));
+    let mut found: Vec<Value> = accepted.map(|instance| instance.value).collect();
     if asked.near.is_empty() {
         found.compact_sort_by_cached_key(|instance| (field_text(instance, "Node"), field_text(instance, "ID")));
     }

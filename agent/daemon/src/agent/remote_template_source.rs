@@ -49,7 +49,7 @@ impl OtherAgent {
 
 async fn open(config: Config) -> Result<RemoteDataSource, String> {
     let transport = HttpTransport::new(config).await?;
-    let client = Client::new(transport.clone());
+    let client = Client::new(transport.clone().with_connection_reuse());
     Ok(RemoteDataSource { client, streams: ChangeStreams::new(transport) })
 }
 

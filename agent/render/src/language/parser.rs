@@ -335,7 +335,12 @@ impl Parser<'_> {
             return Err((start, format!("missing value for {context}")));
         }
         self.variables.extend(variables.iter().filter(|_| !assigns).cloned());
-        Ok(Pipeline { variables, assigns, commands, at: Span::new(start, self.end_of_previous_token()) })
+        Ok(Pipeline {
+            variables: variables.into(),
+            assigns,
+            commands: commands.drain(..).collect(),
+            at: Span::new(start, self.end_of_previous_token()),
+        })
     }
 
     /// Parses the variables before `:=` or `=`. A loop may have two.
@@ -383,8 +388,8 @@ impl Parser<'_> {
             }
             operands.push(self.parse_operand()?);
         }
-        operands.shrink_to_fit();
-        Ok(Command { operands })
+        // Shrinking in place would not free the rest of a small allocation.
+        Ok(Command { operands: operands.drain(..).collect() })
     }
 
     /// Parses a term and the field accesses directly after it.

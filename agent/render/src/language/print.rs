@@ -1,5 +1,7 @@
 //! Prints values like Go's `%v`.
 
+use core::fmt::NumBuffer;
+
 use agent_compat::go::{Notation, format_float, format_time};
 
 use super::value::{Key, Value};
@@ -39,8 +41,8 @@ pub fn print_nested(value: &Value, out: &mut Vec<u8>) {
     match value {
         Value::Absent | Value::Nil => out.extend_from_slice(b"<nil>"),
         Value::Bool(on) => out.extend_from_slice(on.to_string().as_bytes()),
-        Value::Int(number) => out.extend_from_slice(number.to_string().as_bytes()),
-        Value::Uint(number) => out.extend_from_slice(number.to_string().as_bytes()),
+        Value::Int(number) => out.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes()),
+        Value::Uint(number) => out.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes()),
         Value::Float(number) => out.extend_from_slice(format_float(*number, Notation::Shorter, None).as_bytes()),
         Value::Text(text) => out.extend_from_slice(text.bytes()),
         Value::List(items) => {

@@ -80,11 +80,11 @@ pub struct FieldName {
 #[derive(Debug, PartialEq)]
 pub struct Pipeline {
     /// The variables that receive the result.
-    pub variables: Vec<String>,
+    pub variables: Box<[String]>,
     /// Whether the variables already exist: `=` instead of `:=`.
     pub assigns: bool,
     /// The commands.
-    pub commands: Vec<Command>,
+    pub commands: Box<[Command]>,
     /// The span of the whole pipeline.
     pub at: Span,
 }
@@ -93,7 +93,7 @@ pub struct Pipeline {
 #[derive(Debug, PartialEq)]
 pub struct Command {
     /// The operands; at least one.
-    pub operands: Vec<Operand>,
+    pub operands: Box<[Operand]>,
 }
 
 /// An operand and its position.

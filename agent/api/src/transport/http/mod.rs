@@ -6,6 +6,8 @@ pub(crate) mod address;
 pub(crate) mod config;
 pub(crate) mod events;
 
+mod idle;
+
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +32,7 @@ use rustls::ClientConfig;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
+use self::idle::{Connection, IdleConnections};
 use crate::{Call, Config, Error, Events, RawResponse, Target, Transport};
 
 /// The maximum size of a response that is read into memory, in bytes. The limit must allow for a whole KV tree.
@@ -51,11 +54,17 @@ pub struct HttpTransport {
     tls: Option<Arc<ClientConfig>>,
     headers: HeaderMap,
     proxy: ProxySettings,
+    /// Set if reads reuse connections.
+    idle: Option<IdleConnections>,
 }
 
 impl Transport for HttpTransport {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
-        Box::pin(async { self.send_with_buffered_body(call).await?.read_whole_body().await })
+        // Only a read can safely be repeated if a reused connection turns out to be closed.
+        match self.idle.as_ref().filter(|_| call.method == "GET" && call.wait.is_none() && call.body.is_empty()) {
+            Some(idle) => Box::pin(self.read_reusing(idle, call)),
+            None => Box::pin(async { self.send_with_buffered_body(call).await?.read_whole_body().await }),
+        }
     }
 }
 
@@ -83,7 +92,7 @@ impl HttpTransport {
             )),
             false => None,
         };
-        Ok(HttpTransport { config, tls, headers: HeaderMap::new(), proxy: ProxySettings::default() })
+        Ok(HttpTransport { config, tls, headers: HeaderMap::new(), proxy: ProxySettings::default(), idle: None })
     }
 
     /// Sends HTTPS requests through the proxy in `HTTPS_PROXY`, unless `NO_PROXY` lists the host. As in Go, `localhost`
@@ -91,6 +100,12 @@ impl HttpTransport {
     #[must_use]
     pub fn with_proxy_from_env(self) -> Self {
         HttpTransport { proxy: ProxySettings::from_env(), ..self }
+    }
+
+    /// Lets reads that follow each other within a second use the same connections. Otherwise each request opens one.
+    #[must_use]
+    pub fn with_connection_reuse(self) -> Self {
+        HttpTransport { idle: Some(IdleConnections::default()), ..self }
     }
 
     /// Sets a header in every request. `name` must be lowercase. The value never appears in error messages.
@@ -181,18 +196,53 @@ impl HttpTransport {
         body: RequestBody,
         length: Option<u64>,
     ) -> Result<ResponseStream, Error> {
+        Ok(self.exchange(None, call, body, length).await?.0)
+    }
+
+    async fn read_reusing(&self, idle: &IdleConnections, call: Call) -> Result<RawResponse, Error> {
+        let reused = match idle.take().await {
+            Some(connection) => self.exchange(Some(connection), call.clone(), RequestBody::default(), None).await.ok(),
+            None => None,
+        };
+        let (response, connection) = match reused {
+            Some(exchanged) => exchanged,
+            None => Box::pin(self.exchange(None, call, RequestBody::default(), None)).await?,
+        };
+        response.read_whole_body().await.inspect(|_| idle.put(connection))
+    }
+
+    /// Sends a request over `connection`, or else over a new one, and waits for the response's headers.
+    async fn exchange(
+        &self,
+        connection: Option<Connection>,
+        call: Call,
+        body: RequestBody,
+        length: Option<u64>,
+    ) -> Result<(ResponseStream, Connection), Error> {
         let call = self.with_defaults(call);
         let url = format!("{}{}", self.config.address.url_root(), call.target());
         let context = format!("{} \"{url}\"", title_case(call.method));
         let request = self.request_builder(&call, length).body(body);
         let request = request.map_err(|error| Error::Config(format!("{context}: {error}")))?;
-        let stream = timeout(CONNECT_TIMEOUT, self.connect(&context)).await;
-        let stream = stream.map_err(|_| Error::Connect(format!("{context}: dial tcp: i/o timeout")))??;
-        let response = send_and_await_headers(stream, request, call.wait).await;
+        let mut connection = match connection {
+            Some(connection) => connection,
+            None => self.open_connection(&context).await?,
+        };
+        let response = send_and_await_headers(&mut connection, request, call.wait).await;
         let (mut head, body) = response.map_err(|error| Error::Transport(format!("{context}: {error}")))?.into_parts();
         let upgrade = head.extensions.remove::<OnUpgrade>();
         let head = RawResponse { status: head.status.as_u16(), headers: head.headers, body: Bytes::new() };
-        Ok(ResponseStream { url, head, body, upgrade })
+        Ok((ResponseStream { url, head, body, upgrade }, connection))
+    }
+
+    async fn open_connection(&self, context: &str) -> Result<Connection, Error> {
+        let stream = timeout(CONNECT_TIMEOUT, self.connect(context)).await;
+        let stream = stream.map_err(|_| Error::Connect(format!("{context}: dial tcp: i/o timeout")))??;
+        let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+        let (connection, task) = connected.map_err(|error| Error::Transport(format!("{context}: {error}")))?;
+        // The task ends once the connection and its response are dropped. Its errors are reported through the response.
+        spawn(task.with_upgrades());
+        Ok(connection)
     }
 
     fn request_builder(&self, call: &Call, length: Option<u64>) -> hyper::http::request::Builder {
@@ -273,15 +323,11 @@ async fn dial_tcp(address: &str) -> Result<Box<dyn Stream>, String> {
 
 /// Sends a request and waits for the response headers. `wait` is the wait time of a blocking query.
 async fn send_and_await_headers(
-    stream: Box<dyn Stream>,
+    connection: &mut Connection,
     request: hyper::Request<RequestBody>,
     wait: Option<Duration>,
 ) -> io::Result<hyper::Response<Incoming>> {
-    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = connected.map_err(io::Error::other)?;
-    // The spawned task ends when the response is read or dropped. The task's errors are reported through the response.
-    spawn(connection.with_upgrades());
-    let response = sender.send_request(request);
+    let response = connection.send_request(request);
     let Some(wait) = wait else { return response.await.map_err(io::Error::other) };
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the agent's response");
     timeout(wait.saturating_add(BLOCKING_QUERY_GRACE_PERIOD), response)
@@ -353,7 +399,35 @@ mod tests {
     async fn a_blocking_query_to_a_frozen_agent_times_out() {
         let (stream, _agent) = tokio::io::duplex(1024);
         let (started, wait) = (tokio::time::Instant::now(), Duration::from_secs(15));
-        let error = send_and_await_headers(Box::new(stream), hyper::Request::default(), Some(wait)).await.unwrap_err();
+        let (mut connection, task) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
+        spawn(task);
+        let error = send_and_await_headers(&mut connection, hyper::Request::default(), Some(wait)).await.unwrap_err();
         assert_eq!((error.kind(), started.elapsed()), (io::ErrorKind::TimedOut, wait + BLOCKING_QUERY_GRACE_PERIOD));
+    }
+
+    #[tokio::test]
+    async fn reads_share_a_connection_and_survive_its_end() {
+        use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = crate::Address::parse(&listener.local_addr().unwrap().to_string(), false).unwrap();
+        // Each connection gets two responses with its number, and is closed at its third request.
+        spawn(async move {
+            for number in 0..2 {
+                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+                for request in 0..3 {
+                    while stream.read_line(&mut String::new()).await.unwrap() > 2 {}
+                    if request < 2 {
+                        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{number}");
+                        stream.write_all(response.as_bytes()).await.unwrap();
+                    }
+                }
+            }
+        });
+        let transport =
+            HttpTransport::new(Config { address, ..Config::default() }).await.unwrap().with_connection_reuse();
+        for expected in ["0", "0", "1"] {
+            assert_eq!(transport.send(Call::get("/")).await.unwrap().body, expected);
+        }
     }
 }
