@@ -305,7 +305,7 @@ async fn list_entries_under_prefix(
     }
     let found = encode_list(api, request, &list, found).await?;
     Ok(if lists::is_empty_json_collection(&found.value) {
-        mark_if_restricted(request, &names, found.not_found())
+        mark_if_restricted(api, request, &names, found.not_found())
     } else {
         found.into_response()
     })
@@ -322,13 +322,25 @@ async fn list_keys_under_prefix(
     let found = read_list(api, request, options, || names.topics_to_watch(Topic::KvPrefix), &list).await?;
     // An empty list is a 404, except for the empty prefix, because the root of the KV store always exists.
     let is_missing = lists::is_empty_json_collection(&found.value) && !names.written.is_empty();
-    Ok(if is_missing { mark_if_restricted(request, &names, found.not_found()) } else { found.into_response() })
+    Ok(if is_missing { mark_if_restricted(api, request, &names, found.not_found()) } else { found.into_response() })
 }
 
-/// Marks an empty list as filtered if the token cannot read every key under the prefix. The mark does not depend on the
-/// stored keys, because a client could otherwise find their names one letter at a time.
-fn mark_if_restricted(request: &Request, prefix: &RequestedKey<'_>, mut response: Response) -> Response {
-    if request.authorizer.resolved_token().is_some_and(|token| !token.rights.reads_all_keys(prefix.normalized())) {
+/// Marks an empty list as filtered if ACLs hide keys under the prefix.
+///
+/// A prefix under which the token can read nothing is always marked, because a client could otherwise find the names of
+/// keys one letter at a time. The other prefixes that can have hidden keys are parts of the token's own rules.
+fn mark_if_restricted(
+    api: &ServerApi,
+    request: &Request,
+    prefix: &RequestedKey<'_>,
+    mut response: Response,
+) -> Response {
+    let Some(token) = request.authorizer.resolved_token() else { return response };
+    let prefix = prefix.normalized();
+    let hides_key = |state: &State| {
+        state.kv.entries_with_prefix(prefix).any(|entry| !token.rights.allows(Access::Read, Resource::Key(&entry.key)))
+    };
+    if !token.rights.reads_any_key(prefix) || api.store.read(hides_key) {
         response.set_header("x-consul-results-filtered-by-acls", "true");
     }
     response

@@ -191,13 +191,26 @@ fn printing_a_missing_value_fails_unless_the_template_allows_it() {
         render(&template, None, facts, &FakeHost, options).map(|done| done.printed).map_err(|(error, _)| error.0)
     };
     let facts = DependencyValues::from([(key, Value::from(r#"{"user": "u"}"#))]);
-    for action in ["$db.password", "index $db `password`", "printf `%s` $db.password", "$db.password | urlquery"] {
+    for action in [
+        "$db.password",
+        "index $db `password`",
+        "printf `%s` $db.password",
+        "$db.password | urlquery",
+        "print `a` $db.password | trimSpace",
+        "$v := sprig_toString $db.password }}{{ $v",
+        "printf `%s` $db.password | base64Encode",
+        "define `x` }}{{ . }}{{ end }}{{ executeTemplate `x`",
+    ] {
         assert!(run(action, &facts, &RenderOptions::default()).unwrap_err().contains("error_on_missing_key = false"));
         assert!(run(action, &facts, &lenient_options()).is_ok());
         assert!(run(action, &DependencyValues::new(), &RenderOptions::default()).is_ok(), "the key may still arrive");
     }
-    for action in ["or $db.password `none`", "$db.password | sprig_default `none`", "if not $db.password }}none{{ end"]
-    {
+    for action in [
+        "or $db.password `none`",
+        "$db.password | sprig_default `none`",
+        "if not $db.password }}none{{ end",
+        "define `x` }}{{ . }}{{ end }}{{ executeTemplate `x` | replaceAll `<no value>` `none`",
+    ] {
         assert_eq!(run(action, &facts, &RenderOptions::default()).unwrap(), b"none");
     }
 }

@@ -70,7 +70,15 @@ impl DenyingTransport {
         if is_marked || self.trusts_header {
             return Ok(is_marked);
         }
-        let path = unescape_path(&path).unwrap_or(path);
+        Ok(self.lacks_permission(list, &unescape_path(&path).unwrap_or(path)).await? && !self.is_lictor().await?)
+    }
+
+    /// lictor marks every filtered list. Consul lacks this route.
+    async fn is_lictor(&self) -> Result<bool, Error> {
+        Ok(self.client.send(Call::get("/v1/internal/acl/rights").with("stale", "")).await?.status == 200)
+    }
+
+    async fn lacks_permission(&self, list: &Call, path: &str) -> Result<bool, Error> {
         match path.trim_start_matches("/v1/").splitn(3, '/').collect::<Vec<_>>()[..] {
             ["kv", ..] => self.is_denied(list, "key", &path[KV_PATH.len()..]).await,
             ["catalog", "services"] => self.is_denied(list, "service", "").await,

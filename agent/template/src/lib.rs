@@ -58,6 +58,7 @@ mod staging;
 mod supervised_process;
 pub mod validate;
 mod vault;
+mod watched_file;
 mod watcher;
 mod writing;
 

@@ -177,7 +177,7 @@ impl Runner {
         let (results_tx, mut made) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         let settings = &self.settings;
         let options = QueryOptions::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
-        let _plugin_tasks = self.start_plugins(&mut prepared, &options, &results_tx);
+        let _plugin_tasks = self.start_plugins(&mut prepared, &options.for_changes_only(), &results_tx);
         let mut followed = self.start_watches(prepared, options, tx);
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
         let mut notices = ThrottledLog::new(&self.report, Arc::clone(&followed.key_names));

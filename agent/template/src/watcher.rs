@@ -4,7 +4,6 @@
 //! the dependency any more.
 
 use std::fmt;
-use std::fs;
 use std::future::poll_fn;
 use std::path::Path;
 use std::pin::Pin;
@@ -13,29 +12,23 @@ use std::task::Poll;
 use std::time::Duration;
 
 use agent_api::{BlockingQuery, Call, Error, Request, Response};
-use agent_compat::go::format_io_error;
 use agent_core::store::Watch;
 use agent_render::api_query::{api_query_for, response_to_value};
 use agent_render::{Dependency, Value};
-use agent_runtime::file_watch::FileWatch;
-use agent_runtime::unit_sandbox::explain_failed_read;
-use agent_runtime::{bounded_file, isolated};
+use agent_runtime::isolated;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::task::AbortHandle;
 
 use super::consul::RetryPolicy;
 use super::data_source::{DataSource, Fetched, SavedResponse, reads_keys};
 use super::emptied_lists::deny_emptied_lists;
-use super::files::resolve_in_sandbox;
+use super::watched_file::{WatchedFile, read_file};
 
 /// The polling interval for endpoints that do not support blocking.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The polling interval for files that inotify cannot watch.
-const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The maximum size of a file that a template reads, in bytes.
-const FILE_BYTES_MAX: u64 = 64 << 20;
+/// How often an unreadable file is tried again.
+const FILE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A task that is aborted on drop.
 pub struct AbortOnDropTask(pub AbortHandle);
@@ -59,13 +52,22 @@ pub struct QueryOptions {
     pub max_stale: Duration,
     /// The retry policy.
     pub retry: RetryPolicy,
+    /// Whether updates carry values. If not, they only signal changes.
+    decodes: bool,
     turns: Semaphore,
 }
 
 impl QueryOptions {
     /// Creates shared options.
     pub fn new(wait: Duration, max_stale: Duration, retry: RetryPolicy) -> Arc<QueryOptions> {
-        Arc::new(QueryOptions { wait, max_stale, retry, turns: Semaphore::new(CONCURRENT_NON_BLOCKING_QUERIES_MAX) })
+        let turns = Semaphore::new(CONCURRENT_NON_BLOCKING_QUERIES_MAX);
+        Arc::new(QueryOptions { wait, max_stale, retry, decodes: true, turns })
+    }
+
+    /// Returns the same options for a reader that fetches the data itself.
+    pub fn for_changes_only(&self) -> Arc<QueryOptions> {
+        let turns = Semaphore::new(CONCURRENT_NON_BLOCKING_QUERIES_MAX);
+        Arc::new(QueryOptions { decodes: false, turns, ..*self })
     }
 }
 
@@ -134,7 +136,7 @@ async fn watch_using_current_token(
     options: Arc<QueryOptions>,
     updates: &mpsc::Sender<DependencyUpdate>,
 ) {
-    let (turns, saved) = (Arc::clone(&options), data.saved_response(&dependency));
+    let (turns, saved) = (Arc::clone(&options), options.decodes.then(|| data.saved_response(&dependency)).flatten());
     let mut watcher =
         Watcher { data, dependency, options, saved, has_value: false, failures: 0, next_change: NextChange::Unknown };
     loop {
@@ -175,8 +177,7 @@ enum NextChange {
         index: u64,
     },
     Query(Box<BlockingQuery<Fetched>>),
-    /// From the kernel, or else by polling.
-    File(Option<Box<FileWatch>>),
+    File(Box<WatchedFile>),
 }
 
 struct Watcher {
@@ -218,7 +219,7 @@ impl Watcher {
         self.failures += 1;
         // A file may appear at any time and is cheap to poll, so retry forever.
         let wait = match *self.dependency {
-            Dependency::File { .. } => Some(FILE_POLL_INTERVAL),
+            Dependency::File { .. } => Some(FILE_RETRY_INTERVAL),
             _ => self.options.retry.delay_after_failures(self.failures),
         };
         let dependency = Arc::clone(&self.dependency);
@@ -298,7 +299,8 @@ impl Watcher {
     }
 
     async fn request(&self) -> Result<Request<Fetched>, Error> {
-        Ok(build_dependency_request(&*self.data, &self.dependency).await?.max_stale(self.options.max_stale))
+        let request = build_dependency_request(&*self.data, &self.dependency, self.options.decodes);
+        Ok(request.await?.max_stale(self.options.max_stale))
     }
 
     /// Removes the datacenters that do not respond.
@@ -316,23 +318,22 @@ impl Watcher {
 
     /// Returns the contents of a file: immediately on the first call, and then after each write.
     async fn next_file_contents(&mut self, path: String, sandbox: String) -> Result<Value, String> {
-        match &self.next_change {
-            NextChange::File(Some(watch)) => watch.changed().await,
-            NextChange::File(None) => tokio::time::sleep(FILE_POLL_INTERVAL).await,
-            _ => {}
+        let file = Path::new(&path).to_owned();
+        if let NextChange::File(previous) = &self.next_change {
+            previous.wait_for_change(&file).await;
         }
         // Start watching before reading, so that no change is missed.
-        self.next_change = NextChange::File(FileWatch::of_file(Path::new(&path)).await.ok().map(Box::new));
-        let read = isolated::run(Path::new(&path.clone()), move || read_file(&path, &sandbox)).await;
-        let text = read.map_err(|error| error.to_string())??;
-        Ok(Value::from(text))
+        self.next_change = NextChange::File(Box::new(WatchedFile::start(&file).await));
+        let read = isolated::run(&file, move || read_file(&path, &sandbox)).await;
+        Ok(Value::from(read.map_err(|error| error.to_string())??))
     }
 }
 
-/// Builds the API request for any dependency except a file or a Vault secret.
+/// Builds the API request for any dependency except a file or a Vault secret. Unless it `decodes`, its value is nil.
 pub async fn build_dependency_request(
     data: &dyn DataSource,
     dependency: &Arc<Dependency>,
+    decodes: bool,
 ) -> Result<Request<Fetched>, Error> {
     let client = deny_emptied_lists(data);
     let node = match (dependency.query(), data.node_name()) {
@@ -345,26 +346,10 @@ pub async fn build_dependency_request(
     let (call, dependency) = (Call { query: endpoint.query, ..Call::get(endpoint.path) }, Arc::clone(dependency));
     Ok(client.request(call, move |raw| match raw.status {
         403 => Err(Error::from_status(raw.status, &raw.body)),
+        200 if !decodes => Ok(Fetched { value: Value::Nil, response: raw }),
         status => {
             let value = response_to_value(&dependency, status, &raw.body).map_err(Error::Decode)?;
             Ok(Fetched { value, response: raw })
         }
     }))
-}
-
-fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {
-    let found = resolve_in_sandbox(path, sandbox)?;
-    let failed = |error| explain_failed_read(format!("stat {path}: {}", format_io_error(&error)), &found);
-    let metadata = fs::metadata(&found).map_err(failed)?;
-    if !metadata.is_file() {
-        return Err(format!(
-            "read {path}: {}",
-            if metadata.is_dir() { "is a directory" } else { "not a regular file" }
-        ));
-    }
-    let size = metadata.len();
-    if size > FILE_BYTES_MAX {
-        return Err(format!("read {path}: the file size of {size} bytes exceeds the limit of {FILE_BYTES_MAX} bytes"));
-    }
-    bounded_file::read(&found, FILE_BYTES_MAX).map_err(|error| format!("read {path}: {}", format_io_error(&error)))
 }

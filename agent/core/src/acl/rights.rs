@@ -121,6 +121,18 @@ impl Permissions {
         })
     }
 
+    /// Whether some key that starts with `prefix` may be readable.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reads_any_key(&self, prefix: &str) -> bool {
+        self.intersection_parts().iter().all(|part| {
+            let mut grants =
+                part.written.entries().filter(|(kind, _, grant)| *kind == ResourceKind::Key && *grant != Grant::Deny);
+            part.allows(Access::Read, Resource::Key(&format!("{prefix}\0")))
+                || grants.any(|(_, name, _)| name.starts_with(prefix))
+        })
+    }
+
     /// Whether there is a rule of this kind. If there is none, access may fall back to other rules, as `mesh` falls
     /// back to `operator`.
     #[must_use]

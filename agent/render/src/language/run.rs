@@ -18,11 +18,11 @@ const STEPS_MAX: u64 = 50_000_000;
 /// The maximum number of source characters quoted in an error.
 const ERROR_EXCERPT_CHARS_MAX: usize = 200;
 
-const MISSING_VALUE_MESSAGE: &str = "the value is missing, and would be printed as <no value>: give it a default, or \
+const MISSING_VALUE_MESSAGE: &str = "the value is missing, and would be printed as <no value> or <nil>: give it a default, or \
                                      set error_on_missing_key = false";
 
-/// The built-in functions that turn any value into text.
-const FORMATTING_FUNCTIONS: [&str; 6] = ["html", "js", "print", "printf", "println", "urlquery"];
+/// The functions that turn any value into text.
+const FORMATTING_FUNCTIONS: [&str; 7] = ["html", "js", "print", "printf", "println", "sprig_toString", "urlquery"];
 
 pub fn run(
     template: &Template,
@@ -40,6 +40,8 @@ pub fn run(
         depth: 0,
         steps: 0,
         has_formatted_missing_value: false,
+        may_hold_placeholder: false,
+        prints_to_string: false,
     };
     run.execute_named_template(&template.name, data, Span::default())?;
     run.check_memory(Span::default())?;
@@ -67,6 +69,10 @@ struct Evaluator<'t, 'f> {
     steps: u64,
     /// Whether the last call has turned a missing value into text.
     has_formatted_missing_value: bool,
+    /// Whether any step has done so, and a string may therefore contain `<nil>` or `<no value>`.
+    may_hold_placeholder: bool,
+    /// Whether the output goes to the result of `executeTemplate`, which the template can still edit.
+    prints_to_string: bool,
 }
 
 impl<'t> Evaluator<'t, '_> {
@@ -164,7 +170,9 @@ impl<'t> Evaluator<'t, '_> {
 
     fn print(&mut self, value: Value, at: Span) -> Result<(), TemplateError> {
         let is_missing = self.has_formatted_missing_value || matches!(value, Value::Absent | Value::Nil);
-        if is_missing && !self.functions.may_print_missing_values() {
+        let has_placeholder = self.may_hold_placeholder && contains_any(&value, &["<nil>", "<no value>"]);
+        self.may_hold_placeholder |= is_missing;
+        if (is_missing || has_placeholder) && !self.prints_to_string && !self.functions.may_print_missing_values() {
             return self.fail_without_redaction(at, MISSING_VALUE_MESSAGE);
         }
         let value = self.apply_edits_deep(value).or_else(|reason| self.fail(at, reason))?;
@@ -505,7 +513,9 @@ impl<'t> Evaluator<'t, '_> {
         };
         let printed = std::mem::take(&mut self.printed);
         let _outer_output = MemoryCharge::new(printed.len());
+        let was_string = std::mem::replace(&mut self.prints_to_string, true);
         self.execute_named_template(&name.chars(), &data, at)?;
+        self.prints_to_string = was_string;
         self.has_formatted_missing_value = false;
         let text = std::mem::replace(&mut self.printed, printed);
         Ok(Value::from(text))
@@ -531,9 +541,18 @@ impl<'t> Evaluator<'t, '_> {
             true => builtin::call(full_name, &arguments),
             false => self.functions.call(full_name, &arguments),
         };
+        self.may_hold_placeholder |= self.has_formatted_missing_value;
         self.check_memory(at)?;
         let max = text_bytes_max();
         match given {
+            // `%!s(<nil>)` is never wanted, and could not be recognized after another encoding.
+            Ok(value)
+                if self.has_formatted_missing_value
+                    && contains_any(&value, &["(<nil>)"])
+                    && !self.functions.may_print_missing_values() =>
+            {
+                self.fail_without_redaction(at, MISSING_VALUE_MESSAGE)
+            }
             Ok(Value::Text(text)) if text.bytes().len() > max => {
                 self.fail(at, format!("error calling {name}: the result has more than {max} bytes, which is the limit"))
             }
@@ -571,6 +590,10 @@ impl<'t> Evaluator<'t, '_> {
         let ("mustEnv" | "sprig_fail", [Value::Text(text)]) = (name, arguments) else { return false };
         self.template.literal_arguments_of(name).contains(&Some(text.chars().into_owned()))
     }
+}
+
+fn contains_any(value: &Value, parts: &[&str]) -> bool {
+    matches!(value, Value::Text(text) if parts.iter().any(|part| text.chars().contains(part)))
 }
 
 /// Returns the name of the function that implements the method `name` of `value`, such as `time.Unix`.

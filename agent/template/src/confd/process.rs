@@ -248,7 +248,8 @@ impl Confd {
 
     async fn fetch(&self, dependency: &Arc<Dependency>) -> Result<Value, String> {
         let failed = |error| format!("{dependency}: {error}");
-        let fetched = build_dependency_request(&*self.data, dependency).await.map_err(failed)?.await.map_err(failed)?;
+        let fetched =
+            build_dependency_request(&*self.data, dependency, true).await.map_err(failed)?.await.map_err(failed)?;
         Ok(fetched.value)
     }
 }

@@ -44,6 +44,22 @@ fn many_files_behind_links_are_followed_with_one_inotify_instance() {
 }
 
 #[test]
+fn a_change_that_inotify_does_not_report_is_found_by_polling() {
+    use std::io::Write;
+
+    let directory = tempfile::tempdir().unwrap();
+    let folder = directory.path();
+    let mut still_open = fs::File::create(folder.join("data")).unwrap();
+    write_config_file(folder, "in", r#"[{{ file "data" }}]"#);
+    let _running = RunningCommand::start(template_command(folder, unique_address(), &["-template=in:out"]));
+    wait_for_file_content(&folder.join("out"), "[]");
+
+    still_open.write_all(b"new").unwrap();
+
+    wait_for_file_content(&folder.join("out"), "[new]");
+}
+
+#[test]
 fn a_linked_configuration_file_is_reloaded_automatically() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();

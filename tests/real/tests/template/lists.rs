@@ -31,7 +31,13 @@ fn assert_only_hidden_lists_are_denied(binary: Binary) {
     let (keys, nodes) = (r#"key_prefix "app/" { policy = "read" }"#, r#"node_prefix "" { policy = "read" }"#);
     let services = r#"service_prefix "" { policy = "read" }"#;
     let one_node = format!(r#"{services} node "n" {{ policy = "read" }}"#);
+    let except = r#"key_prefix "" { policy = "read" } key_prefix "users/secret/" { policy = "deny" }"#;
+    let one_key = r#"key "apple/b" { policy = "read" } key "pear/b" { policy = "read" }"#;
     let cases = [
+        (except, r#"ls "users""#, true),
+        (one_key, r#"ls "apple""#, false),
+        // Consul does not tell whether it has hidden any key.
+        (one_key, r#"ls "pear""#, matches!(binary, Binary::Lictor)),
         (keys, r#"ls "app""#, true),
         (keys, r#"tree "apple""#, false),
         (keys, "services", false),
