@@ -272,9 +272,9 @@ impl AcceptedSite {
                 Rejection::Revoked.to_string()
             }
             reason = inbound::serve(fleet, &links, &uplink, RemoteEnd::Site(name.clone())) => reason,
-            reason = fleet.renew_admission_tickets(&name, &ca, labels, &uplink) => reason,
-            reason = fleet.announce_new_servers(servers, &uplink) => reason,
-            reason = fleet.announce_ca_changes(&links, hub_ca, &uplink) => reason,
+            never = fleet.renew_admission_tickets(&name, &ca, labels, &uplink) => match never {},
+            never = fleet.announce_new_servers(servers, &uplink) => match never {},
+            never = fleet.announce_ca_changes(&links, hub_ca, &uplink) => match never {},
             never = fleet.deliver_client_revocations(&name, &uplink) => match never {},
             never = check_duplicate => never,
             never = fleet.reports.count_traffic_periodically(&name, &uplink) => match never {},

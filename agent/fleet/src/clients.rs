@@ -72,12 +72,11 @@ enum AdmitError {
 }
 
 /// Sends `request` as a trailer (JSON appended to a message) of a ping, and decodes the trailer of the response.
-/// Returns `None` if the response has no trailer, which is the case if the remote server runs version 0.7.
-async fn exchange<T: DeserializeOwned>(mut stream: Box<dyn Stream>, request: &[u8]) -> io::Result<Option<T>> {
+async fn exchange<T: DeserializeOwned>(mut stream: Box<dyn Stream>, request: &[u8]) -> io::Result<T> {
     write_message(&mut stream, &SiteRequest::Ping, request).await?;
     // Most responses are a postcard message followed by a JSON trailer. The response to a ping has no postcard part, so
     // decode all of it as JSON.
-    trailer::decode(&read_message_up_to(&mut stream, RESPONSE_BYTES_MAX).await?).map_err(io::Error::other)
+    trailer::decode_required(&read_message_up_to(&mut stream, RESPONSE_BYTES_MAX).await?).map_err(io::Error::other)
 }
 
 impl Fleet {
@@ -91,9 +90,9 @@ impl Fleet {
         if let Err(error) = self.check_can_relay_join_application(application, is_server) {
             return ApplicationOutcome::NotRelayed(error.to_string());
         }
-        let (request, role, version) = match is_server {
-            true => (RelayedApplication::ServerApplication(application.clone()), "servers", "0.10"),
-            false => (RelayedApplication::ClientApplication(application.clone()), "client agents", "0.8"),
+        let request = match is_server {
+            true => RelayedApplication::ServerApplication(application.clone()),
+            false => RelayedApplication::ClientApplication(application.clone()),
         };
         let hub = &application.hub;
         let relaying = async {
@@ -101,14 +100,10 @@ impl Fleet {
             let (stream, _) = route.open_stream(hub).await?;
             exchange::<ApplicationOutcome>(stream, &trailer::encode(&request)).await
         };
-        let outcome =
-            match silence::timeout(JOIN_RELAY_TIMEOUT, relaying).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                Ok(Some(outcome)) => outcome,
-                Ok(None) => ApplicationOutcome::Rejected(format!(
-                    "hub {hub} cannot admit {role}: upgrade it to lictor {version}"
-                )),
-                Err(error) => ApplicationOutcome::Unknown(format!("hub {hub} did not respond: {error}")),
-            };
+        let outcome = silence::timeout(JOIN_RELAY_TIMEOUT, relaying)
+            .await
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .unwrap_or_else(|error| ApplicationOutcome::Unknown(format!("hub {hub} did not respond: {error}")));
         if matches!(
             outcome,
             ApplicationOutcome::Admitted(_) | ApplicationOutcome::Pending(_) | ApplicationOutcome::Removed(_)
@@ -277,7 +272,7 @@ impl Fleet {
         let revoked_clients = self.context.store.read(|state| state.site_clients(site).revocations);
         let request = trailer::encode(&ClientRevocations { revoked_clients: revoked_clients.clone() });
         let sending = async { exchange(uplink.open_stream().await.map_err(io::Error::other)?, &request).await };
-        let Some(ClientRevocationAck { is_stored: true }) = with_transfer_timeout(request.len(), sending).await? else {
+        let ClientRevocationAck { is_stored: true } = with_transfer_timeout(request.len(), sending).await? else {
             return Err(io::Error::other("the site did not store the revocations"));
         };
         let confirmation =

@@ -2,6 +2,7 @@
 //! ticket when the site's labels change. The ticket is the hub's signed record of the site. The rules are in
 //! [`agent_core::fleet::hub`] and [`agent_core::fleet::ticket`].
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -56,11 +57,7 @@ impl Fleet {
 
     /// Sends a site the hub's server addresses whenever the hub has a new live server. `announced` lists the addresses
     /// that the site already knows. Nothing is sent when a known server fails or recovers.
-    ///
-    /// Normally never returns. A site of an older version, however, learns addresses only in a handshake, so it has to
-    /// reconnect. The method then returns a message, and the caller closes the connection with that message as the
-    /// reason.
-    pub(super) async fn announce_new_servers(&self, mut announced: Vec<SocketAddr>, uplink: &Uplink) -> String {
+    pub(super) async fn announce_new_servers(&self, mut announced: Vec<SocketAddr>, uplink: &Uplink) -> Infallible {
         let (mut live, mut backoff) = (self.server_addresses.subscribe(), UPDATE_RESEND_BACKOFF);
         loop {
             // This cannot fail, because `self` owns the sender.
@@ -69,12 +66,9 @@ impl Fleet {
             let servers = live.borrow().clone();
             let update = UpdateFromHub { server_addresses: servers.clone(), ..UpdateFromHub::default() };
             match Box::pin(send_update(uplink, update)).await {
-                Ok(Some(HubUpdateAck {})) => {
+                Ok(HubUpdateAck {}) => {
                     announced = servers;
                     backoff.reset();
-                }
-                Ok(None) => {
-                    return "the hub has a new server, and the site's version must reconnect to learn it".into();
                 }
                 Err(error) => {
                     tracing::debug!(%error, "could not announce the hub's servers to the site; retrying");
@@ -86,21 +80,17 @@ impl Fleet {
 
     /// Sends a site a new admission ticket whenever the site's labels change. `labels` are the labels in the initial
     /// ticket.
-    ///
-    /// Normally never returns. A site of an older version, however, accepts a ticket only in a handshake, so it has to
-    /// reconnect. The method then returns a message, and the caller closes the connection with that message as the
-    /// reason.
     pub(super) async fn renew_admission_tickets(
         &self,
         name: &str,
         ca: &PinnedCa,
         mut labels: Labels,
         uplink: &Uplink,
-    ) -> String {
+    ) -> Infallible {
         let mut backoff = UPDATE_RESEND_BACKOFF;
         loop {
             self.registry.wait_while_record_matches(name, |site| site.labels == labels).await;
-            let Some(site) = self.registry.site(name) else { return std::future::pending().await };
+            let Some(site) = self.registry.site(name) else { std::future::pending::<!>().await };
             let ticket = self
                 .context
                 .store
@@ -109,11 +99,10 @@ impl Fleet {
             match Box::pin(send_update(uplink, UpdateFromHub { ticket: Some(ticket), ..UpdateFromHub::default() }))
                 .await
             {
-                Ok(Some(HubUpdateAck {})) => {
+                Ok(HubUpdateAck {}) => {
                     labels.clone_from(&site.labels);
                     backoff.reset();
                 }
-                Ok(None) => return "the site's labels changed, and its version must reconnect to record them".into(),
                 Err(error) => {
                     tracing::debug!(%error, "could not renew the site's ticket; retrying");
                     Box::pin(sleep(backoff.next_delay())).await;
@@ -123,7 +112,7 @@ impl Fleet {
     }
 }
 
-pub(super) async fn send_update(uplink: &Uplink, update: UpdateFromHub) -> io::Result<Option<HubUpdateAck>> {
+pub(super) async fn send_update(uplink: &Uplink, update: UpdateFromHub) -> io::Result<HubUpdateAck> {
     let update = trailer::encode(&update);
     let exchange = async {
         let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
@@ -132,5 +121,5 @@ pub(super) async fn send_update(uplink: &Uplink, update: UpdateFromHub) -> io::R
     };
     // Most responses are a postcard message followed by a JSON trailer. The update was sent as a ping, and the response
     // to a ping has no postcard part. So decode all of the site's response as JSON.
-    trailer::decode(&with_transfer_timeout(update.len(), exchange).await?).map_err(io::Error::other)
+    trailer::decode_required(&with_transfer_timeout(update.len(), exchange).await?).map_err(io::Error::other)
 }

@@ -3,6 +3,8 @@
 //! A hub announces its new CA on each open connection. A site with a new CA reconnects instead, because the CA is the
 //! site's identity: see [`agent_fleet_rules::ca_rotation`].
 
+use std::convert::Infallible;
+
 use agent_cluster::ServerError;
 use agent_cluster::wan::site_connections::{Links, verify_against_pinned_ca};
 use agent_core::backoff::with_jitter;
@@ -24,11 +26,12 @@ const CHAIN_CERTIFICATES_MAX: usize = 32;
 impl Fleet {
     /// Sends a site the hub's CA whenever the CA changes. `announced` is the digest of the CA that the site already
     /// knows.
-    ///
-    /// Normally never returns. A site of an older version, however, accepts a CA only in a handshake, so it has to
-    /// reconnect. The method then returns a message, and the caller closes the connection with that message as the
-    /// reason.
-    pub(super) async fn announce_ca_changes(&self, links: &Links, mut announced: Digest, uplink: &Uplink) -> String {
+    pub(super) async fn announce_ca_changes(
+        &self,
+        links: &Links,
+        mut announced: Digest,
+        uplink: &Uplink,
+    ) -> Infallible {
         let (mut changed, mut backoff) = (self.context.store.watch(&[current_ca_topic()]), UPDATE_RESEND_BACKOFF);
         let current = || {
             let ca = self.context.store.read(State::agent_ca).filter(|_| !links.deps.tls.uses_certificate_files());
@@ -46,11 +49,10 @@ impl Fleet {
             ))
             .await
             {
-                Ok(Some(HubUpdateAck {})) => {
+                Ok(HubUpdateAck {}) => {
                     announced = Digest::of(&ca);
                     backoff.reset();
                 }
-                Ok(None) => return "the hub has a new CA, and the site's version must reconnect to learn it".into(),
                 Err(error) => {
                     tracing::debug!(%error, "could not announce the hub's CA to the site; retrying");
                     Box::pin(sleep(backoff.next_delay())).await;

@@ -1,8 +1,8 @@
 //! Trailers: JSON objects that follow a postcard message in the same frame.
 //!
 //! postcard cannot skip a field or supply a default for it, so adding a field to a message breaks agents of other
-//! versions. A trailer avoids this problem: version 0.7 ignores the bytes after a message, and later versions ignore
-//! the unknown fields of a trailer.
+//! versions. A trailer avoids this problem: a receiver ignores a trailer that it does not expect, and the unknown
+//! fields of one that it does.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -23,6 +23,14 @@ pub fn encode(value: &impl Serialize) -> Vec<u8> {
 /// [`InvalidTrailer`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, InvalidTrailer> {
     Ok((!bytes.is_empty()).then(|| serde_json::from_slice(bytes)).transpose()?)
+}
+
+/// Decodes a trailer that the sender always appends.
+///
+/// # Errors
+/// [`InvalidTrailer`], also if there are no bytes.
+pub fn decode_required<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, InvalidTrailer> {
+    Ok(serde_json::from_slice(bytes)?)
 }
 
 /// Whether a field of a trailer has its default value and can be omitted. Use this function with `skip_serializing_if`

@@ -129,7 +129,7 @@ pub struct UpdateFromHub {
 }
 
 /// A site's acknowledgment of an [`UpdateFromHub`]. The hub appends the update to a ping message, and the site appends
-/// this to its response, as JSON. A site of version 0.7 sends no acknowledgment.
+/// this to its response, as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HubUpdateAck {}
 

@@ -1,8 +1,8 @@
 //! The messages of a repair connection. The installed binary speaks this protocol and is never updated, so fields and
 //! variants are only added.
 //!
-//! The server sends a site's ordinary hello with [`route_name`] in place of the site's name, which a hub of version 0.8
-//! rejects. All other data is JSON: after that hello, after a ping, or as the response to one.
+//! The server sends a site's ordinary hello with [`route_name`] in place of the site's name. All other data is JSON:
+//! after that hello, after a ping, or as the response to one.
 
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::diagnostics::DiagnosticsQuery;

@@ -87,9 +87,6 @@ impl FileSource {
 }
 
 pub(crate) fn decode_chunk(message: &Bytes) -> ChunkResult {
-    if message.is_empty() {
-        return Err(FetchError::OldHub);
-    }
     match split_message::<ChunkResponseHeader>(message).map_err(|_| FetchError::Offline)? {
         (Ok(true), data) if data.is_empty() => Err(FetchError::Missing),
         (Ok(has_data), data) => Ok(has_data.then(|| data.to_vec())),
@@ -212,7 +209,7 @@ mod tests {
         let decode = |reply: ChunkResponseHeader, data: &[u8]| {
             decode_chunk(&Bytes::from([&postcard::to_vec(&reply).unwrap()[..], data].concat()))
         };
-        assert_eq!(decode_chunk(&Bytes::new()), Err(FetchError::OldHub));
+        assert_eq!(decode_chunk(&Bytes::new()), Err(FetchError::Offline));
         assert_eq!(decode(Ok(true), b"data"), Ok(Some(b"data".to_vec())));
         assert_eq!(decode(Ok(false), b""), Ok(None));
         assert_eq!(decode(Ok(true), b""), Err(FetchError::Missing));

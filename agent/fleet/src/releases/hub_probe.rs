@@ -66,14 +66,13 @@ impl ReleaseFiles {
         self.has_reached_hub.load(Ordering::Relaxed) || self.receiver.has_passed_uplink_test()
     }
 
-    /// At a site: resolves as soon as the hub calls `revision` stable. Stays pending with a hub of version 0.9.
+    /// At a site: resolves as soon as the hub calls `revision` stable.
     pub(crate) async fn wait_until_revision_is_stable(&self, revision: RevisionId) {
         let mut backoff = WAIT_BACKOFF;
         while let Some(hub) = self.hub_for_releases() {
             match self.query_revision(&hub, ReleaseRequest::StableRevision(revision)).await {
                 Ok(response) if response.is_stable => return,
-                Ok(_) => break,
-                Err(_) => sleep(backoff.next_delay()).await,
+                _ => sleep(backoff.next_delay()).await,
             }
         }
         std::future::pending().await
@@ -101,8 +100,8 @@ impl ReleaseFiles {
         // Most responses are a postcard message followed by a JSON trailer. The query was sent as a ping, and the
         // response to a ping has no postcard part. So decode all of `reply` as JSON.
         let reply = read_message_up_to(&mut stream, REPLY_BYTES_MAX).await?;
-        let stability: Option<RevisionQueryResponse> = trailer::decode(&reply).map_err(io::Error::other)?;
-        let RevisionQueryResponse { is_stable, restarts } = stability.unwrap_or_default();
+        let RevisionQueryResponse { is_stable, restarts } =
+            trailer::decode_required(&reply).map_err(io::Error::other)?;
         Ok(ConnectionTestResponse { is_stable, has_own_connection: route.is_local, restarts })
     }
 

@@ -74,9 +74,7 @@ impl RepairDialer {
             was_revoked |= matches!(dialed, Ok(Err(Rejection::Revoked)));
             let (outcome, error) = match dialed {
                 Ok(Ok(link)) => return RepairLink { is_readmitted: was_revoked, ..link },
-                Ok(Err(Rejection::Malformed)) => {
-                    (HubDialOutcome::Rejected, "the hub needs lictor 0.9 or later".to_owned())
-                }
+                Ok(Err(rejection @ Rejection::Malformed)) => (HubDialOutcome::Rejected, rejection.to_string()),
                 Ok(Err(_)) => (
                     HubDialOutcome::Rejected,
                     "the hub has not admitted this device: see `lictor site rejected` there".to_owned(),
@@ -136,8 +134,7 @@ impl RepairDialer {
         };
         let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
         write_message(&mut stream, &hello, &trailer::encode(&RepairHello { cause: printable(cause) })).await?;
-        // A hub of version 0.8 does not respond in JSON.
-        Ok(decode_json(&read_message_up_to(&mut stream, HEAD_BYTES_MAX).await?).unwrap_or(Err(Rejection::Malformed)))
+        decode_json(&read_message_up_to(&mut stream, HEAD_BYTES_MAX).await?)
     }
 }
 

@@ -33,10 +33,7 @@ async fn exchange(mut stream: Box<dyn Stream>, request: &[u8]) -> io::Result<Byt
 }
 
 fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    trailer::decode(bytes)
-        .ok()
-        .flatten()
-        .ok_or_else(|| io::Error::other("the message is malformed, or needs a later version"))
+    trailer::decode_required(bytes).map_err(|_| io::Error::other("the message is malformed, or needs a later version"))
 }
 
 /// Responds to a request on a repair connection.

@@ -161,9 +161,9 @@ pub struct HubSignature {
 /// not know the variant replies without a trailer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RelayedApplication {
-    /// The request of a client agent, since version 0.8.
+    /// The request of a client agent.
     ClientApplication(JoinApplication),
-    /// The request of one of the site's servers that has lost its credentials, since version 0.10.
+    /// The request of one of the site's servers that has lost its credentials.
     ServerApplication(JoinApplication),
 }
 

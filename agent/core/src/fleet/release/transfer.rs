@@ -54,8 +54,7 @@ pub enum ChunkLookupScope {
     Hub,
 }
 
-/// A site's request about releases. The site sends it as JSON at the end of a ping message. A hub of version 0.7
-/// responds with an empty message.
+/// A site's request about releases. The site sends it as JSON at the end of a ping message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReleaseRequest {
     /// Requests a chunk. The response is a [`ChunkResponseHeader`].
@@ -63,8 +62,7 @@ pub enum ReleaseRequest {
     /// Asks whether this revision is stable, and whether nodes may restart to run its releases. The hub responds with a
     /// [`RevisionQueryResponse`], as JSON at the end of its message.
     ReleaseRevision(RevisionId),
-    /// Like `ReleaseRevision`, but the hub responds only once the revision is stable. A hub of version 0.9 responds at
-    /// once, with an empty message.
+    /// Like `ReleaseRevision`, but the hub responds only once the revision is stable.
     StableRevision(RevisionId),
 }
 
@@ -97,9 +95,9 @@ pub enum FetchError {
     /// The connection has failed. A malformed response also counts as a failed connection.
     #[error("the connection to the hub is down")]
     Offline,
-    /// The hub's version is too old to support release requests.
-    #[error("the hub cannot deliver releases: upgrade it to lictor 0.8")]
-    OldHub,
+    /// Never sent. It keeps the postcard numbers of the following variants.
+    #[error("the hub cannot deliver releases")]
+    Reserved,
     /// The received file did not match its digest, and was discarded.
     #[error("a downloaded file did not match its digest")]
     Damaged,
@@ -254,7 +252,7 @@ mod tests {
         let manifest = Manifest {
             name: "r1".into(),
             sequence: 1,
-            version: "0.8.1".into(),
+            version: "0.11.1".into(),
             builds: [(
                 "x86_64-full".to_owned(),
                 PlatformBuild { engine: None, binary: file(b"binary"), plugins: BTreeMap::new() },
