@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use crate::connections::{Connections, Route};
 use crate::context::Context;
 use crate::records::Registry;
-use crate::tunnel::{self, Framing};
+use crate::tunnel;
 use crate::tunnel_quota::{ReceiveWindow, TunnelQuota};
 
 /// The maximum number of connections that one hub server forwards to all sites.
@@ -52,7 +52,7 @@ impl PortForwardSlot {
     /// # Errors
     /// One of the two connections failed, or the other side closed the stream early.
     pub async fn copy_bidirectional(self, remote: Box<dyn Stream>, local: Box<dyn Stream>) -> io::Result<()> {
-        tunnel::copy(remote, local, Framing::Frames, self.0).await
+        tunnel::copy(remote, local, self.0).await
     }
 }
 
@@ -66,8 +66,7 @@ pub async fn write_reply(stream: &mut Box<dyn Stream>, reply: Result<(), Refusal
 ///
 /// # Errors
 /// Returns the refusal in the reply, or `Refusal::Unavailable` if the reply has extra bytes. Returns
-/// [`Refusal::NoResponse`] if no reply can be read or decoded. That happens, for example, with version 0.7, which does
-/// not know the request and closes the stream without a reply.
+/// [`Refusal::NoResponse`] if no reply can be read or decoded.
 pub async fn read_reply(stream: &mut Box<dyn Stream>) -> Result<(), Refusal> {
     let message = read_message_up_to(stream, REPLY_BYTES_MAX).await.map_err(|_| Refusal::NoResponse)?;
     let (reply, rest) = split_message::<Result<(), Refusal>>(&message).map_err(|_| Refusal::NoResponse)?;

@@ -55,7 +55,7 @@ const SUBSCRIPTION_COST_BYTES: usize = 512 << 10;
 /// when a site requests the first chunk. Hashing 16 MiB costs the site as much as transferring 1 MiB.
 const HASHING_COST_DIVISOR: u64 = 16;
 
-/// The maximum size of the `FlowControlOffer` that follows a tunnel request, in bytes.
+/// The maximum size of the trailer that follows a tunnel request, in bytes.
 const TUNNEL_TRAILER_BYTES_MAX: usize = 4 << 10;
 
 /// The other end of a connection.
@@ -231,8 +231,8 @@ impl Connection {
             (SiteRequest::Call(call @ RemoteCall { operation: Operation::Tunnel { .. }, .. }), trailer)
                 if trailer.len() <= TUNNEL_TRAILER_BYTES_MAX =>
             {
-                drop(message);
-                Box::pin(self.serve_tunnel((call, trailer), reserved, stream, class)).await?;
+                drop((message, trailer));
+                Box::pin(self.serve_tunnel(call, reserved, stream, class)).await?;
                 return Ok(None);
             }
             request => request,

@@ -27,9 +27,8 @@ use tokio::time::timeout;
 
 use crate::connections::Route;
 use crate::reply::{REPLY_HEADER_BYTES_MAX, Reply, ReplyHeader, UNKNOWN_DATACENTER_STATUS};
-use crate::tunnel::{self, FlowControlOffer};
 use crate::tunnel_quota::{ReceiveWindow, TUNNELS_FROM_HUB_MAX, TUNNELS_FROM_SITE_MAX, TooManyTunnels};
-use crate::{Fleet, quota};
+use crate::{Fleet, quota, tunnel};
 
 /// How long a request waits for a connection that is being reopened. The request checks for the connection every
 /// `RECONNECT_POLL_INTERVAL`.
@@ -221,7 +220,7 @@ impl Fleet {
             ));
         }
         let is_tunnel = matches!(call.operation, Operation::Tunnel { .. });
-        let body = if is_tunnel { FlowControlOffer::encode_for_datacenter(hop).into() } else { body.clone() };
+        let body = if is_tunnel { tunnel::flow_control_trailer(hop).into() } else { body.clone() };
         let offline = || DatacenterOfflineError(hop).to_string();
         let mut failure = ForwardError::Unreachable(offline());
         for route in self.routes_for_call(hop, call).await {
@@ -255,11 +254,7 @@ impl Fleet {
             let start = timeout(RESPONSE_TIMEOUT, silence::timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start));
             let result = match start.await.unwrap_or(Err(silence::SilenceError)) {
                 Ok(Ok((head, stream))) => match (split_message(&head), window) {
-                    (Ok((ReplyHeader::Tunnel, trailer)), Some(window)) => Ok(Reply::Tunnel(tunnel::open(
-                        stream,
-                        FlowControlOffer::negotiated_framing(&trailer, hop),
-                        window,
-                    ))),
+                    (Ok((ReplyHeader::Tunnel, _)), Some(window)) => Ok(Reply::Tunnel(tunnel::open(stream, window))),
                     _ => {
                         let is_from_site = self.registry.site(hop).is_some();
                         Reply::read(&head, stream, call, is_from_site, &self.context.responses).await.map_err(lost)

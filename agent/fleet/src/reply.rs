@@ -73,8 +73,8 @@ pub(super) enum ReplyHeader<'a> {
         headers: Vec<(&'a str, &'a [u8])>,
         length: Option<usize>,
     },
-    /// The tunnel is open, and the rest of the stream carries its data. This message may include a
-    /// [`crate::tunnel::FlowControlOffer`].
+    /// The tunnel is open, and the rest of the stream carries its data. This message ends with a
+    /// [`crate::tunnel::flow_control_trailer`].
     Tunnel,
 }
 

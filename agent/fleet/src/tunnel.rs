@@ -11,9 +11,6 @@
 //! 1..=0x7fff     this many bytes of data follow
 //! 0x8000 + n     the other side may send n more KiB
 //! ```
-//!
-//! The two ends negotiate the use of frames through a [`FlowControlOffer`] trailer. If either end runs version 0.7, the
-//! stream carries plain bytes.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -23,8 +20,8 @@ use agent_runtime::env::Stream;
 use agent_runtime::task::spawn;
 use agent_uplink::TUNNEL_WINDOW_MIN;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, WriteHalf, copy_bidirectional};
+use serde::Serialize;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, WriteHalf};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
@@ -37,61 +34,28 @@ const HEADER_BYTES: usize = size_of::<u16>();
 /// The size of the copy buffers, and of the largest frame that this version sends.
 const CHUNK_BYTES: usize = 8 << 10;
 
-/// The trailer that negotiates the use of frames. A tunnel request includes this trailer to offer framing, and the
-/// reply includes this trailer to accept the offer.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct FlowControlOffer {
-    /// The datacenter that this offer is addressed to. Only that datacenter may accept the offer and use flow control
-    /// frames.
-    ///
-    /// For example, a site opens a tunnel to another site through a version 0.7 hub. The hub does not support frames,
-    /// but passes the offer on. The second site must not accept it, because the offer was meant for the hub.
-    frames_with: String,
-}
-
-impl FlowControlOffer {
-    pub fn encode_for_datacenter(datacenter: &str) -> Vec<u8> {
-        trailer::encode(&FlowControlOffer { frames_with: datacenter.to_owned() })
+/// Returns the trailer of a tunnel request and of its reply. `datacenter` is the receiver of the request.
+///
+/// This version does not read the trailer. Version 0.11 uses frames only if it gets one.
+pub(super) fn flow_control_trailer(datacenter: &str) -> Vec<u8> {
+    #[derive(Serialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct FlowControlOffer<'a> {
+        frames_with: &'a str,
     }
-
-    /// Decides whether a tunnel's data is sent in this module's flow control frames, or as plain bytes.
-    ///
-    /// `bytes` is the trailer of the tunnel request or of its reply. `datacenter` is the receiver of that request.
-    /// Frames are used only if `bytes` holds a `FlowControlOffer` that is addressed to `datacenter`.
-    pub fn negotiated_framing(bytes: &[u8], datacenter: &str) -> Framing {
-        match trailer::decode::<FlowControlOffer>(bytes) {
-            Ok(Some(offer)) if offer.frames_with == datacenter => Framing::Frames,
-            _ => Framing::Plain,
-        }
-    }
-}
-
-/// The format of the data on a tunnel's stream: plain bytes or frames.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Framing {
-    Plain,
-    Frames,
+    trailer::encode(&FlowControlOffer { frames_with: datacenter })
 }
 
 /// Runs a tunnel over the stream `remote` in a new task. Returns the local stream for reading and writing the tunnel's
 /// data.
-pub(super) fn open(remote: Box<dyn Stream>, framing: Framing, window: ReceiveWindow) -> Box<dyn Stream> {
+pub(super) fn open(remote: Box<dyn Stream>, window: ReceiveWindow) -> Box<dyn Stream> {
     let (local, copied) = tokio::io::duplex(CHUNK_BYTES);
-    spawn(copy(remote, Box::new(copied), framing, window));
+    spawn(copy(remote, Box::new(copied), window));
     Box::new(local)
 }
 
 /// Copies between the stream of a tunnel and a local connection, until both directions have ended or one fails.
-pub(super) async fn copy(
-    mut remote: Box<dyn Stream>,
-    mut local: Box<dyn Stream>,
-    framing: Framing,
-    window: ReceiveWindow,
-) -> io::Result<()> {
-    if framing == Framing::Plain {
-        return copy_bidirectional(&mut remote, &mut local).await.map(drop);
-    }
+pub(super) async fn copy(remote: Box<dyn Stream>, local: Box<dyn Stream>, window: ReceiveWindow) -> io::Result<()> {
     let ((from_remote, to_remote), (from_local, to_local)) = (tokio::io::split(remote), tokio::io::split(local));
     let tunnel = Tunnel {
         to_remote: to_remote.into(),
@@ -238,8 +202,8 @@ mod tests {
     use tokio::time::timeout;
 
     use super::{
-        AsyncReadExt, AsyncWriteExt, CHUNK_BYTES, CREDIT_FRAME_FLAG, FlowControlOffer, Framing, ReceiveWindow, Stream,
-        TUNNEL_WINDOW_MIN, copy, io, open,
+        AsyncReadExt, AsyncWriteExt, CHUNK_BYTES, CREDIT_FRAME_FLAG, ReceiveWindow, Stream, TUNNEL_WINDOW_MIN, copy,
+        flow_control_trailer, io, open,
     };
     use crate::tunnel_quota::TunnelQuota;
 
@@ -253,7 +217,7 @@ mod tests {
     /// sender.
     fn tunnel() -> (Box<dyn Stream>, Box<dyn Stream>) {
         let (first, second) = duplex(16 << 20);
-        (open(Box::new(first), Framing::Frames, window()), open(Box::new(second), Framing::Frames, window()))
+        (open(Box::new(first), window()), open(Box::new(second), window()))
     }
 
     async fn send_and_read_to_end(end: Box<dyn Stream>, data: &[u8]) -> Vec<u8> {
@@ -300,18 +264,13 @@ mod tests {
         for frames in [full_frame.repeat(3), (CREDIT_FRAME_FLAG + 1_000).to_be_bytes().to_vec()] {
             let ((remote, mut other_side), (local, _stalled)) = (duplex(1 << 20), duplex(1));
             other_side.write_all(&frames).await.unwrap();
-            let copied = copy(Box::new(remote), Box::new(local), Framing::Frames, window()).await;
+            let copied = copy(Box::new(remote), Box::new(local), window()).await;
             assert_eq!(copied.unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
     }
 
     #[test]
-    fn a_flow_control_offer_for_another_datacenter_is_ignored() {
-        let offer = FlowControlOffer::encode_for_datacenter("hub");
-        assert_eq!(FlowControlOffer::negotiated_framing(&offer, "hub"), Framing::Frames);
-        assert_eq!(
-            [FlowControlOffer::negotiated_framing(&offer, "shop"), FlowControlOffer::negotiated_framing(&[], "hub")],
-            [Framing::Plain; 2]
-        );
+    fn the_flow_control_trailer_is_the_one_that_version_0_11_expects() {
+        assert_eq!(flow_control_trailer("hub"), br#"{"FramesWith":"hub"}"#);
     }
 }

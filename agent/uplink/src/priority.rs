@@ -35,8 +35,7 @@ pub const TUNNEL_WINDOW_MIN: u32 = 32 << 10;
 /// How many tunnels of a site connection enlarge its flow control window by a whole `STREAM_WINDOW` each. Each further
 /// tunnel adds only `TUNNEL_WINDOW_MIN`.
 ///
-/// The larger share lets this many tunnels run fast. It is also needed for compatibility with version 0.7, in which a
-/// stalled tunnel fills a whole `STREAM_WINDOW`.
+/// The larger share lets this many tunnels run fast.
 const LARGE_WINDOW_TUNNELS_MAX: u32 = 64;
 
 /// How many recently started requests or responses (transfers) get a higher priority. This is a little more than the

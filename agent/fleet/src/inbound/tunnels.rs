@@ -19,10 +19,9 @@ use hyper::StatusCode;
 use tokio::sync::{Mutex, Semaphore};
 
 use super::{Connection, ForwardingPermits, RemoteEnd, overloaded_response};
-use crate::quota;
 use crate::reply::{Reply, ReplyHeader, UNKNOWN_DATACENTER_STATUS};
-use crate::tunnel::{self, FlowControlOffer, Framing};
 use crate::tunnel_quota::{ReceiveWindow, TunnelQuota};
+use crate::{quota, tunnel};
 
 /// The limits on the tunnels of one connection.
 pub(super) struct TunnelLimits {
@@ -73,15 +72,12 @@ impl Connection {
     /// message, which is released once the tunnel is open.
     pub(super) async fn serve_tunnel(
         &self,
-        (mut call, trailer): (RemoteCall, Bytes),
+        mut call: RemoteCall,
         reserved: impl Sized,
         mut stream: Box<dyn Stream>,
         class: TrafficClass,
     ) -> io::Result<()> {
         self.tunnels.refunds.fetch_add(1, Ordering::Relaxed);
-        let datacenter = &self.fleet.context.identity.datacenter;
-        let framing = FlowControlOffer::negotiated_framing(&trailer, datacenter);
-        drop(trailer);
         let OpenTunnel { proxy, window, memory, forwarding: _forwarding } =
             match Box::pin(self.open_tunnel(&call)).await {
                 Ok(tunnel) => tunnel,
@@ -90,14 +86,13 @@ impl Connection {
         call.caller.limits.clear();
         drop(reserved);
         class.mark_as_tunnel();
-        let accepted =
-            if framing == Framing::Frames { FlowControlOffer::encode_for_datacenter(datacenter) } else { Vec::new() };
+        let accepted = tunnel::flow_control_trailer(&self.fleet.context.identity.datacenter);
         write_message(&mut stream, &ReplyHeader::Tunnel, &accepted).await?;
         tokio::select! {
             biased;
             () = self.wait_until_tunnel_revoked(&call) => Ok(()),
             () = memory.wait_for_memory_pressure() => Ok(()),
-            copied = Box::pin(tunnel::copy(stream, proxy, framing, window)) => copied,
+            copied = Box::pin(tunnel::copy(stream, proxy, window)) => copied,
         }
     }
 
