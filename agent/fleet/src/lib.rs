@@ -78,7 +78,7 @@
 //! sends them to the site's leader. The leader sends batches within a byte budget on one stream (`fleet_rules::values`).
 //! A batch is dated by the site's estimate of the hub's clock. Hub servers share recent values in memory. The server
 //! that received a batch forwards it by remote write, and only then lets the nodes forget it. A block travels as a key
-//! of the bundle, so version 0.7 accepts it.
+//! of the bundle.
 //!
 //! **Release.** A signed manifest travels as a key of the bundle, and each node verifies it (`core::fleet::release`).
 //! Its files travel by digest, outside Raft and snapshots: from a quorum of hub servers to the site's leader, then to
@@ -281,7 +281,7 @@ impl Fleet {
         let statuses = ReceivedNodeStatuses::new(&context);
         let windows = MaintenanceWindows::new(&context, &registry, &connections);
         let bundles = BundleCache::new(&context);
-        let reports = Reports::new(&context, &registry, &connections, &windows, &bundles);
+        let reports = Reports::new(&context, &registry, &connections, &bundles);
         let sender = BundleSender::new(&context, &registry, &windows, &bundles, &reports);
         let receiver = BundleReceiver::new(&context, &dialer, &statuses);
         let releases = ReleaseFiles::new(&context, &connections, &dialer, &windows, &sender, &receiver);

@@ -37,7 +37,6 @@ use crate::delivery::BundleCache;
 use crate::records::Registry;
 use crate::siblings::send_sibling_request;
 use crate::sorted_lookup::SortedCursor;
-use crate::windows::MaintenanceWindows;
 
 /// The rate limit on the reports of one site, except for reports that the hub requests. A well-behaved site stays below
 /// this limit.
@@ -151,7 +150,6 @@ pub struct Reports {
     context: Arc<Context>,
     registry: Arc<Registry>,
     connections: Arc<Connections>,
-    windows: Arc<MaintenanceWindows>,
     bundles: Arc<BundleCache>,
     table: Mutex<ReportTable>,
     failures: history::ReportedFailures,
@@ -178,14 +176,12 @@ impl Reports {
         context: &Arc<Context>,
         registry: &Arc<Registry>,
         connections: &Arc<Connections>,
-        windows: &Arc<MaintenanceWindows>,
         bundles: &Arc<BundleCache>,
     ) -> Arc<Self> {
         Arc::new(Reports {
             context: Arc::clone(context),
             registry: Arc::clone(registry),
             connections: Arc::clone(connections),
-            windows: Arc::clone(windows),
             bundles: Arc::clone(bundles),
             table: Mutex::default(),
             failures: history::ReportedFailures::default(),
@@ -268,35 +264,8 @@ impl Reports {
             biased;
             end = self.read_report_updates(site, bucket, &mut from_site, &requests) => end,
             end = send_report_requests(&mut to_site, requests.sent.subscribe()) => end,
-            never = self.request_reports_after_relabeling(site, &requests) => match never {},
         };
         end
-    }
-
-    /// Requests a report from a version 0.7 site when the site's labels change, and again when its maintenance window
-    /// opens.
-    ///
-    /// New labels can give a site new bundle items under the same revision. A version 0.7 site does not report that it
-    /// has applied them, so the hub asks for a report. A response at least shows that the site was connected, and so
-    /// had the chance to receive the new items.
-    async fn request_reports_after_relabeling(
-        &self,
-        site: &str,
-        requests: &ReportRequestCounters,
-    ) -> std::convert::Infallible {
-        let mut windows = self.windows.transitions.subscribe();
-        while let Some(known) = self.registry.site(site) {
-            tokio::select! {
-                biased;
-                () = self.registry.wait_while_record_matches(site, |record| record.labels == known.labels) => {}
-                _ = windows.changed() => {}
-            }
-            let Some((stored, record)) = self.report(site).zip(self.registry.site(site)) else { continue };
-            if stored.report.details.bundle.is_empty() && stored.labels.as_deref() != Some(&record.labels) {
-                requests.sent.send_modify(|number| *number += 1);
-            }
-        }
-        std::future::pending().await
     }
 
     async fn read_report_updates(
@@ -357,13 +326,12 @@ impl Reports {
         };
         // Read the site's record again, because the device may have been replaced during the `await` above.
         let (site, state) = (self.registry.site(name)?, self.context.store.snapshot());
-        let is_delivering = self.windows.window_status(name, &site).is_none_or(|window| !window.is_closed());
         let route = self.connections.local_route(name);
         let mut table = self.table.lock();
         let previous = table.current_report(&state, name, &site);
         let mut stored =
             StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.context.env.clock.wall_ms())
-                .with_applied_bundle_labels(&record.labels, items, is_delivering);
+                .with_applied_bundle_labels(&record.labels, items);
         if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
             return None;
         }

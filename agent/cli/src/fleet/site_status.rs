@@ -20,8 +20,6 @@ use crate::fleet::window::{describe_site_window, site_window_note};
 use crate::monitor;
 use crate::table::{format_columns, format_pairs};
 
-const CANNOT_REVERT_NOTE: &str = "no: the site cannot revert by itself until its servers run lictor 0.8 or later";
-
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
@@ -284,7 +282,6 @@ fn format_site_details(view @ SiteWithHealth { site, .. }: &SiteWithHealth) -> S
         ("Window", site.window.as_ref().map(describe_site_window)),
         ("Rejected", report.and_then(rejection).map(|it| format!("revision {}: {}", it.revision, it.error))),
         ("Reverted", report.and_then(describe_revert)),
-        ("Can revert", report.filter(|report| !report.can_revert).map(|_| CANNOT_REVERT_NOTE.to_owned())),
     ];
     let rows = rows.into_iter().chain(site.pending.iter().map(|device| ("Pending device", Some(describe(device)))));
     format_pairs(&rows.filter_map(|(key, value)| Some((format!("{key}:"), value?))).collect::<Vec<_>>())

@@ -118,9 +118,6 @@ pub(super) fn evaluate_report(
     {
         return MemberCondition::Unhealthy(truncate_reason(reason));
     }
-    if peers.has_new_release && !report.details.can_revert {
-        return MemberCondition::Untestable("it runs lictor 0.7, which ignores releases".to_owned());
-    }
     if let Some(failure) = &report.details.failing_change {
         return MemberCondition::Untested(format!(
             "{failure}, as before the update; repair that, or run `lictor rollout undo` and apply the revision with \

@@ -484,17 +484,6 @@ fn rollout_stages_and_gate_options_are_validated() {
 }
 
 #[test]
-fn a_site_on_version_0_7_does_not_count_as_having_tested_a_release() {
-    let mut hub = hub_with_release();
-    hub.start(3, "ring=0", PolicyText::default());
-    hub.run_for_seconds(1000);
-    assert_eq!((hub.site("s0").applied, hub.site("s2").applied), (3, 0));
-    hub.site("s0").details.can_revert = true;
-    hub.run_for_seconds(1000);
-    assert_eq!(hub.site("s2").applied, 3);
-}
-
-#[test]
 fn a_site_does_not_time_out_while_its_restart_waits_for_the_maintenance_window() {
     let mut hub = hub_with_release();
     hub.site("s0").never_converges = true;

@@ -1,4 +1,4 @@
-//! The report fields that were added after version 0.7. They are sent as JSON after the postcard message, in a
+//! The report fields that the postcard encoding omits. They are sent as JSON after the postcard message, in a
 //! [trailer](crate::fleet::trailer).
 
 use std::sync::Arc;
@@ -13,15 +13,16 @@ use crate::fleet::evidence::{FailedNodeCounts, NodeLabels, NotTestedReason};
 use crate::fleet::trailer::is_default;
 
 /// The maximum size of encoded [`SiteReportDetails`]. They are sent in the same message as the rest of the report,
-/// which takes up to 4 KiB. The whole message must stay within 8 KiB, the most that a hub of version 0.7 accepts.
+/// which takes up to 4 KiB. The whole message must stay within 8 KiB, the most that a hub accepts.
 pub(super) const DETAILS_BYTES_MAX: usize = 3376;
 
-/// The report fields that were added after version 0.7. For a site of version 0.7, all fields have their default
-/// values.
+/// The report fields that the postcard encoding omits. In a stored report of version 0.7, all of them have their
+/// default values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SiteReportDetails {
-    /// Whether the site returns to its previous revision by itself if a new revision cuts its uplink.
+    /// Whether the site returns to its previous revision by itself if a new revision cuts its uplink. Every site sends
+    /// `true`, which a hub of version 0.11 needs.
     #[serde(skip_serializing_if = "is_default")]
     pub can_revert: bool,
     /// A short digest of the applied bundle's items. The revision does not identify these items, because they also
@@ -31,8 +32,8 @@ pub struct SiteReportDetails {
     /// of the items that the site should have.
     #[serde(skip_serializing_if = "is_default")]
     pub bundle: String,
-    /// Set if the site has reverted the revision that it is supposed to run. A hub of version 0.7 ignores this field,
-    /// so the site also lists the revision in `Report::rejected`.
+    /// Set if the site has reverted the revision that it is supposed to run. The site then also lists the revision in
+    /// `Report::rejected`.
     #[serde(skip_serializing_if = "is_default")]
     pub reverted: Option<RevertedRevision>,
     /// The site's latest revert, unless that is already reported in `reverted`.
@@ -92,8 +93,8 @@ pub struct SiteReportDetails {
 }
 
 impl SiteReportDetails {
-    /// Whether the digest that the site reported matches `items`. Always true for a site of version 0.7, which reports
-    /// no digest.
+    /// Whether the digest that the site reported matches `items`. Always true without a digest, which a site has only
+    /// once it has applied a bundle of this hub.
     pub fn matches_bundle_digest(&self, items: Digest) -> bool {
         items.hex().starts_with(&self.bundle)
     }

@@ -3,7 +3,7 @@
 //! ```text
 //! nodes.rs                   the status that each node sends to the site's leader
 //! build.rs                   the leader builds a report from those statuses and the catalog
-//! details.rs                 the report fields that were added after version 0.7
+//! details.rs                 the report fields that are sent as JSON
 //! limit_summary.rs           the report field about the site's restrictions on what a revision may contain
 //! revert.rs                  the report fields about a reverted or unconfirmed bundle
 //! informational_problems.rs  informational entries in the problem list, such as a restored file
@@ -135,8 +135,8 @@ pub struct Report {
     pub service_count: u32,
     /// The number of critical checks, excluding checks in maintenance mode.
     pub checks_critical: u32,
-    /// The report fields that were added after version 0.7. The postcard encoding omits them, and they are sent
-    /// separately as JSON: see `ReportUpdate::json_trailer`.
+    /// Further fields. The postcard encoding omits them, and they are sent separately as JSON: see
+    /// `ReportUpdate::json_trailer`.
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub details: SiteReportDetails,
 }

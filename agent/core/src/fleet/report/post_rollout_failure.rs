@@ -1,6 +1,5 @@
 //! Finds the sites that fail after a rollout has ended. The rollout's gates do not detect these failures.
 
-use super::attribution::PROBLEM_ATTRIBUTION_WINDOW_MS;
 use super::{CauseKind, ProblemCause, SiteOverview, StoredReport};
 use crate::fleet::desired::RevisionId;
 use crate::fleet::rollout::{Phase, Rollout};
@@ -21,7 +20,6 @@ pub fn may_have_failed_after_rollout(site: &SiteOverview) -> bool {
         report.rejected.is_some()
             || !report.problems.is_empty()
             || attribution.problems_of_failed_nodes(report).next().is_some()
-            || site.connection.is_none() && !report.details.can_revert
     })
 }
 
@@ -39,7 +37,6 @@ pub fn failures_after_rollout<'a>(
         let stored = site.report.as_ref()?;
         let reason = if stored.report.applied == rollout.to {
             describe_problem_after_rollout(stored, completed_ms)
-                .or_else(|| describe_lost_connection(site, stored, completed_ms))
         } else {
             describe_rejection_or_revert(stored, rollout.to, completed_ms)
         };
@@ -72,18 +69,6 @@ fn describe_problem_after_rollout(stored: &StoredReport, completed_ms: UnixMs) -
     let node = if problem.node.is_empty() { String::new() } else { format!(" on node {}", problem.node) };
     let detail = if problem.detail.is_empty() { String::new() } else { format!(": {}", problem.detail) };
     Some(format!("{}{node}{detail}", ProblemCause::of(problem).description()))
-}
-
-/// Describes a site that went offline right after it applied the rollout's revision. That revision may have broken the
-/// site's uplink.
-///
-/// Returns `None` if the site supports automatic reverts. If the revision were the cause, such a site would go back to
-/// its previous revision, reconnect and report the revert.
-fn describe_lost_connection(site: &SiteOverview, stored: &StoredReport, completed_ms: UnixMs) -> Option<String> {
-    let applied_ms = stored.applied_ms.filter(|applied_ms| *applied_ms >= completed_ms)?;
-    let has_followed = site.record.offline_since_ms?.checked_sub(applied_ms)? < PROBLEM_ATTRIBUTION_WINDOW_MS;
-    (has_followed && site.connection.is_none() && !stored.report.details.can_revert)
-        .then(|| "went offline after it applied the revision, and cannot revert by itself".to_owned())
 }
 
 /// Describes a site that has rejected or reverted the revision.

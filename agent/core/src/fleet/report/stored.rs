@@ -24,7 +24,7 @@ const PREFIX: &str = "report/";
 const DEPARTURES_MAX: usize = 32;
 
 /// The maximum size of the JSON that `StoredReport::encode_json_fields` returns. Hub servers send this JSON to each
-/// other in the same message as the report, and a server of version 0.7 accepts messages of only up to 32 KiB.
+/// other in the same message as the report, and accept messages of only up to 32 KiB.
 const REPORT_JSON_FIELDS_BYTES_MAX: usize = 16 << 10;
 
 /// The minimum time between two periodic Raft writes of a site's report while the site is online. For an offline site,
@@ -84,7 +84,7 @@ pub struct StoredReport {
     pub departures: Arc<[(String, UnixMs)]>,
 }
 
-/// The parts of a [`StoredReport`] that version 0.7 lacks.
+/// The parts of a [`StoredReport`] that its postcard encoding omits.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct ReportJsonFields {
@@ -149,22 +149,8 @@ impl StoredReport {
     /// Stores the site's current `labels` in this record if the site already runs the bundle for those labels.
     ///
     /// `items` is the digest of that bundle. The site runs the bundle if its report has the same digest.
-    ///
-    /// A site of version 0.7 reports no digest. The hub assumes that such a site runs the right bundle while
-    /// `is_delivering` is true. While it is false, the site's maintenance window is closed, so `labels` is stored only
-    /// if the record has no labels yet.
-    pub fn with_applied_bundle_labels(
-        mut self,
-        labels: &Labels,
-        items: Option<Digest>,
-        is_delivering: bool,
-    ) -> StoredReport {
-        let has_current_items = if self.report.details.bundle.is_empty() {
-            self.labels.is_none() || is_delivering
-        } else {
-            items.is_some_and(|items| self.report.details.matches_bundle_digest(items))
-        };
-        if has_current_items {
+    pub fn with_applied_bundle_labels(mut self, labels: &Labels, items: Option<Digest>) -> StoredReport {
+        if items.is_some_and(|items| self.report.details.matches_bundle_digest(items)) {
             self.labels = Some(Arc::new(labels.clone()));
         }
         self
@@ -203,8 +189,7 @@ impl StoredReport {
     /// # Errors
     /// [`InvalidTrailer`].
     pub fn with_decoded_json_fields(mut self, bytes: &[u8]) -> Result<StoredReport, InvalidTrailer> {
-        let ReportJsonFields { details, attribution, labels, traffic, departures } =
-            trailer::decode(bytes)?.unwrap_or_default();
+        let ReportJsonFields { details, attribution, labels, traffic, departures } = trailer::decode_required(bytes)?;
         Arc::make_mut(&mut self.report).details = details;
         Ok(StoredReport { attribution, labels, traffic, departures, ..self })
     }

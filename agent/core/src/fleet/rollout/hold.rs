@@ -91,7 +91,7 @@ impl ConfirmEffect {
     ///
     /// A site can change even if it already runs `stable`: the backup may have older labels for it, which select a
     /// different bundle. So the bundle digest in the report is compared with `items`, the digest of the bundle that the
-    /// site would get. A site of version 0.7 reports no digest, so only its revision is compared.
+    /// site would get.
     pub fn of(site: &SiteOverview, stable: RevisionId, items: Option<Digest>) -> Option<ConfirmEffect> {
         let both = site.connection.as_ref().zip(site.report.as_ref());
         let current = both.filter(|(connection, stored)| stored.received_ms >= connection.since_ms);

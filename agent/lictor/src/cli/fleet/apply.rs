@@ -185,9 +185,6 @@ fn validate_and_print_plan(
         return Err(invalid_directory_failure(&errors));
     }
     warn_if_blocks_match_no_site(run, directory, &sites);
-    if let Some(warning) = releases::outdated_sites_warning(hub, directory, &sites)? {
-        warn(run, warning);
-    }
     releases::plugin_engine_warnings(directory, &sites).into_iter().for_each(|warning| warn(run, warning));
     let rejections = rejection_warnings(directory, &sites, &hub.site_limits()?);
     let warn_about_rejections =

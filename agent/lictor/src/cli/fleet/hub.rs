@@ -90,12 +90,9 @@ impl HubClient {
         Ok(())
     }
 
-    /// Fetches the limits that the sites have reported. Returns an empty list if the hub runs version 0.7.
+    /// Fetches the limits that the sites have reported.
     pub fn site_limits(&self) -> Result<Vec<SitesWithSameLimits>, Failure> {
-        match self.send(&Call::get("/v1/sites/limits")).and_then(|response| response.json()) {
-            Err(error) if error.status() == Some(404) => Ok(Vec::new()),
-            result => result.map_err(|error| request_failure("reading the limits of the sites", &error)),
-        }
+        self.get("reading the limits of the sites", "/v1/sites/limits")
     }
 
     /// The admitted sites.
@@ -105,24 +102,13 @@ impl HubClient {
         Ok(admitted.map(|site| (site.name, site.labels)).collect())
     }
 
-    /// The sites whose last report comes from version 0.7.
-    pub fn sites_running_version_0_7(&self) -> Result<Vec<String>, Failure> {
-        let all: Vec<SiteDetails> = self.get("listing the sites", "/v1/sites")?;
-        let old = all.into_iter().filter(|site| site.report.as_ref().is_some_and(|report| !report.can_revert));
-        Ok(old.map(|site| site.name).collect())
-    }
-
     /// Uploads a chunk of a release file, and returns the offset at which the upload continues.
     pub fn put_release_chunk(&self, blob: &BlobRef, offset: u64, chunk: Vec<u8>) -> Result<u64, Failure> {
         let call = Call::new("PUT", format!("/v1/fleet/release-file/{}", blob.digest.hex()));
         let call = call.with("size", blob.size.to_string()).with("offset", offset.to_string()).body(chunk);
-        self.send(&call).and_then(|response| response.json()).map_err(|error| match error.status() {
-            Some(404) => Failure::new(
-                "Error uploading a release: upgrade the hub's servers and the agent that this command uses to lictor \
-                 0.8, or remove the release fields",
-            ),
-            _ => request_failure("uploading a release", &error),
-        })
+        self.send(&call)
+            .and_then(|response| response.json())
+            .map_err(|error| request_failure("uploading a release", &error))
     }
 
     /// Downloads the content of an item. `None` if the token may not read the content.

@@ -20,8 +20,8 @@ use agent_fleet_rules::release::shortest_rolling_restart_timeout;
 use agent_wasm::{Host, PLATFORM};
 
 use super::directory::Directory;
+use super::format_count;
 use super::hub::HubClient;
-use super::{format_count, format_site_list};
 
 /// The maximum number of times that a file's chunks are sent. An upload restarts when a server has lost or discarded
 /// its copy of the file.
@@ -66,32 +66,6 @@ fn format_download_size(files: &[&ReleaseFile]) -> String {
         (full, delta) if delta < full => format!("{full} bytes to download, or {delta} as a delta"),
         (full, _) => format!("{full} bytes to download"),
     }
-}
-
-/// Returns a warning if the fleet directory assigns a release to sites that run version 0.7, which cannot update
-/// itself.
-pub fn outdated_sites_warning(
-    hub: &HubClient,
-    directory: &Directory,
-    sites: &LabelsBySite,
-) -> Result<Option<String>, Failure> {
-    let has_release =
-        |it: &&Assignment| it.items.iter().any(|item| release_part_for_bundle_item(item.kind, &item.name).is_some());
-    let assignments: Vec<&Assignment> = directory.revision.assignments.iter().filter(has_release).collect();
-    if assignments.is_empty() {
-        return Ok(None);
-    }
-    let old = hub.sites_running_version_0_7()?;
-    let is_selected =
-        |name: &&str| sites.get(*name).is_some_and(|labels| assignments.iter().any(|it| it.selects(name, labels)));
-    let selected: BTreeSet<&str> = old.iter().map(String::as_str).filter(is_selected).collect();
-    Ok((!selected.is_empty()).then(|| {
-        format!(
-            "{} would store the release without installing it, because lictor 0.7 cannot update itself: upgrade \
-             those nodes by other means first",
-            format_site_list(&selected)
-        )
-    }))
 }
 
 /// Returns a warning for each precompiled plugin that the engine of a release for the same site cannot load. Where the
@@ -202,7 +176,7 @@ pub(super) mod tests {
         Manifest {
             name: format!("r{sequence}"),
             sequence,
-            version: "0.8.1".into(),
+            version: "0.11.1".into(),
             builds: [("aarch64-edge".to_owned(), PlatformBuild { engine: None, binary, plugins: BTreeMap::new() })]
                 .into(),
             config: Some(file(vec![package(b"fragment", Encoding::Lzma2, None)])),
@@ -232,7 +206,7 @@ pub(super) mod tests {
             release_summary_lines(ReleasePart::Agent, Some(&first[..]), &second).unwrap(),
             [
                 "release r2 (sequence 2), replacing release r1 (sequence 1)",
-                "lictor 0.8.1 for aarch64-edge: 12 bytes to download, or 5 as a delta"
+                "lictor 0.11.1 for aarch64-edge: 12 bytes to download, or 5 as a delta"
             ]
         );
         let lines = release_summary_lines(ReleasePart::Config, Some(&second[..]), &first).unwrap();

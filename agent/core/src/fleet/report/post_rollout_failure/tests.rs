@@ -147,25 +147,18 @@ fn a_site_that_rejects_or_reverts_a_revision_after_the_rollout_is_listed_as_fail
 }
 
 #[test]
-fn going_offline_after_an_update_is_a_failure_for_a_site_without_automatic_revert() {
-    for (can_revert, offline_minute, is_late_failure) in [(false, 202, true), (false, 300, false), (true, 202, false)] {
-        let mut updated = report(2, &[]);
-        updated.details.can_revert = can_revert;
-        let record = Arc::new(Site { offline_since_ms: Some(offline_minute * MINUTE_MS), ..Site::default() });
-        let site = SiteOverview { record, ..site_with_reports(&[(0, report(1, &[])), (200, updated)]) };
-        assert_eq!(failure_reason_of_site(site).is_some(), is_late_failure);
-    }
+fn going_offline_after_an_update_is_no_failure() {
+    let record = Arc::new(Site { offline_since_ms: Some(202 * MINUTE_MS), ..Site::default() });
+    let site = SiteOverview { record, ..site_with_reports(&[(0, report(1, &[])), (200, report(2, &[]))]) };
+    assert_eq!(failure_reason_of_site(site), None);
 }
 
 #[test]
 fn a_stored_report_survives_encoding_and_decoding_between_hub_servers() {
     let mut failing = report(2, &[broken_printer()]);
     failing.details.can_revert = true;
-    let stored = site_with_reports(&[(0, report(1, &[])), (200, failing)]).report.unwrap().with_applied_bundle_labels(
-        &[("a".into(), "b".into())].into(),
-        None,
-        true,
-    );
+    let mut stored = site_with_reports(&[(0, report(1, &[])), (200, failing)]).report.unwrap();
+    stored.labels = Some(Arc::new([("a".into(), "b".into())].into()));
     let received: StoredReport = postcard::from_bytes(&postcard::to_vec(&stored).unwrap()).unwrap();
     assert_ne!(received, stored);
     assert_eq!(received.with_decoded_json_fields(&stored.encode_json_fields()).unwrap(), stored);
@@ -176,25 +169,14 @@ fn the_hub_remembers_which_site_labels_produced_the_applied_bundle() {
     let [old, new] = ["old", "new"].map(|value| crate::fleet::Labels::from([("ring".to_owned(), value.to_owned())]));
     let [old_items, new_items] = [b"old", b"new"].map(|items| Digest::of(items));
     let (a, b) = (&*old_items.hex(), &*new_items.hex());
-    let cases = [
-        ([a, a], true, Some(&old)),
-        ([a, b], true, Some(&new)),
-        ([b, a], true, None),
-        (["", ""], true, Some(&new)),
-        (["", ""], false, Some(&old)),
-    ];
-    for (digests, is_delivering, expected) in cases {
+    for (digests, expected) in [([a, a], Some(&old)), ([a, b], Some(&new)), ([b, a], None)] {
         let [first, second] = digests.map(|digest| {
             let mut report = report(2, &[]);
             report.details.bundle = digest.to_owned();
             Arc::new(report)
         });
-        let first = StoredReport::new(None, first, 1, 0).with_applied_bundle_labels(&old, Some(old_items), true);
-        let second = StoredReport::new(Some(&first), second, 1, 0).with_applied_bundle_labels(
-            &new,
-            Some(new_items),
-            is_delivering,
-        );
+        let first = StoredReport::new(None, first, 1, 0).with_applied_bundle_labels(&old, Some(old_items));
+        let second = StoredReport::new(Some(&first), second, 1, 0).with_applied_bundle_labels(&new, Some(new_items));
         assert_eq!(second.labels.as_deref(), expected, "{digests:?}");
     }
 }
