@@ -23,12 +23,7 @@ fn next_message<'a>(stream: &mut &'a [u8]) -> Option<&'a [u8]> {
 fuzz_target!(|bytes: &[u8]| {
     let (mut stream, mut decoder, labels) = (bytes, BatchDecoder::default(), Labels::new());
     let (mut values, mut pending) = (RecentValues::default(), PendingWrites::default());
-    let request = ValueStreamRequest {
-        values_instance: 1,
-        acknowledged_sequence: 0,
-        wants_receipts: true,
-        is_ordered_by_node: true,
-    };
+    let request = ValueStreamRequest::new(1, 0);
     while let Some(Ok(batch)) = next_message(&mut stream).map(|message| decoder.decode(message)) {
         let encoded = BatchEncoder::default().encode(&batch);
         assert_eq!(BatchDecoder::default().decode(&encoded).expect("it was just written"), batch);

@@ -2,7 +2,6 @@
 //! that one node measured at one time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
 
 use agent_compat::sort::CompactSort;
 use agent_core::Instant;
@@ -18,7 +17,7 @@ use super::node_backlog::{NodeOffer, NodeReceipt};
 use super::saved::SavedBacklog;
 use super::series_pool::{SeriesPool, Values};
 use super::wire::BatchPurpose;
-use super::{Batch, NodeValues, SamplingWithAge, Series};
+use super::{Batch, SamplingWithAge, Series};
 
 /// The documents in which leaders of version 0.9 have left their queues.
 const SAVED_ID_PREFIX: &str = "value-backlog/";
@@ -42,8 +41,8 @@ struct NodeProgress {
 pub(super) struct QueuedSampling {
     pub(super) sequence: u64,
     pub(super) received: Instant,
-    /// The time at the hub. A node of version 0.9 does not tell it, so `received` dates its values.
-    pub(super) time_ms: Option<UnixMs>,
+    /// The time at the hub.
+    pub(super) time_ms: UnixMs,
     /// The node's number after the last value, or zero.
     pub(super) end: u64,
     pub(super) interval_s: u32,
@@ -92,19 +91,8 @@ fn visible_values(sampling: super::Sampling, hub_policy: Option<&Permissions>) -
 }
 
 impl ValueBacklog {
-    /// Queues the values that a node does not keep, except those that `hub_policy` hides from the hub.
-    pub fn push(&mut self, received: NodeValues, hub_policy: Option<&Permissions>, now: Instant) {
-        self.dropped += u64::from(received.dropped);
-        for sampling in received.samplings {
-            // The hub needs distinct times.
-            let received = self.samplings.back().map_or(now, |last| now.max(last.received + Duration::from_millis(1)));
-            let (interval_s, values) = (sampling.interval_s, visible_values(sampling, hub_policy));
-            self.append(QueuedSampling { sequence: 0, received, time_ms: None, end: 0, interval_s, values });
-        }
-    }
-
-    /// Queues the values that `node` offers for `hub`, unless earlier ones are missing. The caller must set
-    /// [`NodeReceipt::is_stalled`].
+    /// Queues the values that `node` offers for `hub`, unless earlier ones are missing. Omits those that `hub_policy`
+    /// hides from the hub. The caller must set [`NodeReceipt::is_stalled`].
     pub fn accept(
         &mut self,
         (hub, node): (&str, &str),
@@ -126,8 +114,7 @@ impl ValueBacklog {
             let mut missing = (offer.end - first).min(u32::MAX.into());
             for (sampling, time_ms, end) in offer.samplings.into_iter().filter(|(.., end)| *end > first) {
                 missing = missing.saturating_sub(sampling.values.len() as u64);
-                let (time_ms, interval_s, values) =
-                    (Some(time_ms), sampling.interval_s, visible_values(sampling, hub_policy));
+                let (interval_s, values) = (sampling.interval_s, visible_values(sampling, hub_policy));
                 if !values.is_empty() && times.insert(time_ms) {
                     self.append(QueuedSampling { sequence: 0, received: now, time_ms, end, interval_s, values });
                 }
@@ -144,15 +131,6 @@ impl ValueBacklog {
         NodeReceipt { hub: hub.to_owned(), hub_ms, queued, delivered, is_stalled: false }
     }
 
-    /// The number of queued values from nodes of version 0.9, which keep no copy.
-    pub fn unowned_value_count(&self) -> u64 {
-        let unowned = self.samplings.iter().filter(|queued| queued.time_ms.is_none());
-        unowned
-            .filter(|queued| queued.sequence > self.acknowledged_sequence)
-            .map(|queued| queued.values.len() as u64)
-            .sum()
-    }
-
     /// Adds what leaders of version 0.9 have saved for `hub`. The hub's time must be known.
     pub fn adopt_saved(&mut self, state: &State, hub: &str, now: Instant) {
         let documents =
@@ -167,7 +145,7 @@ impl ValueBacklog {
                 let (interval_s, values) = (sampling.interval_s, saved.values_of(sampling));
                 match sampling.time.at_hub(self.clock.first_error_ms.unwrap_or(0), self.clock.time_at(now)) {
                     None => self.dropped += values.len() as u64,
-                    time_ms => {
+                    Some(time_ms) => {
                         self.append(QueuedSampling { sequence: 0, received: now, time_ms, end: 0, interval_s, values })
                     }
                 }
@@ -182,13 +160,13 @@ impl ValueBacklog {
         ids.cloned().map(|id| DocumentOp::Delete { collection: Collection::Applied, id, cas: None }).collect()
     }
 
-    /// Returns what [`ValueBacklog::peek_batch`] does, after sorting the unsent samplings. A hub of version 0.9 drops
-    /// values that follow newer ones of any node.
+    /// Returns what [`ValueBacklog::peek_batch`] does, after sorting the unsent samplings. The hub drops values that
+    /// follow newer ones of the same node, and adopted values are queued behind newer ones.
     pub fn start_batch(&mut self, purpose: BatchPurpose, now: Instant) -> (Batch, bool) {
         let first = self.samplings.partition_point(|queued| queued.sequence <= self.sent_sequence);
         let mut unsent: Vec<QueuedSampling> = self.samplings.drain(first..).collect();
         let sequences: Vec<u64> = unsent.iter().map(|queued| queued.sequence).collect();
-        unsent.compact_sort_by_key(|queued| self.time_of(queued));
+        unsent.compact_sort_by_key(|queued| queued.time_ms);
         self.samplings
             .extend(unsent.into_iter().zip(sequences).map(|(queued, sequence)| QueuedSampling { sequence, ..queued }));
         let (batch, is_whole_backlog) = self.peek_batch(purpose, now);
@@ -197,7 +175,7 @@ impl ValueBacklog {
     }
 
     /// Queues `sampling` under the next sequence number.
-    fn append(&mut self, mut sampling: QueuedSampling) {
+    pub(super) fn append(&mut self, mut sampling: QueuedSampling) {
         if sampling.values.is_empty() {
             return;
         }
@@ -207,10 +185,6 @@ impl ValueBacklog {
         while self.pool.is_overfull(self.samplings.len()) {
             self.dropped += self.remove_oldest().map_or(0, |queued| queued.values.len() as u64);
         }
-    }
-
-    fn time_of(&self, queued: &QueuedSampling) -> UnixMs {
-        queued.time_ms.unwrap_or_else(|| self.clock.time_at(queued.received))
     }
 
     fn samplings_for(&self, purpose: BatchPurpose) -> impl Iterator<Item = &QueuedSampling> {
@@ -227,7 +201,7 @@ impl ValueBacklog {
     pub fn peek_batch(&self, purpose: BatchPurpose, now: Instant) -> (Batch, bool) {
         let mut batch = Batch { samplings: Vec::new(), dropped: self.dropped };
         let (mut distinct, mut series_bytes, mut value_count) = (BTreeSet::new(), 0, 0);
-        for queued @ QueuedSampling { sequence, interval_s, values, .. } in self.samplings_for(purpose) {
+        for QueuedSampling { sequence, time_ms, interval_s, values, .. } in self.samplings_for(purpose) {
             if value_count >= FULL_BATCH_VALUE_COUNT || series_bytes >= FULL_BATCH_SERIES_MEMORY_BYTES {
                 return (batch, false);
             }
@@ -237,7 +211,7 @@ impl ValueBacklog {
             value_count += values.len();
             batch.samplings.push(SamplingWithAge {
                 sequence: *sequence,
-                age_ms: self.clock.time_at(now).saturating_sub(self.time_of(queued)),
+                age_ms: self.clock.time_at(now).saturating_sub(*time_ms),
                 sampling: super::Sampling { interval_s: *interval_s, values: values.iter().cloned().collect() },
             });
         }

@@ -15,7 +15,7 @@ use super::recent::{SITE_MEMORY_BYTES_MAX, stale_after_ms};
 struct AcknowledgedValue {
     sequence: u64,
     received: Instant,
-    time_ms: Option<UnixMs>,
+    time_ms: UnixMs,
     interval_s: u32,
     value: f64,
 }

@@ -12,10 +12,8 @@ use super::remote_write::{AttemptOutcome, PendingWrite, PendingWrites, WriteRequ
 use super::series::exported_site_labels;
 use super::{ReceivedBatch, SamplingWithAge};
 
-/// How far out of order a value may be, and still get the next free time. Version 0.8 sends only ages, so its times
-/// vary with the network's delay.
-const REORDERING_MS_MAX: u64 = 2000;
-const REORDERING_OF_AGES_MS_MAX: u64 = 60_000;
+/// A sampling that is overdue by no more than this leaves no gap, however short its interval is.
+const GAP_TOLERANCE_MS_MIN: u64 = 2000;
 
 /// A position in a site's sequence of samplings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -49,17 +47,11 @@ impl Position {
             return Arrival::Repeated;
         }
         (self.instance, self.sequence) = (stream.values_instance, aged.sequence);
-        let tolerance_ms = if stream.wants_receipts { REORDERING_MS_MAX } else { REORDERING_OF_AGES_MS_MAX };
-        let last_ms = if stream.is_ordered_by_node { node_ms } else { self.time_ms };
-        match last_ms.checked_sub(time_ms) {
-            Some(_) if is_known(time_ms) => Arrival::Repeated,
-            Some(behind_ms) if behind_ms > tolerance_ms || stream.is_ordered_by_node => Arrival::Late,
-            _ => {
-                let time_ms = time_ms.max(last_ms + 1);
-                self.time_ms = self.time_ms.max(time_ms);
-                Arrival::New(time_ms)
-            }
+        if time_ms <= node_ms {
+            return if is_known(time_ms) { Arrival::Repeated } else { Arrival::Late };
         }
+        self.time_ms = self.time_ms.max(time_ms);
+        Arrival::New(time_ms)
     }
 }
 
@@ -88,8 +80,8 @@ impl NodeTimes {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
     pub(super) position: Position,
-    /// The time up to which the site's earlier leaders have delivered.
-    inherited_ms: UnixMs,
+    /// No hub server reads this. It keeps the postcard layout.
+    unused: UnixMs,
     /// When the next sampling is due, unless the last one only ended series.
     due_ms: Option<UnixMs>,
     /// The site's labels in the last sample that was forwarded.
@@ -117,20 +109,12 @@ impl Delivery {
         received: &ReceivedBatch,
         aged: &SamplingWithAge,
     ) -> Option<UnixMs> {
-        if self.position.instance != received.stream.values_instance {
-            self.inherited_ms = self.time_ms();
-        }
         let (sampling, is_resent) = (&aged.sampling, aged.sequence <= received.stream.acknowledged_sequence);
         let is_known = |time_ms| {
             is_resent
-                || match received.stream.is_ordered_by_node {
-                    // A node that was off repeats its file, which may be older than the values that the hub still has.
-                    true => {
-                        recent.has_sampling_at(sampling, time_ms)
-                            || recent.times_of(sampling).is_none_or(|(first_ms, _)| time_ms < first_ms)
-                    }
-                    false => time_ms <= self.inherited_ms && recent.has_sampling_at(sampling, time_ms),
-                }
+                || recent.has_sampling_at(sampling, time_ms)
+                // A node that was off repeats its file, which may be older than the values that the hub still has.
+                || recent.times_of(sampling).is_none_or(|(first_ms, _)| time_ms < first_ms)
         };
         let arrival =
             self.position.advance(received, aged, nodes.0.get(sampling.node()).copied().unwrap_or(0), is_known);
@@ -141,7 +125,7 @@ impl Delivery {
             let interval_ms = u64::from(sampling.interval_s) * 1000;
             let overdue_ms =
                 self.due_ms.filter(|_| !is_resent).map_or(0, |due_ms| self.time_ms().saturating_sub(due_ms));
-            self.gap_ms += if overdue_ms > REORDERING_MS_MAX.max(interval_ms / 2) { overdue_ms } else { 0 };
+            self.gap_ms += if overdue_ms > GAP_TOLERANCE_MS_MIN.max(interval_ms / 2) { overdue_ms } else { 0 };
             self.due_ms = sampling.values.values().any(Option::is_some).then(|| self.time_ms() + interval_ms);
         }
         (!is_resent).then_some(time_ms)
@@ -171,11 +155,7 @@ impl RecentValues {
                 continue;
             };
             let former = next.labels.replace(Arc::clone(&labels)).filter(|former| *former != labels);
-            let mut request = former
-                .map(|former| {
-                    self.stale_markers(&former, next.time_ms() + u64::from(received.stream.is_ordered_by_node))
-                })
-                .unwrap_or_default();
+            let mut request = former.map(|former| self.stale_markers(&former, next.time_ms() + 1)).unwrap_or_default();
             aged.sampling.values.iter().for_each(|(series, value)| request.append(&labels, series, time_ms, *value));
             request.samples = aged.sampling.values.len() as u64;
             request.body.shrink_to_fit();

@@ -68,7 +68,7 @@ impl Sampling {
     }
 }
 
-/// The message in which a node sends its measured values to the site's leader.
+/// The values that a node has just sampled.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeValues {
     /// The values to send, grouped by their sampling interval.
@@ -76,24 +76,6 @@ pub struct NodeValues {
     /// The number of values that the node should have sent but dropped, because their series exceeded a size limit or
     /// was a duplicate, or because the agent was paused.
     pub dropped: u32,
-}
-
-impl NodeValues {
-    /// Whether there is nothing to send.
-    pub fn is_empty(&self) -> bool {
-        self.samplings.is_empty() && self.dropped == 0
-    }
-
-    /// Whether all series belong to `node` and stay within the size limit.
-    pub fn is_valid_for(&self, node: &str) -> bool {
-        are_valid_for(self.samplings.iter(), node)
-    }
-}
-
-fn are_valid_for<'a>(samplings: impl Iterator<Item = &'a Sampling> + Clone, node: &str) -> bool {
-    let series = samplings.flat_map(|sampling| sampling.values.keys());
-    series.clone().all(|series| series.label("node") == Some(node))
-        && series.map(Series::memory_bytes).sum::<usize>() <= MESSAGE_SERIES_BYTES_MAX
 }
 
 /// One entry of a `Batch`: the values that one node measured at one time, with their sequence number and age.

@@ -6,13 +6,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use agent_core::Instant;
+use agent_core::encoding;
 use agent_core::state::tables::UnixMs;
 use serde::{Deserialize, Serialize};
 
 use super::clock::HubClock;
 use super::saved::{SavedBacklog, SavedSampling, SavedTime};
 use super::series_pool::{SeriesPool, Values};
-use super::{MESSAGE_SERIES_BYTES_MAX, NodeValues, Sampling};
+use super::{MESSAGE_SERIES_BYTES_MAX, NodeValues, Sampling, Series};
 
 /// How long the delivery must stall before it counts as an outage. This is also the shortest time between two saves.
 const OUTAGE_DURATION_MIN: Duration = Duration::from_secs(15);
@@ -23,7 +24,7 @@ const SAVED_BYTES_PER_SECOND_MAX: u64 = 256;
 /// A small correction of the clock must not put a sampling before its predecessor.
 const REORDERING_MS_MAX: u64 = 2000;
 
-/// What a node appends to its [`NodeValues`], where version 0.9 ignores it.
+/// The message in which a node sends its measured values to the site's leader.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct NodeOffer {
     /// The hub that the values are for; empty if the node has not learned it yet.
@@ -40,9 +41,22 @@ pub struct NodeOffer {
 }
 
 impl NodeOffer {
+    /// Encodes the offer. It follows an empty [`NodeValues`], where a leader of version 0.11 expects it.
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_vec(&(NodeValues::default(), self)).expect("plain values can be serialized")
+    }
+
+    /// Decodes what [`NodeOffer::encode`] returns.
+    pub fn decode(bytes: &[u8]) -> Option<NodeOffer> {
+        let (_, offer): (NodeValues, NodeOffer) = encoding::from_bytes(bytes).ok()?;
+        Some(offer)
+    }
+
     /// Whether all series belong to `node` and stay within the size limit.
     pub fn is_valid_for(&self, node: &str) -> bool {
-        super::are_valid_for(self.samplings.iter().map(|(sampling, ..)| sampling), node)
+        let series = || self.samplings.iter().flat_map(|(sampling, ..)| sampling.values.keys());
+        series().all(|series| series.label("node") == Some(node))
+            && series().map(Series::memory_bytes).sum::<usize>() <= MESSAGE_SERIES_BYTES_MAX
     }
 }
 
@@ -92,10 +106,6 @@ pub struct NodeBacklog {
     delivered: u64,
     queued: u64,
     end: u64,
-    /// The number of the first value of the latest [`NodeBacklog::push`].
-    newest: u64,
-    /// Whether the last response came from, or through, a server of version 0.9.
-    has_old_leader: bool,
     stalled_since: Option<Instant>,
     /// The values before this number are in the file; `None` if there is no file.
     saved: Option<u64>,
@@ -111,14 +121,12 @@ impl NodeBacklog {
             (backlog.hub, backlog.end) = (saved.hub.clone(), saved.dropped.min(u32::MAX.into()));
             saved.samplings.iter().for_each(|it| backlog.append(it.time, it.interval_s, saved.values_of(it)));
         }
-        NodeBacklog { loaded: backlog.end, newest: backlog.end, saved: file.map(|_| backlog.end), ..backlog }
+        NodeBacklog { loaded: backlog.end, saved: file.map(|_| backlog.end), ..backlog }
     }
 
     /// Adds the values that the node has just sampled.
     pub fn push(&mut self, sampled: NodeValues, now: Instant) {
-        if !sampled.is_empty() {
-            (self.newest, self.end) = (self.end, self.end + u64::from(sampled.dropped));
-        }
+        self.end += u64::from(sampled.dropped);
         for Sampling { interval_s, values } in sampled.samplings {
             // Distinct times let the hub recognize a sampling that another leader repeats.
             let time_ms = self.clock.time_at(now);
@@ -127,11 +135,6 @@ impl NodeBacklog {
             let time = SavedTime { time_ms: self.last_time_ms, is_guess: !self.clock.is_known() };
             self.append(time, interval_s, values.into_iter().collect());
         }
-    }
-
-    /// Counts values as dropped that no node would otherwise account for.
-    pub fn count_dropped(&mut self, count: u64) {
-        self.end += count;
     }
 
     fn append(&mut self, time: SavedTime, interval_s: u32, values: Values) {
@@ -150,24 +153,16 @@ impl NodeBacklog {
     }
 
     /// Returns the next message for the leader. Without new values, it only asks for a receipt.
-    pub fn next_message(&self) -> (NodeValues, NodeOffer) {
+    pub fn next_message(&self) -> NodeOffer {
         let NodeBacklog { instance, delivered, queued: start, .. } = *self;
         let mut offer =
             NodeOffer { hub: self.hub.clone(), instance, delivered, start, end: start, samplings: Vec::new() };
-        let after = |number| self.samplings.range(self.samplings.partition_point(|owned| owned.end <= number)..);
         let sampling =
             |it: &OwnedSampling| Sampling { interval_s: it.interval_s, values: it.values.iter().cloned().collect() };
-        if self.has_old_leader {
-            // That leader dates values by their arrival, so it gets only the newest ones, and owns them.
-            let count: u64 = after(self.newest).map(|owned| owned.values.len() as u64).sum();
-            let dropped = u32::try_from((self.end - delivered).saturating_sub(count)).unwrap_or(u32::MAX);
-            (offer.delivered, offer.start, offer.end) = (self.end, self.end, self.end);
-            return (NodeValues { samplings: after(self.newest).map(sampling).collect(), dropped }, offer);
-        }
         if self.clock.is_known() {
             let mut bytes = 0;
             offer.end = self.end;
-            for owned in after(start) {
+            for owned in self.samplings.range(self.samplings.partition_point(|owned| owned.end <= start)..) {
                 bytes += owned.values.iter().map(|(series, _)| series.memory_bytes()).sum::<usize>();
                 if let Some((.., end)) = offer.samplings.last().filter(|_| bytes > MESSAGE_SERIES_BYTES_MAX / 2) {
                     offer.end = *end;
@@ -176,21 +171,13 @@ impl NodeBacklog {
                 offer.samplings.push((sampling(owned), owned.time.time_ms, owned.end));
             }
         }
-        (NodeValues::default(), offer)
+        offer
     }
 
-    /// Records the response to `offer`, which was sent at `asked`. A server of version 0.9 sends no receipt. Returns
-    /// whether the next message should follow at once.
-    pub fn record_response(
-        &mut self,
-        offer: &NodeOffer,
-        receipt: Option<NodeReceipt>,
-        asked: Instant,
-        now: Instant,
-    ) -> bool {
-        self.acknowledge(offer.delivered);
-        let had_old_leader = std::mem::replace(&mut self.has_old_leader, receipt.is_none());
-        let Some(NodeReceipt { hub, hub_ms, queued, delivered, is_stalled }) = receipt else { return !had_old_leader };
+    /// Records the response to the message that was sent at `asked`. Returns whether the next message should follow at
+    /// once.
+    pub fn record_response(&mut self, receipt: NodeReceipt, asked: Instant, now: Instant) -> bool {
+        let NodeReceipt { hub, hub_ms, queued, delivered, is_stalled } = receipt;
         if !hub.is_empty() && self.hub != hub && !std::mem::replace(&mut self.hub, hub).is_empty() {
             self.acknowledge(self.end);
         }
@@ -205,7 +192,6 @@ impl NodeBacklog {
     /// Records that the message that was sent at `asked` has reached no leader.
     pub fn record_failure(&mut self, asked: Instant) {
         self.stalled_since.get_or_insert(asked);
-        self.has_old_leader = false;
     }
 
     fn acknowledge(&mut self, number: u64) {

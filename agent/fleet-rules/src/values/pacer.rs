@@ -12,9 +12,6 @@ use agent_core::fleet::values::{ValueRule, ValueSelection};
 /// How long the leader waits for values from other nodes, so that it can send them in one batch.
 const BATCHING_DELAY: Duration = Duration::from_millis(500);
 
-/// The longest pause between two messages of a node that has values for the hub.
-pub const NODE_POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
-
 /// How many extra batches of values may be sent on top of the regular rate, for example to deliver the first values of
 /// new checks.
 const BURST_BATCHES_MAX: u32 = 3;
@@ -53,7 +50,6 @@ pub struct BatchPacer {
     /// that uses one hour's share of the budget moves this time one hour later.
     bytes_paid_until: Instant,
     exhausted_until: Option<Instant>,
-    held_until: Instant,
 }
 
 impl BatchPacer {
@@ -77,13 +73,8 @@ impl BatchPacer {
     /// When to send the next batch, if the oldest queued values were received at `oldest`.
     pub fn next_batch_at(&self, oldest: Instant) -> Instant {
         let scheduled = self.next_regular_batch_at.since_start().saturating_sub(self.period * BURST_BATCHES_MAX);
-        let paused_until = self.exhausted_until.unwrap_or_default().max(self.held_until);
+        let paused_until = self.exhausted_until.unwrap_or_default();
         (oldest + BATCHING_DELAY).max(Instant::from_start(scheduled)).max(paused_until)
-    }
-
-    /// Holds the next batch until each node has had the time to offer its backlog.
-    pub fn wait_for_all_nodes(&mut self, now: Instant) {
-        self.held_until = now + NODE_POLL_INTERVAL_MAX + 4 * BATCHING_DELAY;
     }
 
     /// Forgets when the earlier batches were sent, so that the limit of one batch per `period` does not delay the next
@@ -97,12 +88,12 @@ impl BatchPacer {
         self.exhausted_until
     }
 
-    /// Records a sent batch, and returns how long the site must pause to stay within its traffic budget.
+    /// Records a sent batch, after which the site may have to pause to stay within its traffic budget.
     ///
     /// A site normally sends one batch per `period`, but a large backlog needs several batches. Only the batch that
     /// empties the backlog (`is_whole_backlog`) counts toward that rate, so the others can be sent without waiting. All
     /// batches count against the traffic budget.
-    pub fn record_sent_batch(&mut self, payload_bytes: usize, is_whole_backlog: bool, now: Instant) -> Duration {
+    pub fn record_sent_batch(&mut self, payload_bytes: usize, is_whole_backlog: bool, now: Instant) {
         if is_whole_backlog {
             self.next_regular_batch_at = self.next_regular_batch_at.max(now) + self.period;
         }
@@ -110,6 +101,5 @@ impl BatchPacer {
         self.bytes_paid_until = self.bytes_paid_until.max(now) + BUDGET_PERIOD.mul_f64(share);
         let pause = self.bytes_paid_until.saturating_since(now + DAY);
         self.exhausted_until = (!pause.is_zero()).then(|| now + pause);
-        pause
     }
 }

@@ -85,10 +85,10 @@ struct ValueStreamProgress {
 pub struct RecentValues {
     progress: ValueStreamProgress,
     series: BTreeMap<Series, SeriesHistory>,
-    /// Follows the other fields in a message, where version 0.8 ignores it.
+    /// Follows the other fields in a message.
     #[serde(skip)]
     pub(super) delivery: Delivery,
-    /// Follows `delivery` in a message, where version 0.9 ignores it.
+    /// Follows `delivery` in a message.
     #[serde(skip)]
     pub(super) delivered_nodes: NodeTimes,
     /// How many samplings this server has added behind newer ones.
@@ -213,19 +213,9 @@ impl RecentValues {
     /// # Errors
     /// The message is malformed.
     pub fn merge(&mut self, message: &[u8], now_ms: UnixMs) -> Result<(), DecodeError> {
-        let (other, rest): (RecentValues, _) = encoding::take_from_bytes(message)?;
+        let (other, delivery, nodes): (RecentValues, Delivery, NodeTimes) = encoding::from_bytes(message)?;
         self.clear_if_clock_set_back(now_ms);
-        let mut delivery = self.delivery.clone();
-        match rest {
-            // Version 0.8 delivers whatever it has received.
-            [] if other.progress.position > self.progress.position => delivery.skip_to(other.progress.position),
-            [] => {}
-            _ => {
-                let nodes;
-                (delivery, nodes) = encoding::take_from_bytes(rest)?;
-                self.delivered_nodes.merge(&encoding::from_bytes(nodes).unwrap_or_default());
-            }
-        }
+        self.delivered_nodes.merge(&nodes);
         if (delivery.time_ms(), delivery.late) > (self.delivery.time_ms(), self.delivery.late) {
             (self.delivery, self.is_forwarded_here) = (delivery, false);
         }

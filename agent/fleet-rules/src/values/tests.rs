@@ -8,17 +8,20 @@ use std::time::Duration;
 use agent_core::Instant;
 use agent_core::acl::rules::{RuleSyntax, parse};
 use agent_core::acl::{DefaultPolicy, Permissions};
-use agent_core::fleet::Labels;
 use agent_core::fleet::values::{ValueRule, ValueSelection};
+use agent_core::fleet::{Labels, trailer};
 use proptest::prelude::*;
 
-use super::backlog::ValueBacklog;
+use super::backlog::{QueuedSampling, ValueBacklog};
 use super::exposition::Exposition;
+use super::node_backlog::NodeOffer;
 use super::pacer::BatchPacer;
 use super::recent::{RecentValues, memory_limit_per_site_bytes};
 use super::sampler::{MetricReading, Sampler};
 use super::wire::BatchPurpose::Delivery;
-use super::wire::{BATCH_BYTES_MAX, BatchDecoder, BatchEncoder, BatchError, ValueStreamRequest};
+use super::wire::{
+    BATCH_BYTES_MAX, BatchDecoder, BatchEncoder, BatchError, BatchHead, ValueStreamRequest, ValueStreamResponse,
+};
 use super::*;
 
 /// 2027-01-01T00:00:00Z.
@@ -49,16 +52,20 @@ fn batch(sequence: u64, age_ms: u64, values: &[(&str, Option<f64>)]) -> Batch {
 }
 
 fn received(values_instance: u64, batch: Batch, sent_ms: u64) -> ReceivedBatch {
-    ReceivedBatch {
-        stream: ValueStreamRequest {
-            values_instance,
-            acknowledged_sequence: 0,
-            wants_receipts: true,
-            is_ordered_by_node: false,
-        },
-        sent_ms,
-        batch,
-    }
+    ReceivedBatch { stream: ValueStreamRequest::new(values_instance, 0), sent_ms, batch }
+}
+
+/// A node's first offer.
+fn offer_of(sampling: Sampling) -> NodeOffer {
+    let end = sampling.values.len() as u64;
+    NodeOffer { hub: "hub".into(), end, samplings: vec![(sampling, 0, end)], ..NodeOffer::default() }
+}
+
+/// Queues a sampling that was taken at `now`.
+fn enqueue(backlog: &mut ValueBacklog, Sampling { interval_s, values }: Sampling, now: Instant) {
+    let time_ms = backlog.clock.time_at(now);
+    let values = values.into_iter().collect();
+    backlog.append(QueuedSampling { sequence: 0, received: now, time_ms, end: 0, interval_s, values });
 }
 
 fn receive(values: &mut RecentValues, instance: u64, batch: Batch, now_ms: u64) {
@@ -102,8 +109,8 @@ fn a_received_series_is_rejected_if_a_label_is_reserved_or_repeated_or_malformed
 
 #[test]
 fn a_node_cannot_send_the_series_of_another_node() {
-    let values = node_values(&[("celsius", Some(1.0))]);
-    assert_eq!(["box", "till"].map(|node| values.is_valid_for(node)), [true, false]);
+    let offer = offer_of(sampling(&[("celsius", Some(1.0))]));
+    assert_eq!(["box", "till"].map(|node| offer.is_valid_for(node)), [true, false]);
 }
 
 #[test]
@@ -140,14 +147,14 @@ fn values_beyond_the_per_node_size_limit_are_counted_as_dropped() {
     let names: Vec<String> = (0..2000).map(|number| format!("m{number}")).collect();
     let readings: Vec<_> = names.iter().map(|name| reading(name, 1.0)).collect();
     let (values, _) = sampler_for(ValueRule::default()).sample(&readings, at_second(0));
-    assert!(values.is_valid_for("box") && values.dropped > 0);
+    assert!(offer_of(values.samplings[0].clone()).is_valid_for("box") && values.dropped > 0);
     assert_eq!(values.samplings[0].values.len() + values.dropped as usize, 2000);
 }
 
 #[test]
 fn a_full_backlog_drops_its_oldest_values_and_sends_the_rest_in_order() {
     let mut backlog = ValueBacklog::default();
-    (0..20_000).for_each(|second| backlog.push(node_values(&[("a", Some(second as f64))]), None, at_second(second)));
+    (0..20_000).for_each(|second| enqueue(&mut backlog, sampling(&[("a", Some(second as f64))]), at_second(second)));
     let (mut sent, dropped) = (Vec::new(), backlog.peek_batch(Delivery, at_second(20_000)).0.dropped);
     while backlog.oldest_received_at(Delivery).is_some() {
         let (batch, _) = backlog.peek_batch(Delivery, at_second(20_000));
@@ -161,11 +168,11 @@ fn a_full_backlog_drops_its_oldest_values_and_sends_the_rest_in_order() {
 #[test]
 fn the_latest_values_are_resent_with_their_ages_to_a_restarted_hub() {
     let mut backlog = ValueBacklog::default();
-    backlog.push(node_values(&[("stale", Some(1.0))]), None, at_second(0));
-    backlog.push(node_values(&[("a", Some(1.0)), ("b", Some(1.0)), ("ended", Some(1.0))]), None, at_second(700));
-    backlog.push(node_values(&[("a", Some(2.0)), ("ended", None)]), None, at_second(1000));
+    enqueue(&mut backlog, sampling(&[("stale", Some(1.0))]), at_second(0));
+    enqueue(&mut backlog, sampling(&[("a", Some(1.0)), ("b", Some(1.0)), ("ended", Some(1.0))]), at_second(700));
+    enqueue(&mut backlog, sampling(&[("a", Some(2.0)), ("ended", None)]), at_second(1000));
     backlog.acknowledge(3);
-    backlog.push(node_values(&[("new", Some(3.0))]), None, at_second(1010));
+    enqueue(&mut backlog, sampling(&[("new", Some(3.0))]), at_second(1010));
 
     backlog.requeue_for_resend();
     let (repeated, _) = backlog.peek_batch(Delivery, at_second(1010));
@@ -193,11 +200,7 @@ fn a_site_sends_only_values_whose_node_and_service_the_hub_may_read() {
         owners.map(|(name, node, service)| (Series::new(name, [("node", node), ("service", service)]), Some(1.0)));
     let values = values.into_iter().map(|(series, value)| (series.unwrap(), value)).collect();
     let mut backlog = ValueBacklog::default();
-    backlog.push(
-        NodeValues { samplings: vec![Sampling { interval_s: 1, values }], dropped: 0 },
-        Some(&policy),
-        at_second(0),
-    );
+    backlog.accept(("hub", "box"), offer_of(Sampling { interval_s: 1, values }), Some(&policy), at_second(0));
     let (batch, _) = backlog.peek_batch(Delivery, at_second(0));
     assert_eq!(batch.samplings[0].sampling.values.keys().map(Series::name).collect::<Vec<_>>(), ["a", "b"]);
 }
@@ -205,8 +208,8 @@ fn a_site_sends_only_values_whose_node_and_service_the_hub_may_read() {
 #[test]
 fn compacting_the_backlog_drops_values_that_newer_ones_have_replaced() {
     let mut backlog = ValueBacklog::default();
-    backlog.push(node_values(&[("a", Some(1.0)), ("b", Some(1.0))]), None, at_second(1));
-    (2..=4).for_each(|second| backlog.push(node_values(&[("a", Some(second as f64))]), None, at_second(second)));
+    enqueue(&mut backlog, sampling(&[("a", Some(1.0)), ("b", Some(1.0))]), at_second(1));
+    (2..=4).for_each(|second| enqueue(&mut backlog, sampling(&[("a", Some(second as f64))]), at_second(second)));
     backlog.drop_superseded_values(at_second(3));
     let (batch, _) = backlog.peek_batch(Delivery, at_second(4));
     let kept: Vec<_> = batch.samplings.into_iter().map(|aged| aged.sampling).collect();
@@ -231,11 +234,18 @@ fn a_site_sends_about_one_batch_per_interval_even_with_many_nodes() {
 }
 
 #[test]
-fn the_first_batch_for_an_old_hub_waits_for_the_slowest_node() {
-    let mut pacer = BatchPacer::default();
-    pacer.wait_for_all_nodes(at_second(100));
-    assert!(pacer.next_batch_at(at_second(100)) > at_second(100) + pacer::NODE_POLL_INTERVAL_MAX);
-    assert!(pacer.next_batch_at(at_second(120)) < at_second(121));
+fn the_messages_have_everything_that_version_0_11_expects() {
+    assert_eq!(
+        trailer::encode(&ValueStreamRequest::new(7, 3)),
+        br#"{"ValuesInstance":7,"AcknowledgedSequence":3,"WantsReceipts":true,"IsOrderedByNode":true}"#
+    );
+    assert_eq!(
+        trailer::encode(&ValueStreamResponse::new(false, 5)),
+        br#"{"HasNoValues":false,"TimeMs":5,"IsOrderedByNode":true}"#
+    );
+    assert_eq!(postcard::to_vec(&BatchHead::new(true)).unwrap(), [1, 0]);
+    let offer = NodeOffer { hub: "h".into(), instance: 2, delivered: 3, start: 4, end: 5, samplings: Vec::new() };
+    assert_eq!(offer.encode(), [0, 0, 1, b'h', 2, 3, 4, 5, 0]);
 }
 
 #[test]
@@ -259,8 +269,7 @@ fn batches_still_round_trip_when_every_batch_introduces_many_new_series() {
     let (mut backlog, mut encoder, mut decoder) =
         (ValueBacklog::default(), BatchEncoder::default(), BatchDecoder::default());
     for round in 0..10 {
-        let samplings = vec![sampling_with_numbered_series(&format!("m{round}_"), 1500)];
-        backlog.push(NodeValues { samplings, dropped: 0 }, None, at_second(round));
+        enqueue(&mut backlog, sampling_with_numbered_series(&format!("m{round}_"), 1500), at_second(round));
         let (batch, _) = backlog.peek_batch(Delivery, at_second(round));
         let encoded = encoder.encode(&batch);
         assert!(encoded.len() <= BATCH_BYTES_MAX);
@@ -302,7 +311,7 @@ fn the_hub_still_records_values_after_its_clock_is_set_back() {
 fn a_series_expires_after_an_end_marker_or_three_sampling_intervals_without_a_value() {
     let mut values = RecentValues::default();
     receive(&mut values, 7, batch(1, 0, &[("a", Some(1.0)), ("b", Some(1.0))]), NOW_MS);
-    receive(&mut values, 7, batch(2, 0, &[("b", None)]), NOW_MS);
+    receive(&mut values, 7, batch(2, 0, &[("b", None)]), NOW_MS + 1);
     assert_eq!([900_000, 920_000].map(|ms| current_series_names(&values, NOW_MS + ms)), [vec!["a"], vec![]]);
     values.trim(memory_limit_per_site_bytes(1), NOW_MS + 24 * 3_600_000);
     assert!(values.is_empty());

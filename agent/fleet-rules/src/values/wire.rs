@@ -1,11 +1,9 @@
 //! The messages that carry measured values from a site to its hub.
 //!
 //! The site opens a stream by sending a ping message. It appends [`ValueStreamRequest`] to that ping as a JSON
-//! [trailer](agent_core::fleet::trailer). A hub of version 0.7 ignores trailers, so it sees an ordinary ping.
+//! [trailer](agent_core::fleet::trailer).
 //!
-//! Each later message consists of a [`BatchHead`] and a batch. If both ends run version 0.9, a
-//! [`BatchTiming`] stands between the two, and the hub answers with a [`Receipt`]. Otherwise the hub answers with an
-//! empty message, once it has delivered the whole batch.
+//! Each later message consists of a [`BatchHead`], a [`BatchTiming`] and a batch. The hub answers with a [`Receipt`].
 //!
 //! The site sends the name of a series once. After that, a number identifies the series until the stream ends or the
 //! site restarts the numbering.
@@ -35,8 +33,7 @@ const BATCH_VALUES_MAX: usize = 3 * FULL_BATCH_VALUE_COUNT;
 /// exceeds this limit, the site restarts the numbering.
 const SERIES_TABLE_BYTES_MAX: usize = 256 << 10;
 
-/// A site's request to open a stream of values. The site sends it as JSON at the end of a ping message, so that a hub
-/// of version 0.7 sees only an ordinary ping.
+/// A site's request to open a stream of values. The site sends it as JSON at the end of a ping message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ValueStreamRequest {
@@ -44,14 +41,20 @@ pub struct ValueStreamRequest {
     pub values_instance: u64,
     /// The highest sequence number that the hub has acknowledged so far. The site may resend values up to this number,
     /// for example to a restarted hub. The hub does not forward those values to Prometheus a second time.
-    #[serde(default)]
     pub acknowledged_sequence: u64,
-    /// Whether the site understands [`Receipt`].
+    /// Always true. A hub of version 0.11 otherwise sends no [`Receipt`].
     #[serde(default)]
-    pub wants_receipts: bool,
-    /// Whether each node's samplings are in order, although they may follow newer ones of another node.
+    wants_receipts: bool,
+    /// Always true. A hub of version 0.11 otherwise drops the values that follow newer ones of another node.
     #[serde(default)]
-    pub is_ordered_by_node: bool,
+    is_ordered_by_node: bool,
+}
+
+impl ValueStreamRequest {
+    /// Creates the request.
+    pub fn new(values_instance: u64, acknowledged_sequence: u64) -> ValueStreamRequest {
+        ValueStreamRequest { values_instance, acknowledged_sequence, wants_receipts: true, is_ordered_by_node: true }
+    }
 }
 
 /// The hub's response to [`ValueStreamRequest`]. The hub appends it as JSON to its reply to the site's ping.
@@ -59,14 +62,19 @@ pub struct ValueStreamRequest {
 #[serde(rename_all = "PascalCase")]
 pub struct ValueStreamResponse {
     /// Whether the hub server has no values of the site, as after a restart. The site then repeats its latest values.
-    #[serde(default)]
     pub has_no_values: bool,
-    /// The hub's time, if the hub will send a [`Receipt`].
+    /// The hub's time.
+    pub time_ms: UnixMs,
+    /// Always true. A site of version 0.11 otherwise delays its first batch.
     #[serde(default)]
-    pub time_ms: Option<UnixMs>,
-    /// Whether the hub accepts values that follow newer ones of another node. Version 0.9 drops them.
-    #[serde(default)]
-    pub is_ordered_by_node: bool,
+    is_ordered_by_node: bool,
+}
+
+impl ValueStreamResponse {
+    /// Creates the response.
+    pub fn new(has_no_values: bool, time_ms: UnixMs) -> ValueStreamResponse {
+        ValueStreamResponse { has_no_values, time_ms, is_ordered_by_node: true }
+    }
 }
 
 /// The header of a message that contains a batch.
@@ -74,9 +82,15 @@ pub struct ValueStreamResponse {
 pub struct BatchHead {
     /// Whether the batch is compressed with DEFLATE.
     pub is_compressed: bool,
-    /// The number of seconds for which the site will now stop sending, because this batch has used up its traffic
-    /// budget. Zero if there is budget left. Only a hub of version 0.8 reads this.
-    pub pause_s: u32,
+    /// No hub reads this. It keeps the postcard layout.
+    unused: u32,
+}
+
+impl BatchHead {
+    /// Creates the header.
+    pub fn new(is_compressed: bool) -> BatchHead {
+        BatchHead { is_compressed, unused: 0 }
+    }
 }
 
 /// What the hub does with a batch.

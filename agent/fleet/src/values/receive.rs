@@ -56,7 +56,8 @@ pub struct ReceivedValues {
     pub(super) queued: Notify,
 }
 
-/// The header of a values message between hub servers: the site's name, and a time that only version 0.8 uses.
+/// The header of a values message between hub servers: the site's name, and an unused time, which keeps
+/// the postcard layout.
 type ValuesMessageHeader = (ServerName, Option<UnixMs>);
 
 impl ValueTable {
@@ -220,8 +221,7 @@ impl ReceivedValues {
         }
     }
 
-    /// Receives the sites' metric values from another hub server until the connection to that server ends. A server of
-    /// version 0.7 ends the stream at once.
+    /// Receives the sites' metric values from another hub server until the connection to that server ends.
     pub(crate) async fn receive_values_from_sibling(&self, sibling: &Uplink) -> io::Result<()> {
         self.context.wait_until_datacenter_is_hub().await;
         let mut stream = send_sibling_request(sibling, SiblingRequest::Values).await?;

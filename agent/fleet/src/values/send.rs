@@ -12,7 +12,6 @@ use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::fleet::trailer;
 use agent_core::fleet::wire::SiteRequest;
 use agent_core::state::State;
-use agent_fleet_rules::values::NodeValues;
 use agent_fleet_rules::values::backlog::ValueBacklog;
 use agent_fleet_rules::values::clock::HubClock;
 use agent_fleet_rules::values::node_backlog::{NodeOffer, NodeReceipt};
@@ -91,15 +90,11 @@ struct ValueStream {
     stream: BufReader<Box<dyn Stream>>,
     encoder: BatchEncoder,
     instance: u64,
-    /// False for a hub of version 0.8.
-    has_receipts: bool,
     next: BatchPurpose,
 }
 
 #[derive(Debug, thiserror::Error)]
 enum SendError {
-    #[error("the hub server does not support values")]
-    Unsupported,
     #[error("the queue was cleared, or is for another hub now")]
     Replaced,
     #[error(transparent)]
@@ -115,7 +110,7 @@ impl ValueOutbox {
     }
 
     /// Queues the values of a node for the hub. Returns `None` unless this server is the leader.
-    pub fn queue_node_values(&self, node: &str, values: NodeValues, offer: NodeOffer) -> Option<NodeReceipt> {
+    pub fn queue_node_values(&self, node: &str, offer: NodeOffer) -> Option<NodeReceipt> {
         self.context.consensus.leader_term()?;
         if self.context.store.read(State::has_left_all_hubs) {
             return Some(NodeReceipt { delivered: u64::MAX, ..NodeReceipt::default() });
@@ -123,19 +118,11 @@ impl ValueOutbox {
         let policy = self.context.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
         let (queue, now) = (&mut *self.queue.lock(), self.context.env.now());
         self.context.store.read(|state| queue.configure(state));
-        if !queue.hub.is_empty() {
-            queue.backlog.push(values, policy.as_ref(), now);
-        }
         let receipt = queue.backlog.accept((&queue.hub, node), offer, policy.as_ref(), now);
         queue.needs_time = receipt.hub_ms.is_none();
         self.changed.send_replace(());
         let is_overdue = queue.next_batch_at(BatchPurpose::Delivery).is_some_and(|due| due <= now);
         Some(NodeReceipt { is_stalled: queue.is_waiting || is_overdue, ..receipt })
-    }
-
-    /// See [`ValueBacklog::unowned_value_count`].
-    pub fn unowned_value_count(&self) -> u64 {
-        self.queue.lock().backlog.unowned_value_count()
     }
 
     /// Frees the queue whenever another server has become the leader. Never returns.
@@ -167,16 +154,9 @@ impl ValueOutbox {
             if !std::mem::take(&mut must_open) {
                 self.wait_until_batch_is_due(hub, BatchPurpose::Delivery).await;
             }
-            match Box::pin(self.run_stream(hub, uplink, &mut backoff)).await {
-                Ok(()) => {}
-                Err(SendError::Unsupported) => {
-                    tracing::warn!(hub, "the hub server cannot receive the selected values: upgrade it to lictor 0.8");
-                    std::future::pending::<!>().await;
-                }
-                Err(error) => {
-                    tracing::debug!(hub, %error, "could not send values to the hub; retrying");
-                    sleep(with_jitter(backoff.next_delay(), self.context.env.random.u64())).await;
-                }
+            if let Err(error) = Box::pin(self.run_stream(hub, uplink, &mut backoff)).await {
+                tracing::debug!(hub, %error, "could not send values to the hub; retrying");
+                sleep(with_jitter(backoff.next_delay(), self.context.env.random.u64())).await;
             }
         }
     }
@@ -224,12 +204,7 @@ impl ValueOutbox {
     async fn open_value_stream(&self, hub: &str, uplink: &Uplink) -> Result<ValueStream, SendError> {
         let (instance, acknowledged_sequence) =
             self.queue_for_hub(hub).map(|queue| (queue.instance, queue.backlog.acknowledged_sequence()))?;
-        let request = trailer::encode(&ValueStreamRequest {
-            values_instance: instance,
-            acknowledged_sequence,
-            wants_receipts: true,
-            is_ordered_by_node: true,
-        });
+        let request = trailer::encode(&ValueStreamRequest::new(instance, acknowledged_sequence));
         let exchange = async {
             let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
             write_message(&mut stream, &SiteRequest::Ping, &request).await?;
@@ -239,24 +214,19 @@ impl ValueOutbox {
         let (response, stream) = with_silence_timeout(exchange).await?;
         // Most responses are a postcard message followed by a JSON trailer. The request was sent as a ping, and the
         // response to a ping has no postcard part. So decode all of `response` as JSON.
-        let ValueStreamResponse { has_no_values, time_ms, is_ordered_by_node } =
-            trailer::decode(&response).map_err(io::Error::other)?.ok_or(SendError::Unsupported)?;
+        let ValueStreamResponse { has_no_values, time_ms, .. } =
+            trailer::decode_required(&response).map_err(io::Error::other)?;
         let mut queue = self.queue_of(instance)?;
-        // A hub of version 0.8 tells no time, so the guess stands.
-        let hub_ms = time_ms.unwrap_or(queue.backlog.clock.time_at(asked));
-        if !queue.backlog.clock.try_correct(hub_ms, asked, self.context.env.now()) {
+        if !queue.backlog.clock.try_correct(time_ms, asked, self.context.env.now()) {
             return Err(io::Error::other("the hub's time has arrived too late to set this site's clock").into());
         }
         queue.needs_time = false;
-        if !is_ordered_by_node && acknowledged_sequence == 0 {
-            queue.pacer.wait_for_all_nodes(self.context.env.now());
-        }
         if has_no_values {
             queue.backlog.requeue_for_resend();
             queue.pacer.restart_schedule();
         }
         let (stream, encoder) = (BufReader::with_capacity(RESPONSE_BYTES_MAX, stream), BatchEncoder::default());
-        Ok(ValueStream { stream, encoder, instance, has_receipts: time_ms.is_some(), next: BatchPurpose::Delivery })
+        Ok(ValueStream { stream, encoder, instance, next: BatchPurpose::Delivery })
     }
 
     /// Sends the next batch, and waits for the hub's answer.
@@ -273,16 +243,10 @@ impl ValueOutbox {
             (queue.backlog.start_batch(open.next, now), queue.backlog.clock.time_at(now))
         };
         let (is_compressed, payload) = compress_if_smaller(open.encoder.encode(&batch))?;
-        let pause = self.queue.lock().pacer.record_sent_batch(payload.len(), is_whole_backlog, now);
+        self.queue.lock().pacer.record_sent_batch(payload.len(), is_whole_backlog, now);
         self.publish_budget();
-        let head = BatchHead { is_compressed, pause_s: u32::try_from(pause.as_secs()).unwrap_or(u32::MAX) };
+        let head = BatchHead::new(is_compressed);
         let exchange = async {
-            if !open.has_receipts {
-                write_message(&mut open.stream, &head, &payload).await?;
-                read_message_up_to(&mut open.stream, RESPONSE_BYTES_MAX).await?;
-                let delivered_sequence = batch.samplings.last().map_or(0, |aged| aged.sequence);
-                return Ok(Receipt { is_answer: true, delivered_sequence, next: open.next, arrival_ms: None });
-            }
             write_message(&mut open.stream, &(head, BatchTiming { sent_ms, purpose: open.next }), &payload).await?;
             loop {
                 // The answer includes the news of a receipt that has crossed the batch.

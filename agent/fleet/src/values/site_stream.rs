@@ -18,7 +18,6 @@ use agent_fleet_rules::values::{Batch, ReceivedBatch};
 use agent_runtime::env::Stream;
 use bytes::Bytes;
 use flate2::read::DeflateDecoder;
-use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -60,11 +59,8 @@ impl ReceivedValues {
     ) -> io::Result<()> {
         let (stream, (decoder, wake)) = (BufReader::with_capacity(size_of::<u32>(), stream), Default::default());
         let mut open = SiteStream { values: self, site: site.into(), request, stream, decoder, wake };
-        let response = ValueStreamResponse {
-            has_no_values: self.open_stream(&open.site, &open.wake),
-            time_ms: request.wants_receipts.then(|| self.context.env.clock.wall_ms()),
-            is_ordered_by_node: request.is_ordered_by_node,
-        };
+        let has_no_values = self.open_stream(&open.site, &open.wake);
+        let response = ValueStreamResponse::new(has_no_values, self.context.env.clock.wall_ms());
         write_message(&mut open.stream, &(), &trailer::encode(&response)).await?;
         loop {
             open.stream.fill_buf().await?;
@@ -83,7 +79,7 @@ impl SiteStream<'_> {
         let reserved = self.values.context.buffers.reserve(length).filter(|_| length <= BATCH_BYTES_MAX);
         let reserved = reserved.ok_or_else(|| io::Error::other("there is no room for the batch of values"))?;
         let message = with_transfer_timeout(length, read_exactly(&mut self.stream, length)).await?;
-        let decoded = self.decode_batch(&message, arrival_ms);
+        let decoded = self.decode_batch(&message);
         drop((message, reserved));
         let (timing, batch, bytes) = match decoded {
             Ok(decoded) => decoded,
@@ -94,7 +90,6 @@ impl SiteStream<'_> {
             }
         };
         let requests = 1 + (batch.value_count() + batch.samplings.len()) / VALUES_COUNTED_AS_ONE_REQUEST;
-        let last_sequence = batch.samplings.last().map_or(0, |aged| aged.sequence);
         let sent_ms = timing.sent_ms.min(arrival_ms + 2 * CLOCK_ERROR_MS_MAX);
         self.values.store_batch(
             &self.site,
@@ -103,22 +98,12 @@ impl SiteStream<'_> {
             timing.purpose,
         )?;
         throttle(bucket, requests, bytes, env).await;
-        if self.request.wants_receipts {
-            return self.send_receipts(timing, arrival_ms).await;
-        }
-        match self.wait_for_receiver().await {
-            Some(receipt) if receipt.delivered_sequence >= last_sequence => self.send(&()).await,
-            // The site repeats the batch on a new stream.
-            _ => Err(io::Error::other("the batch of values is not delivered")),
-        }
+        self.send_receipts(timing, arrival_ms).await
     }
 
-    fn decode_batch(&mut self, message: &Bytes, arrival_ms: UnixMs) -> io::Result<(BatchTiming, Batch, usize)> {
-        let (head, rest) = split_message::<BatchHead>(message).map_err(io::Error::other)?;
-        let (timing, mut payload) = match self.request.wants_receipts {
-            true => split_message(&rest).map_err(io::Error::other)?,
-            false => (BatchTiming { sent_ms: arrival_ms, purpose: BatchPurpose::Delivery }, rest),
-        };
+    fn decode_batch(&mut self, message: &Bytes) -> io::Result<(BatchTiming, Batch, usize)> {
+        let ((head, timing), mut payload) =
+            split_message::<(BatchHead, BatchTiming)>(message).map_err(io::Error::other)?;
         if head.is_compressed {
             let mut plain = Vec::new();
             DeflateDecoder::new(&payload[..]).take(BATCH_BYTES_MAX as u64).read_to_end(&mut plain)?;
@@ -159,7 +144,7 @@ impl SiteStream<'_> {
         }
     }
 
-    async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        with_transfer_timeout(0, write_message(&mut self.stream, message, &[])).await
+    async fn send(&mut self, receipt: &Receipt) -> io::Result<()> {
+        with_transfer_timeout(0, write_message(&mut self.stream, receipt, &[])).await
     }
 }

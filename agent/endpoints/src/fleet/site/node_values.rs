@@ -14,14 +14,11 @@ use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::Principal;
 use agent_core::fleet::values::ValueSelection;
 use agent_core::forwarding::Policy;
-use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS_LEVEL};
 use agent_core::local::LocalView;
 use agent_fleet_rules::values::NodeValues;
 use agent_fleet_rules::values::clock::HubClock;
 use agent_fleet_rules::values::node_backlog::{FileUpdate, NodeBacklog, NodeOffer, NodeReceipt};
-use agent_fleet_rules::values::pacer::NODE_POLL_INTERVAL_MAX;
 use agent_fleet_rules::values::sampler::{MetricReading, Sampler};
-use agent_gossip::{Member, Status};
 use agent_local::checks::Prober;
 use agent_local::plugin::PluginMetric;
 use agent_runtime::durable_file;
@@ -35,13 +32,13 @@ use tokio::time::sleep_until;
 use super::node_status::{StatusError, authorize_node};
 use crate::{Api, ServerApi};
 
-/// The size limit for an encoded [`NodeValues`], in bytes.
+/// The size limit for an encoded [`NodeOffer`], in bytes.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay between two messages, while the node has values that the hub has not acknowledged.
-const SEND_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), NODE_POLL_INTERVAL_MAX);
+const SEND_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// The file in the data directory that holds the backlog, followed by its CRC-32.
 const BACKLOG_FILE: &str = "value-backlog";
@@ -75,9 +72,6 @@ pub async fn run(
                 () = &mut stopped => true,
                 () = sent.notified() => false,
             };
-            if let (true, Api::Server(server)) = (is_stopping, &*api) {
-                backlog.lock().count_dropped(server.fleet.outbox.unowned_value_count());
-            }
             let update = backlog.lock().take_file_update(env.now(), is_stopping);
             if let Some((path, update)) = path.clone().zip(update) {
                 update_file(path, update).await;
@@ -149,7 +143,7 @@ async fn send_backlog(api: &Api, backlog: &Mutex<NodeBacklog>, sampled: &Notify,
         }
         let (message, asked) = (backlog.lock().next_message(), api.env.now());
         let has_more = match Box::pin(send_values_to_leader(api, &message)).await {
-            Ok(receipt) => backlog.lock().record_response(&message.1, receipt, asked, api.env.now()),
+            Ok(receipt) => backlog.lock().record_response(receipt, asked, api.env.now()),
             Err(error) => {
                 tracing::debug!(%error, "could not send this node's values to the leader");
                 backlog.lock().record_failure(asked);
@@ -179,24 +173,9 @@ fn metric_to_reading<'a>(node: &'a str, view: &'a LocalView, metric: &'a PluginM
     Some(MetricReading { check, metric: metric.reported_name(), labels, value: metric.value })
 }
 
-/// Whether a member is a live server of version 0.7. Such a server would log an error for each request that carries
-/// node values.
-pub(super) fn is_server_too_old_for_node_values(member: &Member) -> bool {
-    let tags = &member.profile.tags;
-    member.status == Status::Alive
-        && tags.get("role").is_some_and(|role| role == "consul")
-        && tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) < Some(SAFE_ROLLOUTS_LEVEL)
-}
-
-async fn send_values_to_leader(
-    api: &Api,
-    values: &(NodeValues, NodeOffer),
-) -> Result<Option<NodeReceipt>, StatusError> {
-    if api.gossip.roster().members.iter().any(is_server_too_old_for_node_values) {
-        return Err(StatusError::NoLeader);
-    }
+async fn send_values_to_leader(api: &Api, offer: &NodeOffer) -> Result<NodeReceipt, StatusError> {
     let (node, token) = (&api.identity.node_name, api.access.token(TokenPurpose::Agent));
-    let payload = Bytes::from(postcard::to_vec(values).map_err(|_| StatusError::Malformed)?);
+    let payload = Bytes::from(offer.encode());
     let request = async {
         let servers = match api {
             Api::Server(server) => return queue_values_at_leader(server, node, &token, payload.clone(), false).await,
@@ -212,6 +191,8 @@ async fn send_values_to_leader(
 
 /// Receives another agent's metric values, and queues them at the leader. `who` is the identity in that agent's
 /// certificate, if it has a certificate.
+///
+/// The receipt is always `Some`. The `Option` keeps the postcard layout of the response.
 pub(crate) async fn handle_values_request(
     api: &ServerApi,
     (who, token): (Option<&Principal>, &str),
@@ -222,7 +203,7 @@ pub(crate) async fn handle_values_request(
     if payload.len() > MESSAGE_BYTES_MAX {
         return Err(StatusError::Malformed);
     }
-    queue_values_at_leader(api, node, token, payload, is_forwarded).await
+    queue_values_at_leader(api, node, token, payload, is_forwarded).await.map(Some)
 }
 
 async fn queue_values_at_leader(
@@ -231,25 +212,21 @@ async fn queue_values_at_leader(
     token: &str,
     payload: Bytes,
     is_forwarded: bool,
-) -> Result<Option<NodeReceipt>, StatusError> {
+) -> Result<NodeReceipt, StatusError> {
     let leadership = api.consensus.leadership();
     if leadership.is_self {
-        let (values, rest) = postcard::take_from_bytes::<NodeValues>(&payload).map_err(|_| StatusError::Malformed)?;
-        let offer = if rest.is_empty() { Some(NodeOffer::default()) } else { postcard::from_bytes(rest).ok() };
-        let offer = offer
-            .filter(|offer| offer.is_valid_for(node) && values.is_valid_for(node))
-            .ok_or(StatusError::Malformed)?;
-        return api.fleet.outbox.queue_node_values(node, values, offer).map(Some).ok_or(StatusError::NoLeader);
+        let offer =
+            NodeOffer::decode(&payload).filter(|offer| offer.is_valid_for(node)).ok_or(StatusError::Malformed)?;
+        return api.fleet.outbox.queue_node_values(node, offer).ok_or(StatusError::NoLeader);
     }
     let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;
     let head = RequestHead::CatalogAs(token, CatalogRequestHead::Values { node: node.to_owned(), is_forwarded: true });
     decode_receipt(api.servers.call_unary(leader.address, TrafficLane::Requests, &head, payload).await)
 }
 
-/// The response of version 0.9 ends before the receipt.
-fn decode_receipt<E>(response: Result<Bytes, E>) -> Result<Option<NodeReceipt>, StatusError> {
+fn decode_receipt<E>(response: Result<Bytes, E>) -> Result<NodeReceipt, StatusError> {
     let response = response.map_err(|_| StatusError::NoLeader)?;
-    let (result, rest) =
-        postcard::take_from_bytes::<Result<(), StatusError>>(&response).map_err(|_| StatusError::Malformed)?;
-    result.map(|()| postcard::from_bytes(rest).unwrap_or_default())
+    let result: Result<Option<NodeReceipt>, StatusError> =
+        postcard::from_bytes(&response).map_err(|_| StatusError::Malformed)?;
+    result?.ok_or(StatusError::Malformed)
 }

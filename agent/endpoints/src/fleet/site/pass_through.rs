@@ -64,9 +64,6 @@ pub(super) async fn forward_to_site(
         response = Ok(Response::json(request, false, &all));
     }
     let response = response.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
-    if is_diagnostic && response.status == StatusCode::NOT_FOUND && response.body_bytes().is_empty() {
-        return Err(ApiError::not_found(format!("diagnostics need lictor 0.8 or later on the servers of {site}")));
-    }
     // Do not relay a site's 5xx status, which would look like a failure of this server.
     let status = if response.status.is_success() || response.status.is_client_error() {
         response.status

@@ -27,8 +27,9 @@ fn new_leader() -> ValueBacklog {
 }
 
 fn send(node: &mut NodeBacklog, leader: &mut ValueBacklog, second: u64) {
-    let (now, (_, offer)) = (at_second(second), node.next_message());
-    if node.record_response(&offer, Some(leader.accept(("hub", "n"), offer.clone(), None, now)), now, now) {
+    let now = at_second(second);
+    let offer = NodeOffer::decode(&node.next_message().encode()).unwrap();
+    if node.record_response(leader.accept(("hub", "n"), offer, None, now), now, now) {
         send(node, leader, second);
     }
 }
@@ -100,18 +101,6 @@ fn the_file_is_written_once_an_outage_lasts() {
 }
 
 #[test]
-fn a_leader_of_0_9_gets_the_newest_values_and_the_count_of_the_others() {
-    let (mut node, now) = (start_node(0, 0, None), at_second(100));
-    node.push(value_of("n"), now);
-    for expected in [NodeValues::default(), NodeValues { dropped: 1, ..value_of("n") }] {
-        let (values, offer) = node.next_message();
-        assert_eq!(values, expected);
-        node.record_response(&offer, None, now, now);
-    }
-    assert!(node.is_empty());
-}
-
-#[test]
 fn a_backlog_that_0_9_has_saved_in_raft_is_delivered_and_deleted() {
     let (mut node, mut leader, mut state) = (start_node(0, 0, None), new_leader(), State::default());
     send(&mut node, &mut new_leader(), 0);
@@ -135,12 +124,7 @@ fn a_backlog_that_0_9_has_saved_in_raft_is_delivered_and_deleted() {
 fn the_hub_accepts_a_late_node_and_ignores_repetitions() {
     let mut values = RecentValues::default();
     for (values_instance, (node, age_ms)) in (1..).zip([("a", 0), ("b", 100_000), ("b", 0), ("b", 100_000)]) {
-        let stream = ValueStreamRequest {
-            values_instance,
-            acknowledged_sequence: 0,
-            wants_receipts: true,
-            is_ordered_by_node: true,
-        };
+        let stream = ValueStreamRequest::new(values_instance, 0);
         let samplings = vec![SamplingWithAge { sequence: 1, age_ms, sampling: value_of(node).samplings.remove(0) }];
         let received = ReceivedBatch { stream, sent_ms: NOW_MS, batch: Batch { samplings, dropped: 0 } };
         values.add_batch(&received, NOW_MS);
@@ -155,17 +139,4 @@ fn a_damaged_file_counts_as_a_loss() {
     let (file, mut leader) = (stop(start_node(0, 0, None)), new_leader());
     send(&mut start_node(100, 0, Some(&file[..file.len() / 2])), &mut leader, 100);
     assert_eq!(deliver(&mut leader, 100), (vec![0], 1));
-}
-
-#[test]
-fn a_stopping_leader_counts_the_values_of_an_old_node_as_dropped() {
-    let (mut node, mut leader) = (start_node(0, 0, None), new_leader());
-    leader.push(value_of("old"), None, at_second(0));
-    send(&mut node, &mut leader, 0);
-    node.count_dropped(leader.unowned_value_count());
-
-    let (mut node, mut leader) = (start_node(100, 0, Some(&stop(node))), new_leader());
-    send(&mut node, &mut leader, 100);
-
-    assert_eq!(deliver(&mut leader, 100), (vec![100, 0], 1));
 }

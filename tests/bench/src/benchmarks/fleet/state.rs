@@ -134,7 +134,7 @@ pub(super) async fn run_simulated_site(
     };
     let sending_values = async {
         values_selected.notified().await;
-        values::send_batches(uplink, env.random.u64(), delivered_values).await
+        values::send_batches(uplink, env, delivered_values).await
     };
     tokio::select! {
         biased;

@@ -8,8 +8,11 @@ use agent_core::fleet::desired::Bundle;
 use agent_core::fleet::trailer;
 use agent_core::fleet::values::KEY_PREFIX;
 use agent_core::fleet::wire::SiteRequest;
-use agent_fleet_rules::values::wire::{BatchEncoder, BatchHead, ValueStreamRequest};
+use agent_fleet_rules::values::wire::{
+    BatchEncoder, BatchHead, BatchPurpose, BatchTiming, Receipt, ValueStreamRequest,
+};
 use agent_fleet_rules::values::{Batch, Sampling, SamplingWithAge, Series};
+use agent_runtime::env::Env;
 use agent_uplink::Uplink;
 use tokio::time::sleep;
 
@@ -29,14 +32,9 @@ pub(super) fn has_values_block(bundle: &Bundle) -> bool {
 }
 
 /// Sends a batch now and after each interval, until the connection fails. Calls `delivered` for each acknowledgment.
-pub(super) async fn send_batches(uplink: &Uplink, instance: u64, delivered: impl Fn()) -> io::Result<Infallible> {
+pub(super) async fn send_batches(uplink: &Uplink, env: &Env, delivered: impl Fn()) -> io::Result<Infallible> {
     let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
-    let request = trailer::encode(&ValueStreamRequest {
-        values_instance: instance,
-        acknowledged_sequence: 0,
-        is_ordered_by_node: true,
-        wants_receipts: false,
-    });
+    let request = trailer::encode(&ValueStreamRequest::new(env.random.u64(), 0));
     let message = postcard::to_vec(&SiteRequest::Ping).map(|head| [head, request].concat());
     write_wan_message(&mut stream, message).await?;
     read_wan_message(&mut stream).await?;
@@ -44,9 +42,17 @@ pub(super) async fn send_batches(uplink: &Uplink, instance: u64, delivered: impl
     loop {
         sequence += 1;
         let payload = encoder.encode(&build_batch(sequence)?);
-        let head = postcard::to_vec(&BatchHead { is_compressed: false, pause_s: 0 });
+        let timing = BatchTiming { sent_ms: env.clock.wall_ms(), purpose: BatchPurpose::Delivery };
+        let head = postcard::to_vec(&(BatchHead::new(false), timing));
         write_wan_message(&mut stream, head.map(|head| [head, payload].concat())).await?;
-        read_wan_message(&mut stream).await?;
+        // A second receipt follows if the first one did not wait for the remote write receiver.
+        loop {
+            let receipt: Receipt =
+                postcard::from_bytes(&read_wan_message(&mut stream).await?).map_err(io::Error::other)?;
+            if receipt.next == BatchPurpose::Delivery {
+                break;
+            }
+        }
         delivered();
         sleep(Duration::from_secs(VALUES_INTERVAL_S.into())).await;
     }

@@ -16,7 +16,6 @@ use agent_core::fleet::diagnostics::{
     DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, QUERIED_NODES_MAX, RESPONSE_BYTES_MAX,
 };
 use agent_core::fleet::wire::AclRuleSet;
-use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS_LEVEL};
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::fold_case;
 use agent_gossip::{Member, Status};
@@ -28,7 +27,6 @@ use hyper::StatusCode;
 
 pub use queue::DiagnosticsState;
 
-use super::node_values::is_server_too_old_for_node_values;
 use crate::{Api, ServerApi};
 
 /// The endpoints below `/v1/site/NAME/agent/`.
@@ -38,7 +36,7 @@ pub(super) const ENDPOINTS: [&str; 2] = ["logs", "doctor"];
 /// reach these endpoints.
 pub(super) const SITE_PATH_PREFIX: &str = "/v1/internal/site/diagnostics/";
 
-/// Tells the site that the hub waits for nodes behind slow links. A hub of version 0.9 gives up after 10 seconds.
+/// Tells a site of version 0.11 that the hub waits for nodes behind slow links. Later versions assume that.
 pub(super) const SLOW_NODES_PARAMETER: &str = "slow-nodes";
 
 const DEFAULT_LOG_MAX_AGE: &str = "1h";
@@ -56,8 +54,6 @@ enum NodeError {
     TimedOut,
     #[error("the node has failed or is unreachable")]
     Failed,
-    #[error("diagnostics need lictor 0.8 or later on this node and on the site's servers")]
-    TooOld,
 }
 
 /// Serves a request that the hub forwarded to this site's leader. The caller's permissions apply even if ACLs are
@@ -144,10 +140,10 @@ async fn diagnose_node(
     // Query even a failed member, because the problem may be only with its gossip.
     let reply = match name == api.identity.node_name {
         true => Ok(Box::pin(node::answer_query(&Api::Server(Arc::clone(api)), query)).await),
-        false => api.diagnostics.query_node(&name, query, extra_time(api, request, member.as_ref()).await).await,
+        false => api.diagnostics.query_node(&name, query, extra_time(api, member.as_ref()).await).await,
     };
     let reply =
-        reply.unwrap_or_else(|error| NodeDiagnostics::from_error(explain_missing_reply(api, member.as_ref(), error)));
+        reply.unwrap_or_else(|error| NodeDiagnostics::from_error(explain_missing_reply(member.as_ref(), error)));
     let tag = |key: &str| member.as_ref().and_then(|member| member.profile.tags.get(key)).unwrap_or("").to_owned();
     let mut diagnostics = NodeDiagnostics { node: name, version: tag("lictor"), release: tag("release"), ..reply };
     diagnostics.shrink_to(bytes_max);
@@ -155,18 +151,14 @@ async fn diagnose_node(
 }
 
 /// The time that retransmissions may take between this server and a live node, according to their network coordinates.
-async fn extra_time(api: &ServerApi, request: &Request, member: Option<&Member>) -> Duration {
-    let member = member.filter(|member| member.status == Status::Alive && request.has_parameter(SLOW_NODES_PARAMETER));
+async fn extra_time(api: &ServerApi, member: Option<&Member>) -> Duration {
+    let member = member.filter(|member| member.status == Status::Alive);
     let Some(name) = member.map(|member| Arc::clone(&member.profile.name)) else { return Duration::ZERO };
     let round_trip = api.gossip.inspect(move |gossip| Some(gossip.coordinate_of(&name)?.distance(gossip.coordinate())));
     silence::ordinary_pause(round_trip.await.ok().flatten().unwrap_or_default()).min(silence::UNMEASURED_PAUSE)
 }
 
 /// Returns the error for a node that sent no reply: the cause if gossip shows one, or else `error`.
-fn explain_missing_reply(api: &ServerApi, member: Option<&Member>, error: NodeError) -> NodeError {
-    let Some(member) = member.filter(|member| member.status != Status::Failed) else { return NodeError::Failed };
-    let level = member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok());
-    let is_too_old =
-        level < Some(SAFE_ROLLOUTS_LEVEL) || api.gossip.roster().members.iter().any(is_server_too_old_for_node_values);
-    if is_too_old { NodeError::TooOld } else { error }
+fn explain_missing_reply(member: Option<&Member>, error: NodeError) -> NodeError {
+    if member.is_none_or(|member| member.status == Status::Failed) { NodeError::Failed } else { error }
 }

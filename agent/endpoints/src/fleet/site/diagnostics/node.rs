@@ -22,7 +22,6 @@ use tokio::time::{sleep, timeout};
 
 use super::NodeError;
 use crate::fleet::site::node_status::{StatusError, authorize_node};
-use crate::fleet::site::node_values::is_server_too_old_for_node_values;
 use crate::{Api, ServerApi};
 
 /// The size limit for the payload of a node's poll request, in bytes. A node uses the payload to reply to the previous
@@ -106,11 +105,6 @@ pub(super) fn authorize(limits: Vec<AclRuleSet>, node: &str) -> Option<Authorize
 /// Sends `reply`, this node's reply to the leader's previous query, and waits for the leader's next query. `reply` is
 /// empty if there is nothing to reply to.
 async fn poll_for_next_query(api: &Api, reply: Bytes) -> PollResult {
-    let mut roster = api.gossip.roster();
-    while roster.members.iter().any(is_server_too_old_for_node_values) {
-        roster = api.gossip.wait_for_roster_change(roster.version).await;
-    }
-    drop(roster);
     let (node, token) = (&api.identity.node_name, api.access.token(TokenPurpose::Agent));
     let servers = match api {
         Api::Server(server) => return long_poll_at_leader(server, node, &token, reply, false).await,
