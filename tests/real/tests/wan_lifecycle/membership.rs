@@ -58,9 +58,9 @@ fn sites_and_federated_datacenters_are_never_confused() {
 
     assert_fails(&hosts[3].start(&[]), &["join", "-wan", &east.invite(&["-wan"])], "a site of datacenter hub");
     assert_fails(&hub, &["operator", "datacenter", "remove", "shop"], "no federated datacenter");
+    assert_fails(&hub, &["site", "remove", "east"], "lictor operator datacenter remove east");
 
-    // Version 0.8 had only this command, also at a hub.
-    hub.run_cli_ok(&["site", "remove", "east"]);
+    hub.run_cli_ok(&["operator", "datacenter", "remove", "east"]);
     wait_for_status(&hub, "east", "removed");
     wait_until_reachable(&hub, "shop");
 }

@@ -123,7 +123,7 @@ fn a_removed_datacenter_cannot_rejoin_until_it_is_invited_again() {
         assert_eq!(dns_response_code(agent, "box.node.east.consul"), "NXDOMAIN");
     };
 
-    hub.run_cli_ok(&["site", "remove", "east"]);
+    hub.run_cli_ok(&["operator", "datacenter", "remove", "east"]);
     assert_unknown(&hub);
     assert_unknown(&west);
     east.wait_for_line("could not open a WAN connection: datacenter east was removed");
@@ -147,7 +147,7 @@ fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed
     let is_served_by = |host: &Host| get(&hub, "catalog/nodes?dc=east").contains(&format!("\"{}\"", host.address));
     assert!(is_served_by(&hosts[1]));
 
-    hub.run_cli_ok(&["site", "remove", "east"]);
+    hub.run_cli_ok(&["operator", "datacenter", "remove", "east"]);
     wait_until_datacenter_unlisted(&hub, "east");
     second.run_cli_ok(&join);
     poll_until(AGENT_TIMEOUT, "the second datacenter", || is_served_by(&hosts[2]).then_some(()));
@@ -180,7 +180,7 @@ fn the_wan_rejects_a_duplicate_datacenter_with_a_trusted_certificate() {
         output.contains("two different clusters").then_some(())
     });
 
-    hub.run_cli_ok(&["site", "remove", "east"]);
+    hub.run_cli_ok(&["operator", "datacenter", "remove", "east"]);
     east.wait_for_line("could not open a WAN connection: datacenter east was removed");
     east.kill();
     let _east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &hub.invite(&["-wan"])]);
@@ -212,7 +212,7 @@ fn converting_a_datacenter_to_a_site_removes_it_from_the_wan_pool() {
     });
     assert!(get(&hub, "catalog/nodes?dc=east&stale").contains("\"box\""));
     assert_eq!(dns_response_code(&hub, "other.node.east.consul"), "SERVFAIL");
-    hub.run_cli_ok(&["site", "remove", "east"]);
+    hub.run_cli_ok(&["operator", "datacenter", "remove", "east"]);
     assert_eq!(get(&hub, "catalog/nodes?dc=east&stale"), "No path to datacenter");
 }
 

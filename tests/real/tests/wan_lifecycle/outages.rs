@@ -81,7 +81,7 @@ fn a_response_that_is_cut_off_fails_at_the_server_and_at_a_client_agent() {
         curl
     });
 
-    hub.run_cli_ok(&["site", "remove", "east"]);
+    hub.run_cli_ok(&["operator", "datacenter", "remove", "east"]);
     wait_for_text(&east, "catalog/nodes?dc=hub", "no route");
 
     assert_eq!(downloads.map(|curl| curl.wait_with_output().unwrap().status.code()), [Some(CURL_PARTIAL_FILE); 2]);

@@ -108,14 +108,17 @@ fn site_response(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     Ok(Response::json(request, api.limits.pretty, &site))
 }
 
-/// Removes a site, one pending device, a WAN-federated datacenter, or this site's hub.
+/// Removes a site, one pending device, or this site's hub.
 async fn remove_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let name = request.path_after_route();
     api.server().barrier().await?;
     let is_own_hub = api.store.read(|state| state.hubs().any(|(hub, _)| hub == name));
-    if !request.has_parameter("fingerprint") && !is_own_hub && crate::wan::is_federated(api, name) {
-        // Version 0.8 had no other way to remove a datacenter.
-        return crate::wan::remove_datacenter(api, request).await;
+    // A datacenter that has just become a site may still be in the WAN pool.
+    if !is_own_hub && api.fleet.registry.site(name).is_none() && crate::wan::is_federated(api, name) {
+        return Err(ApiError::new(
+            StatusCode::CONFLICT,
+            format!("{name} is a federated datacenter, not a site: run `lictor operator datacenter remove {name}`"),
+        ));
     }
     update_documents_and_record_history(api, request, |state| match request.parameter("fingerprint") {
         Some("") => Err(ApiError::bad_request(
