@@ -63,7 +63,7 @@ pub enum ConnectError {
     #[error("the TLS handshake timed out")]
     HandshakeTimeout,
     /// The hub does not offer the protocol for sites.
-    #[error("the server does not support site connections: upgrade the hub to 0.7 or later")]
+    #[error("the server does not support site connections: check the hub's address")]
     SitesUnsupported,
 }
 

@@ -64,10 +64,3 @@ fn the_current_site_details_json_can_be_decoded_with_the_version_0_7_type() {
     assert_contains(&json!(current), &json!(old));
     assert!(matches!(old.report, Some(ReportView { applied_revision: 3, .. })));
 }
-
-#[test]
-fn the_value_rules_keep_their_path_of_version_0_8() {
-    use agent_core::fleet::values::selection::{RuleError, ValueRule, ValueSelection};
-
-    assert_eq!(ValueSelection(vec![ValueRule::default()]).0[0].validate(), Ok::<_, RuleError>(()));
-}

@@ -37,10 +37,7 @@ pub const COMMANDS: &[Command] = &[Command {
 /// # Errors
 /// The request failed.
 pub fn fetch_delivery_hold(run: &Invocation) -> Result<Option<HoldView>, Failure> {
-    let response = run.client()?.send(Call::get("/v1/fleet/rollout/hold"));
-    // A hub of version 0.7 lacks the route, and responds with status 404.
-    let hold = response.and_then(|response| Ok(response.optional()?));
-    hold.map_err(|error| Failure::new(format!("Error reading the hold on delivery: {error}")))
+    request_json(run, "reading the hold on delivery", Call::get("/v1/fleet/rollout/hold"))
 }
 
 /// Resumes delivery after a restore of the hub, and makes `revision` the target of all sites.

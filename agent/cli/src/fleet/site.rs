@@ -106,9 +106,8 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "site convert",
         synopsis: "Turn a federated datacenter into a site",
-        about: "Converts a WAN-federated datacenter into a site of this hub. The datacenter must be online,\n\
-            and all of its servers must run lictor 0.7 or later. The converted datacenter loses access to\n\
-            other datacenters, unless a site policy grants access.",
+        about: "Converts a WAN-federated datacenter into a site of this hub. The datacenter must be online.\n\
+            It loses access to other datacenters, unless a site policy grants access.",
         examples: &["site convert shop-17"],
         run: Some(convert_datacenter_to_site),
         ..COMMAND_WITH_NAME_ARGUMENT

@@ -4,7 +4,7 @@ use agent_api::site::SiteClientView;
 use agent_compat::goflag::FlagSpec;
 
 use crate::command::{Failure, Invocation};
-use crate::fleet::site::{add_flag_to_query, build_call_with_name, only_positional_argument};
+use crate::fleet::site::{add_flag_to_query, build_call_with_name, only_positional_argument, request_json};
 use crate::fleet::site_rejected;
 use crate::table::format_columns;
 
@@ -22,12 +22,7 @@ fn send_client_agent_change(
 ) -> Result<(String, String, Vec<SiteClientView>), Failure> {
     let site = only_positional_argument(run, "site name")?;
     let call = add_flag_to_query(run, build_call_with_name(method, SITE_CLIENTS_PATH, &site), "node");
-    let failure = |error: String| Failure::new(format!("Error {action}: {error}"));
-    let response = run.client()?.send(add_flag_to_query(run, call, "fingerprint")).map_err(failure)?;
-    if response.status == 404 && response.body.is_empty() {
-        return Err(failure("-node needs lictor 0.8 or later on the hub's servers".to_owned()));
-    }
-    let clients = response.json().map_err(|error| failure(error.into()))?;
+    let clients = request_json(run, action, add_flag_to_query(run, call, "fingerprint"))?;
     Ok((site, run.flags.last("node").unwrap_or_default().to_owned(), clients))
 }
 
@@ -64,15 +59,11 @@ pub(super) fn remove(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads the client agents of a site. Returns an empty list if the hub runs version 0.7, which lacks the endpoint.
+/// Reads the client agents of a site. Returns an empty list if the hub does not know the site.
 pub(super) fn list(run: &Invocation, site: &str) -> Result<Vec<SiteClientView>, Failure> {
-    let failure = |error: String| Failure::new(format!("Error reading the site's client agents: {error}"));
-    let response = run.client()?.send(build_call_with_name("GET", SITE_CLIENTS_PATH, site)).map_err(failure)?;
-    match response.status {
-        200 => serde_json::from_slice(&response.body).map_err(|error| failure(error.to_string())),
-        404 => Ok(Vec::new()),
-        status => Err(failure(format!("unexpected response code {status}"))),
-    }
+    let response = run.client()?.send(build_call_with_name("GET", SITE_CLIENTS_PATH, site));
+    let clients = response.and_then(|response| Ok(response.optional()?.unwrap_or_default()));
+    clients.map_err(|error| Failure::new(format!("Error reading the site's client agents: {error}")))
 }
 
 /// Formats the table of a site's client agents. Returns `None` if there are none.

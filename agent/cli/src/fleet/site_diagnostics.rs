@@ -15,10 +15,6 @@ use crate::fleet::site::{
 
 const NODE: FlagSpec = FlagSpec::value("node", "name", "Query only this node of the site.");
 
-/// The start of the error message that a hub returns if it does not know the requested site endpoint. These endpoints
-/// have the form `/v1/site/NAME/agent/...`.
-const UNKNOWN_ENDPOINT_ERROR_PREFIX: &[u8] = b"a site offers only";
-
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
@@ -97,9 +93,6 @@ fn site_diagnostics_call(run: &Invocation, endpoint: &str) -> Result<Call, Failu
 fn fetch(run: &Invocation, call: Call) -> Result<Vec<NodeDiagnostics>, Failure> {
     let failure = |error: String| Failure::new(format!("Error querying the site: {error}"));
     let response = run.client()?.send(call).map_err(failure)?;
-    if response.status == 404 && response.body.starts_with(UNKNOWN_ENDPOINT_ERROR_PREFIX) {
-        return Err(failure("this command needs lictor 0.8 or later on the hub's servers".to_owned()));
-    }
     response.json().map_err(|error| failure(error.into()))
 }
 
@@ -155,12 +148,12 @@ mod tests {
     #[test]
     fn diagnostics_are_printed_per_node_and_without_control_characters() {
         let nodes: Vec<NodeDiagnostics> = serde_json::from_str(
-            r#"[{"Node": "a", "Version": "0.8.0", "Release": "r2", "Lines": ["x\u001b[2J\n==> b"],
+            r#"[{"Node": "a", "Version": "0.11.0", "Release": "r2", "Lines": ["x\u001b[2J\n==> b"],
                  "Crashes": [{"AgeMs": 61500, "Reason": "killed", "Lines": ["last"]}]},
                 {"Node": "b", "Error": "silent"}]"#,
         )
         .unwrap();
-        let expected = "==> a, lictor 0.8.0, release r2\nCRASH, restarted 1m1s ago: killed\n  | last\nx [2J ==> b\n\n\
+        let expected = "==> a, lictor 0.11.0, release r2\nCRASH, restarted 1m1s ago: killed\n  | last\nx [2J ==> b\n\n\
             ==> b\nERROR: silent\n";
         assert_eq!(format_nodes(&nodes, format_log_lines), expected);
     }

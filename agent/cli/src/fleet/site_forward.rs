@@ -107,9 +107,6 @@ impl SiteForwarder<'_> {
             .with("time-limit", format!("{}ms", left.as_millis()));
         self.client.upgrade(call, UPGRADE_PROTOCOL).await.map_err(|error| {
             self.failure(match error {
-                Error::Status { status: 404, message, .. } if message.is_empty() => {
-                    "the agent does not support this command. Upgrade it to lictor 0.8 or later.".to_owned()
-                }
                 Error::Status { message, .. } if !message.is_empty() => message,
                 other => other.to_string(),
             })

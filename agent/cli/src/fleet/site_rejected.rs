@@ -2,8 +2,7 @@
 
 use agent_api::site::{RejectedDeviceList, RejectedDeviceView};
 
-use super::site::print_in_selected_format;
-use super::site_repair::request_from_upgraded_hub;
+use super::site::{print_in_selected_format, request_json};
 use crate::client::Call;
 use crate::command::{Failure, Invocation};
 use crate::table::format_columns;
@@ -12,7 +11,7 @@ const PATH: &str = "/v1/sites/rejected";
 
 pub(super) fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    let list: RejectedDeviceList = request_from_upgraded_hub(run, "listing the rejected devices", Call::get(PATH))?;
+    let list: RejectedDeviceList = request_json(run, "listing the rejected devices", Call::get(PATH))?;
     if list.incomplete {
         run.eprint_line("Warning: a hub server did not respond, so devices may be missing.");
     }
@@ -21,13 +20,10 @@ pub(super) fn list(run: &mut Invocation) -> Result<(), Failure> {
     })
 }
 
-/// Reads the rejected devices of one site. A hub of version 0.8 lists none.
+/// Reads the rejected devices of one site.
 pub(super) fn of_site(run: &Invocation, site: &str) -> Result<Vec<RejectedDeviceView>, Failure> {
-    let failure = |error: String| Failure::new(format!("Error listing the rejected devices: {error}"));
-    match run.client()?.send(Call::get(PATH).with("site", site)).map_err(failure)? {
-        response if response.status == 404 => Ok(Vec::new()),
-        response => Ok(response.json::<RejectedDeviceList>().map_err(|error| failure(error.into()))?.devices),
-    }
+    let call = Call::get(PATH).with("site", site);
+    Ok(request_json::<RejectedDeviceList>(run, "listing the rejected devices", call)?.devices)
 }
 
 pub(super) fn format_table(devices: &[RejectedDeviceView]) -> Option<String> {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use agent_api::site::{RepairActionView, SiteRepairView};
 use agent_compat::goflag::FlagSpec;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::confirmation::{YES, ask_to_continue};
@@ -72,22 +71,7 @@ fn repair(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn examine(run: &Invocation, site: &str) -> Result<SiteRepairView, Failure> {
-    request_from_upgraded_hub(run, "examining the site", build_call_with_name("GET", PATH, site))
-}
-
-/// Requests a route that a hub of version 0.8 lacks.
-pub(super) fn request_from_upgraded_hub<T: DeserializeOwned>(
-    run: &Invocation,
-    action: &str,
-    call: Call,
-) -> Result<T, Failure> {
-    let failure = |error: String| Failure::new(format!("Error {action}: {error}"));
-    match run.client()?.send(call).map_err(failure)? {
-        response if response.status == 404 && response.body.is_empty() => {
-            Err(failure("this command needs lictor 0.9 or later on the hub's servers".to_owned()))
-        }
-        response => response.json().map_err(|error| failure(error.into())),
-    }
+    request_json(run, "examining the site", build_call_with_name("GET", PATH, site))
 }
 
 fn describe(site: &str, view: &SiteRepairView) -> String {

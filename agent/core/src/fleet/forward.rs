@@ -54,7 +54,7 @@ pub enum Refusal {
     Offline,
     #[error("the server cannot forward connections now: see its log, or use another server")]
     Unavailable,
-    #[error("the request got no response: the servers of the hub and of the site need lictor 0.8 or later")]
+    #[error("the request got no response: see the logs of the hub's and the site's servers")]
     NoResponse,
     #[error("the site did not respond in time")]
     TimedOut,
@@ -265,8 +265,7 @@ impl ForwardPolicy {
         // The hub must not reach an agent through a forwarded port. Refuse the default agent ports, and the ports that
         // an agent at the target advertises.
         //
-        // An agent of version 0.7 does not advertise its API ports, but it may well use the same ones as this agent. So
-        // also refuse this agent's own ports on every node.
+        // As a precaution, also refuse this agent's own ports on every node, whose agent may well use the same ones.
         if DEFAULT_AGENT_PORTS.contains(&port)
             || members.iter().any(|agent| advertises_port(agent, port) && is_at_target(agent))
             || self.agent_ports.contains(&port) && (is_node || is_local(address))

@@ -1,7 +1,7 @@
 //! The `values` blocks of a fleet directory, which select the values that a site sends.
 //!
-//! A block is delivered as an ordinary key under [`KEY_PREFIX`], so hubs and sites of version 0.7 accept it although
-//! they do not know `values` blocks. Plans, rollouts and permissions treat it like any other key.
+//! A block is delivered as an ordinary key under [`KEY_PREFIX`]. Plans, rollouts and permissions treat it like any
+//! other key.
 
 use std::ops::RangeInclusive;
 
@@ -10,12 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::fleet::desired::ItemKind;
 use crate::state::State;
-
-/// The path of these types in version 0.8.
-#[doc(hidden)]
-pub mod selection {
-    pub use super::{RuleError, ValueRule, ValueSelection};
-}
 
 /// The prefix of the KV keys in which `values` blocks are delivered to a site.
 pub const KEY_PREFIX: &str = "lictor-values/";

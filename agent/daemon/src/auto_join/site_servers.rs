@@ -16,7 +16,7 @@ const MDNS_BROWSE_DURATION: Duration = Duration::from_secs(3);
 pub struct SiteServers {
     /// Their RPC addresses.
     pub addresses: Vec<SocketAddr>,
-    /// Their node names, in lowercase. A server of version 0.8 announces none.
+    /// Their node names, in lowercase.
     pub names: Vec<String>,
 }
 
@@ -27,7 +27,7 @@ pub enum FindServersError {
     #[error("could not look for the site's server: {0}")]
     Multicast(String),
     #[error(
-        "found no server of {0} on the local network: check that the server is running lictor 0.8 or later with \
+        "found no server of {0} on the local network: check that the server is running with \
          `announce = true`, and that the firewalls allow UDP port 5353"
     )]
     NoServer(String),

@@ -123,12 +123,10 @@ fn decode_response(body: &[u8]) -> serde_json::Result<(NodeDefinitions, bool, Op
 
 async fn watch_definitions_via_servers(hub: &HubDefinitions) {
     let client = InProcessApi::new(Arc::clone(&hub.api)).agent_client();
-    let request = client.request(definitions_request(&hub.api), |raw| match raw.status {
-        // Servers of version 0.6 do not support desired state.
-        404 => Ok(None),
-        _ => decode_response(&raw.ok()?.body).map(Some).map_err(|error| Error::Decode(error.to_string())),
+    let request = client.request(definitions_request(&hub.api), |raw| {
+        decode_response(&raw.ok()?.body).map_err(|error| Error::Decode(error.to_string()))
     });
-    let mut query = request.watch().wait(BLOCKING_QUERY_WAIT).poll_interval(Duration::from_secs(60));
+    let mut query = request.watch().wait(BLOCKING_QUERY_WAIT);
     let mut has_warned = false;
     loop {
         let response = tokio::select! {
@@ -150,10 +148,9 @@ async fn watch_definitions_via_servers(hub: &HubDefinitions) {
         match response {
             Ok(response) => {
                 has_warned = false;
-                if let Some((definitions, has_bundle, upcoming)) = response.value {
-                    let bundle = if has_bundle { BundleStatus::Applied(response.index) } else { BundleStatus::Absent };
-                    hub.receive_definitions(definitions, bundle, upcoming).await;
-                }
+                let (definitions, has_bundle, upcoming) = response.value;
+                let bundle = if has_bundle { BundleStatus::Applied(response.index) } else { BundleStatus::Absent };
+                hub.receive_definitions(definitions, bundle, upcoming).await;
             }
             Err(error) if error.status() == Some(403) && !std::mem::replace(&mut has_warned, true) => {
                 let (node, datacenter) = (&hub.api.identity.node_name, &hub.api.identity.datacenter);

@@ -132,7 +132,7 @@ async fn copy_file_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), Dow
             StatusCode::ACCEPTED => sleep(DOWNLOAD_POLL_INTERVAL).await,
             StatusCode::FORBIDDEN => return Err(interrupted_error("the agent token needs node:write on this node")),
             _ if body.is_empty() => {
-                return Err(interrupted_error("a server cannot deliver releases: upgrade it to 0.8"));
+                return Err(interrupted_error(format!("a server sent an empty response ({status})")));
             }
             StatusCode::OK => offset = api.release_files.append(blob, offset, body).await?,
             _ => return Err(interrupted_error(String::from_utf8_lossy(&body))),

@@ -85,7 +85,6 @@ async fn store_chunk_on_server(
     let response = response.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
     match response.status {
         StatusCode::OK => serde_json::from_slice(response.body_bytes()).map_err(ApiError::internal),
-        StatusCode::NOT_FOUND => Err(ApiError::internal("the server cannot store releases: upgrade it to lictor 0.8")),
         _ => Err(ApiError::internal(String::from_utf8_lossy(response.body_bytes()))),
     }
 }

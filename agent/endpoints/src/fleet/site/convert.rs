@@ -107,9 +107,6 @@ async fn send_site_conversion_request(
                 ApiError::internal(format!("datacenter {name} sent an invalid response to the site conversion request"))
             })
         }
-        StatusCode::NOT_FOUND => Err(conflict_error(format!(
-            "cannot convert {name} to a site: upgrade all of its servers to lictor 0.7 or later"
-        ))),
         _ => Err(conflict_error(format!(
             "datacenter {name} rejected the conversion to a site: {}",
             String::from_utf8_lossy(response.body_bytes())

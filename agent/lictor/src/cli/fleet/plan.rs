@@ -68,7 +68,7 @@ impl<'a> PlanPrinter<'a> {
             let is_own_prefix = [VALUES_KEY_PREFIX, RELEASE_KEY_PREFIX].contains(&change.name.as_str());
             if (change.kind, sign) == (ItemKind::Prefix, '+') && !is_own_prefix {
                 run.print_line(
-                    "    Warning: the sites delete their own keys below this prefix. An undo restores them from 0.9 on.",
+                    "    Warning: the sites delete their own keys below this prefix. An undo restores them.",
                 );
             }
             if shows_diffs {

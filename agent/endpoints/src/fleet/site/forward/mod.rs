@@ -13,7 +13,6 @@ pub(crate) mod at_site;
 
 use std::sync::Arc;
 
-use agent_cluster::rpc::CallError;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::{PortForwardRequest, TunnelTarget};
 use agent_core::fleet::forward::{CONNECTION_TIME_LIMIT_DEFAULT, Refusal, Target, UPGRADE_PROTOCOL, parse_time_limit};
@@ -76,17 +75,8 @@ async fn open_tunnel_through_server(
 ) -> Result<Box<dyn Stream>, ApiError> {
     let target = &TunnelTarget::Forward(order);
     let credential = &ProxyAddress { service: "".into(), host: "".into(), port: 0, token: token.into() };
-    let open = |server| async move {
-        match api.servers.pool.tunnel(server, target, credential).await {
-            Ok(stream) => Ok(Some(stream)),
-            // A server of version 0.7 does not support port forwarding, and closes the connection instead of
-            // responding. Do not count that as a failure of the server.
-            Err(CallError::Lost(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
-    };
-    let opened = api.servers.call_with_retries(Policy::ONE_ROUND, open).await.map_err(ApiError::internal)?;
-    let mut stream = opened.ok_or_else(|| api_error(Refusal::NoResponse))?;
+    let open = |server| api.servers.pool.tunnel(server, target, credential);
+    let mut stream = api.servers.call_with_retries(Policy::ONE_ROUND, open).await.map_err(ApiError::internal)?;
     read_reply(&mut stream).await.map_err(api_error)?;
     Ok(stream)
 }
