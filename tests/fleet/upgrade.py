@@ -40,7 +40,7 @@ Exclusion = collections.namedtuple("Exclusion", "reason agents kinds start end")
 
 
 class ManualFleet(Fleet):
-    """Follows the security page of version 0.7, which has neither `lictor init` nor node tokens."""
+    """A fleet that is secured by hand, with neither `lictor init` nor node tokens."""
 
     def secure(self, agent, **settings):
         verify = dict.fromkeys(("verify_incoming", "verify_outgoing", "verify_server_hostname"), True)
@@ -107,10 +107,7 @@ def differences(agent, before, ignored=()):
 
 
 def history(fleet):
-    """Returns the fleet's events, from a hub server that has the route. Version 0.7 has none."""
-    token = fleet.hub.tokens["management"]
-    servers = [each for each in fleet.hub.servers if each.request("GET", "/v1/fleet/history", token=token)[0] != 404]
-    return servers[0].get("fleet/history?limit=0") if servers else []
+    return fleet.hub.first.get("fleet/history?limit=0")
 
 
 def upgrade_agent(fleet, clients, agent, binary):

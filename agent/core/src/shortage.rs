@@ -21,7 +21,7 @@ pub enum Resource {
     Threads,
 }
 
-/// The name prefix of the pseudo-checks that represent shortages. A version 0.7 hub has no problem kind for shortages.
+/// The name prefix of the pseudo-checks that represent shortages. A report has no problem kind for shortages.
 /// A site therefore reports each shortage to its hub as if it were a check with a problem.
 pub const CHECK_PREFIX: &str = "shortage:";
 

@@ -125,7 +125,7 @@ impl Route {
 
 impl Fleet {
     /// Tracks the site connections, reports and values of another server of this datacenter. Runs until the connection
-    /// to that server ends. Returns at once if that server runs version 0.6, which does not support the subscription.
+    /// to that server ends.
     pub(super) async fn track_sibling(self: Arc<Self>, sibling: Uplink) {
         self.releases.add_sibling(&sibling);
         let reports = async {

@@ -37,7 +37,7 @@ struct NotifiersByServer {
 struct ServerNotifiers {
     node: String,
     notifiers: BTreeSet<String>,
-    /// A server of version 0.9 records only the names.
+    /// Empty in a record that version 0.9 has stored.
     rules: BTreeMap<String, NotifierRules>,
 }
 

@@ -27,7 +27,7 @@ pub struct DeliveryProgress {
 pub struct NotifierStatus {
     /// The name of the `notify` block.
     pub name: String,
-    /// The plugin name; `None` if no server has the `notify` block, or only servers of version 0.9.
+    /// The plugin name; `None` if no server has the `notify` block, or if version 0.9 stored the records.
     pub plugin: Option<String>,
     /// The servers that have the `notify` block.
     pub servers: Vec<String>,

@@ -32,8 +32,7 @@ pub const BYTES_PER_FETCH_MAX: usize = 256 << 10;
 /// The item contents that were inlined in an update, by digest.
 pub type InlineContents = BTreeMap<Digest, Vec<u8>>;
 
-/// Identifies a bundle. A revision number is not enough, because the bundle also depends on the site's labels, and a
-/// restored hub of version 0.7 reuses revision numbers.
+/// Identifies a bundle. A revision number is not enough, because the bundle also depends on the site's labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BundleVersion {
     /// The revision that the bundle comes from.
@@ -128,7 +127,7 @@ impl BundleUpdate {
 }
 
 /// The parameters with which a site applies a [`BundleUpdate`]. They follow the update as a JSON
-/// [trailer](super::trailer). A hub of version 0.7 sends none, so the site then uses the default values.
+/// [trailer](super::trailer). The hub omits it if all parameters have their default values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct BundleApplyOptions {

@@ -51,7 +51,7 @@ const STABLE_TCP_CONNECTION_AGE: Duration = Duration::from_secs(600);
 /// Asks the hub to delay its reply to a ping. The site can then see whether its NAT still lets the reply through after
 /// that much idle time.
 ///
-/// A site appends this request to the ping as a JSON trailer. A hub of version 0.7 replies at once.
+/// A site appends this request to the ping as a JSON trailer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NatProbe {

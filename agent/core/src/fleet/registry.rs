@@ -391,8 +391,8 @@ pub fn reject_device_op(state: &State, name: &str, fingerprint: &str) -> Result<
 
 /// Removes the site or WAN-federated datacenter `name`. A site's pending devices are removed too.
 ///
-/// `is_in_pool` is whether `name` is a member of the WAN pool. The caller must supply this, because `state` lacks the
-/// datacenters behind a relay of version 0.8.
+/// `is_in_pool` is whether `name` is a member of the WAN pool. The caller must supply this, because `state` may not
+/// have a record of the member yet.
 ///
 /// # Errors
 /// The name is unknown.

@@ -1,7 +1,7 @@
 //! Decides what a process does when its agent cannot start.
 //!
 //! A site's server stays, so that the hub can reach it, and tries again. So does a confirmed release for a while,
-//! because a supervisor of version 0.8 gives up on it within seconds. Any other process exits, unless its host lacks
+//! because an old installed supervisor gives up on it within seconds. Any other process exits, unless its host lacks
 //! a configured address. It then waits for that address.
 
 use std::net::{IpAddr, SocketAddr};

@@ -73,7 +73,7 @@ impl Handover {
         self.launch.selection.config.as_ref().map(|release| self.directory.config_fragment_path(release))
     }
 
-    /// Verifies the running release's fragment. A reload reads it again, and a supervisor of version 0.8 verifies
+    /// Verifies the running release's fragment. A reload reads it again, and an old installed supervisor verifies
     /// nothing.
     pub fn has_intact_config_fragment(&self) -> bool {
         self.directory.verify(&self.launch.selection, ReleasePart::Config)

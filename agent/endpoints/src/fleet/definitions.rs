@@ -76,7 +76,6 @@ async fn spawn_blocking_if_bundle_is_large<T: Send + 'static>(state: Arc<State>,
 /// until a bundle is applied. After that, it needs `node:write`.
 async fn show_node_definitions(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (node, options) = (request.path_after_route(), ReadOptions::parse(api, request)?);
-    // Agents of version 0.8 do not ask for upcoming releases, and would take any field as a sign of a bundle.
     let wants_upcoming = request.has_parameter("upcoming");
     let upcoming = |state: &State| wants_upcoming.then(|| state.upcoming_releases()).flatten();
     let snapshot = |state: &State| QueryResult {

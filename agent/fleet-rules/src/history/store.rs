@@ -1,8 +1,7 @@
 //! Stores and reads the history.
 //!
-//! Events are documents of [`Collection::Setting`], for two reasons. First, version 0.7 reads that collection only by
-//! ID, so it never sees the events. Second, a restore keeps the settings of both the backup and the running cluster, so
-//! a restore erases no event.
+//! Events are documents of [`Collection::Setting`], because a restore keeps the settings of both the backup and the
+//! running cluster, and so erases no event.
 //!
 //! The history has several sections, each with its own limit, so that a flood of events in one section does not evict
 //! the events of other sections.

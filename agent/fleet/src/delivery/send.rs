@@ -48,8 +48,7 @@ impl BundleSender {
             DeliveryStreamState { version: from, source: None, prefetch: Prefetch::default(), changed_from: None };
         loop {
             // An offer expires if the maintenance window closes before the site applies it. Withdraw the offer by
-            // ending the stream, which sites of every version understand. The site then subscribes again, and reports
-            // which bundle it has.
+            // ending the stream. The site then subscribes again, and reports which bundle it has.
             if self.has_offer_expired(site, &offered) {
                 return Ok(());
             }

@@ -14,9 +14,8 @@
 //! The first two are individual alerts, and the last two are group alerts. `DIGITS` is 1 for a group of 1-9 sites, 2
 //! for 10-99 sites, and so on.
 //!
-//! Version 0.7 has only the "One site" and "The fleet" alerts, so a "One site" alert may still be open after an
-//! upgrade. The causes that existed when it opened have already been reported, so they do not get new alerts of their
-//! own.
+//! Version 0.7 stored only "One site" and "The fleet" alerts, and such a "One site" alert may still be open. The causes
+//! that existed when it opened have already been reported, so they do not get new alerts of their own.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -95,7 +95,7 @@ fn check_finding(warning @ Problem { node, service, name, detail, .. }: &Problem
 
 fn check_findings(report: &Report) -> Vec<Finding> {
     let details = &report.details;
-    // Version 0.8 only counts the warnings of each service.
+    // A stored report of version 0.8 only counts the warnings of each service.
     let has_unlisted = details.warning_count as usize > details.warnings.len()
         || details.warnings.is_empty() && report.services.iter().any(|service| service.warning > 0);
     let unlisted = has_unlisted.then(|| Finding {

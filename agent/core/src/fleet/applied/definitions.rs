@@ -47,7 +47,7 @@ pub struct NodeDefinitions {
     pub revision: RevisionId,
     /// Whether the site went back to this revision from a newer one. See [`super::AppliedBundleRecord::is_undo`].
     pub is_undo: bool,
-    /// The digest of the bundle's list of items. Empty if the definitions come from a server of version 0.7.
+    /// The digest of the bundle's list of items. Empty without a bundle, and in a file that version 0.7 has stored.
     pub items: String,
     /// The bundle's confirmation timeout, or `None` once the bundle is confirmed. A confirmation does not notify the
     /// watchers of [`super::applied_bundle_topic`], because nodes would then reload their definitions for nothing.

@@ -5,8 +5,7 @@
 //! `plugin_scopes` list that assignment. A higher tier replaces all blocks of the lower tiers.
 //!
 //! Scoped items are derived for each site, and are not in the manifest. A site that gets only one of the blocks has
-//! none, and can therefore run version 0.8. That version rejects a bundle with such a name, and so never gives one
-//! assignment's grants to the checks of another.
+//! none.
 
 use std::collections::BTreeMap;
 

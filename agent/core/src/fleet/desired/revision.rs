@@ -45,9 +45,6 @@ pub struct Assignment {
     /// The items.
     pub items: Vec<Item>,
     /// The entries of `items` that need placeholder expansion, sorted by type and name.
-    ///
-    /// This field also protects sites from a hub of version 0.7, which would send them the placeholders unexpanded.
-    /// Such a hub rejects unknown fields, so it cannot decode an assignment that has this one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expanded: Vec<ExpandedItem>,
 }

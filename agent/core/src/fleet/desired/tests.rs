@@ -293,7 +293,7 @@ fn an_upload_cannot_be_completed_if_its_chunks_are_corrupt_or_were_deleted() {
 }
 
 #[test]
-fn a_scoped_plugin_is_planned_once_under_a_name_that_version_0_8_rejects() {
+fn a_scoped_plugin_is_planned_once_under_a_name_that_no_manifest_may_use() {
     let block = |name: &str| Assignment {
         name: name.to_owned(),
         items: vec![item(ItemKind::Plugin, "script", name)],
@@ -303,7 +303,6 @@ fn a_scoped_plugin_is_planned_once_under_a_name_that_version_0_8_rejects() {
     let plan = Plan::new(&Revision::default(), &revision, &[("shop".to_owned(), Labels::new())].into());
     assert_eq!(Vec::from_iter(plan.changes.keys().map(|change| &change.name)), ["script", "script/camera"]);
     assert!(check_bundle(&revision.bundle("shop", &Labels::new()).items).is_ok());
-    // Version 0.8 applies this rule to each item of a bundle.
     assert!(check_item(ItemKind::Plugin, "script/camera", 1).is_err());
     assert!(check_bundle(&[((ItemKind::Plugin, "script/../x".to_owned()), BlobRef::of(b""))].into()).is_err());
 }

@@ -78,7 +78,7 @@ pub struct NodeDiagnostics {
     /// The checks of `doctor` that did not run.
     #[serde(skip_serializing_if = "is_default")]
     pub skipped: Vec<SkippedCheck>,
-    /// Whether the hub may repair this server; `None` for a client agent, and for version 0.8.
+    /// Whether the hub may repair this server; `None` for a client agent.
     #[serde(skip_serializing_if = "is_default")]
     pub allows_repair: Option<bool>,
 }

@@ -116,8 +116,8 @@ impl SiteNode {
 /// revision affects.
 pub(super) struct RevisionCoverage {
     nodes: Vec<SiteNode>,
-    /// What the applied revision has changed, and the Raft index at which that change was stored. `None` if a server of
-    /// version 0.7 applied the revision.
+    /// What the applied revision has changed, and the Raft index at which that change was stored. `None` if version 0.7
+    /// stored the revision.
     change: Option<(BundleChange, Index)>,
 }
 

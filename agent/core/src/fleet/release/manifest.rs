@@ -118,7 +118,7 @@ pub enum ManifestError {
     #[error("the sequence number of a release must be at least 1")]
     Sequence,
     /// The version is invalid.
-    #[error("the version {0:?} is invalid: use a semantic version such as 0.8.1")]
+    #[error("the version {0:?} is invalid: use a semantic version such as 0.11.1")]
     Version(String),
     /// The release contains neither an agent binary nor a configuration fragment.
     #[error("a release needs an agent binary, a configuration fragment, or both")]

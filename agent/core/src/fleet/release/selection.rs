@@ -48,7 +48,7 @@ impl SelectedReleases {
         self.agent.iter().chain(&self.config)
     }
 
-    /// The combined name of the selected releases, such as `0.8.1+settings-3`.
+    /// The combined name of the selected releases, such as `0.11.1+settings-3`.
     pub fn name(&self) -> Option<String> {
         match (&self.agent, &self.config) {
             (None, None) => None,

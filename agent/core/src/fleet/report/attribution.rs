@@ -170,8 +170,8 @@ impl ProblemAttribution {
             !report.has_problem(problem) && (is_recent || report.has_absent_node(&problem.node))
         });
         let before = &previous.report;
-        // If the number of service instances has dropped, assume that a node has left. A site of version 0.7 does not
-        // report a graceful shutdown, so the only sign is that the node's services leave the catalog.
+        // If the number of service instances has dropped, assume that a node has left. The report omits a node that
+        // `wan.hub_policy` hides, so the only sign may be that the node's services leave the catalog.
         let has_lost_instances = report.instance_count() < before.instance_count();
         let ended = before.failures().filter(|it| it.kind != ProblemKind::Node && !report.has_problem(it));
         let suspended = ended.filter(|problem| has_lost_instances || report.has_absent_node(&problem.node));

@@ -33,7 +33,7 @@ pub struct NodeStatus {
     pub problems: Vec<Problem>,
     /// The number of problems that are not listed.
     pub omitted: u32,
-    /// The node's findings. They follow the other fields of a [`NodeStatusMessage`], where version 0.10 ignores them.
+    /// The node's findings. They follow the other fields of a [`NodeStatusMessage`].
     #[serde(skip)]
     pub findings: Vec<ReportedFinding>,
 }
@@ -89,7 +89,7 @@ pub struct NodeStatusMessage {
     /// The status.
     pub status: NodeStatus,
     /// The service tags of the failing checks that the catalog lacks, by check ID. A notifier's filter may need them.
-    /// They follow the other fields, where version 0.9 ignores them.
+    /// They follow the other fields.
     #[serde(skip)]
     pub service_tags: BTreeMap<String, Vec<String>>,
 }
@@ -104,7 +104,7 @@ impl NodeStatusMessage {
         if whole.len() <= bytes_max { Ok(whole) } else { postcard::to_vec(self) }
     }
 
-    /// Decodes a message of any version.
+    /// Decodes a message, with or without the service tags and findings.
     pub fn decode(bytes: &[u8]) -> Option<NodeStatusMessage> {
         let (mut message, rest): (NodeStatusMessage, _) = postcard::take_from_bytes(bytes).ok()?;
         if let Ok((service_tags, rest)) = postcard::take_from_bytes(rest) {

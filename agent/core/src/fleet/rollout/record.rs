@@ -75,8 +75,8 @@ impl Phase {
     }
 }
 
-/// What a running rollout is waiting for. Do not add a variant, because version 0.7 would be unable to read the
-/// rollout.
+/// What a running rollout is waiting for. Do not add a variant, because a server of another version would be unable
+/// to read the rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Activity {

@@ -82,7 +82,6 @@ impl KvRevisionFence {
             server.server().barrier().await.map_err(|error| Error::Transport(error.to_string()))?;
             return Ok(server.store.read(State::applied_bundle_index));
         }
-        // Servers of version 0.7 ignore `index-only`. They return the same index, but also send the definitions.
         let call = definitions_request(&self.api).with("index-only", "");
         let request = InProcessApi::new(Arc::clone(&self.api)).agent_client().request(call, |raw| raw.ok().map(drop));
         Ok(request.send().await?.index)

@@ -27,7 +27,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Create signed releases, which update the nodes of sites",
         about: "A release holds agent binaries with their bundled plugins, a configuration fragment, or both. A\n\
             fleet directory assigns it to sites. A node installs it only if a key that the node pins has signed it.",
-        examples: &["release keygen", "release create -key=release.key -binaries=dist fleet/releases/0.8.1"],
+        examples: &["release keygen", "release create -key=release.key -binaries=dist fleet/releases/0.11.1"],
         ..COMMAND_GROUP_DEFAULTS
     },
     Command {
@@ -50,7 +50,7 @@ pub const COMMANDS: &[Command] = &[
             A node rejects a release whose sequence number is not above that of its confirmed release. To\n\
             return to an earlier version, create a new release from its binaries.",
         examples: &[
-            "release create -key=release.key -binaries=dist -base=fleet/releases/0.8.0 fleet/releases/0.8.1",
+            "release create -key=release.key -binaries=dist -base=fleet/releases/0.11.0 fleet/releases/0.11.1",
             "release create -key=release.key -config=shops.hcl -sites='shop-*' fleet/releases/shops-2",
         ],
         http: RequestScope::NoRequests,
@@ -101,7 +101,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Prints the contents, download sizes and signers of a release. The exit code is 1 if the release is\n\
             unsigned, a signature is invalid, or a file is missing or damaged. Check yourself that your nodes\n\
             trust one of the signers.",
-        examples: &["release show fleet/releases/0.8.1"],
+        examples: &["release show fleet/releases/0.11.1"],
         http: RequestScope::NoRequests,
         flags: &[FORMAT],
         run: Some(show::show),

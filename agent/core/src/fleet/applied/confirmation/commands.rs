@@ -93,8 +93,8 @@ impl FallbackBundle {
 
     /// Loads the fallback from the replicated state.
     ///
-    /// Returns `None` once the applied bundle's trial has ended. A fallback document may still exist then, because a
-    /// leader of version 0.7 does not delete it.
+    /// Returns `None` once the applied bundle's trial has ended. A fallback document may still exist then, in data that
+    /// a leader of version 0.7 has written.
     fn load(state: &State) -> Option<FallbackBundle> {
         state.bundle_confirmation().revertible_attempt()?;
         serde_json::from_str(&state.document(Collection::Applied, FALLBACK_BUNDLE_DOCUMENT_ID).value?.text).ok()
@@ -220,7 +220,7 @@ pub fn command_to_apply_offered_bundle(
 /// Why a site cannot revert to its fallback bundle.
 #[derive(Debug, thiserror::Error)]
 pub enum RevertError {
-    /// The content of the bundle to revert to is missing, because a leader of version 0.7 has deleted it.
+    /// The content of the bundle to revert to is missing, in data that a leader of version 0.7 has written.
     #[error("the content of the previous revision is no longer stored")]
     MissingContent,
     /// The site's configuration has changed, and now rejects the previous bundle. The string is the reason.

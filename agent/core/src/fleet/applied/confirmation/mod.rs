@@ -28,9 +28,8 @@
 //! The [`BundleConfirmation`] has its own document. It is not part of the applied bundle's record, because every change
 //! to that record makes nodes run their checks again.
 //!
-//! A leader of version 0.7 does not know this document, and may apply another bundle without updating it. The document
-//! therefore contains a digest of the bundle that it describes, and is ignored if another bundle is applied. This makes
-//! it safe to use at any feature level.
+//! In stored data, a leader of version 0.7 may have applied another bundle without updating this document. The document
+//! therefore contains a digest of the bundle that it describes, and is ignored if another bundle is applied.
 
 mod commands;
 mod node;
@@ -287,7 +286,7 @@ pub struct BundleConfirmation {
     items: String,
     /// The current attempt to run the applied bundle; `None` once the bundle is confirmed.
     pub unconfirmed: Option<ApplyAttempt>,
-    /// The attempt that was confirmed, until the hub calls its revision stable. A leader of version 0.9 drops it.
+    /// The attempt that was confirmed, until the hub calls its revision stable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trial: Option<ApplyAttempt>,
     /// The bundle that the site has reverted.

@@ -104,7 +104,7 @@ impl DefinitionSafeguard {
             None => (NodeDefinitions { is_undo: true, ..old.clone() }, BTreeMap::new()),
         };
         // There is nothing to guard against if `new` equals the definitions that are known to work. Also return `None`
-        // if `new.items` is empty. That happens if the site has left its hub, or if the server runs version 0.7.
+        // if `new.items` is empty. That happens if the site has left its hub.
         let is_unproven = !new.items.is_empty() && new.items != fallback.items;
         is_unproven.then(|| DefinitionSafeguard {
             fallback,

@@ -319,10 +319,10 @@ fn write_release(root: &TempDir, name: &str, manifest: &Manifest, keys: &[Signin
 #[test]
 fn the_agent_and_config_parts_of_a_release_are_stored_in_separate_kv_keys() {
     let fleet = br#"
-        assignment "all" { release = "releases/0.8.1" }
+        assignment "all" { release = "releases/0.11.1" }
         site "shop" { release = ["binary", "fragment/"] }"#;
     let (root, keys) = (temp_dir_with_files(&[("fleet.hcl", fleet)]), [SigningKey::from_seed(&[1; 32]).0]);
-    let both = write_release(&root, "releases/0.8.1", &sample_manifest(1), &keys);
+    let both = write_release(&root, "releases/0.11.1", &sample_manifest(1), &keys);
     let binary = write_release(&root, "binary", &Manifest { config: None, ..sample_manifest(2) }, &keys);
     let fragment = write_release(&root, "fragment", &Manifest { builds: BTreeMap::new(), ..sample_manifest(3) }, &keys);
     write_release(&root, "releases/unused", &sample_manifest(4), &[]);
@@ -344,7 +344,7 @@ fn an_unsigned_altered_or_incomplete_release_is_an_error() {
     }
     write_release(&root, "unsigned", &sample_manifest(1), &[]);
     let text = write_release(&root, "altered", &sample_manifest(1), &keys);
-    fs::write(root.path().join("altered/release.json"), text.replace("0.8.1", "0.8.2")).unwrap();
+    fs::write(root.path().join("altered/release.json"), text.replace("0.11.1", "0.11.2")).unwrap();
     fs::remove_file(delta("missing")).unwrap();
     fs::write(delta("damaged"), "DELTA").unwrap();
 
