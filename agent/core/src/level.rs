@@ -1,9 +1,11 @@
 //! Feature levels: the commands and messages that all agents in a datacenter support.
 //!
-//! Each release that adds commands or messages has a new level. An older agent cannot decode the additions, and an
-//! older server cannot apply a log that contains a new command. Each agent therefore advertises its level in its gossip
-//! tags, and uses nothing above the datacenter's level. The datacenter's level is replicated and never decreases. It
-//! rises when an agent requests a higher level and all agents support that level. Older servers are then rejected.
+//! A release that adds commands or changes how they are applied has a new level. Each agent advertises its level in its
+//! gossip tags. The datacenter's level is replicated and never decreases. It rises when a server requests a higher level
+//! and all agents support that level. Servers below it are then rejected.
+//!
+//! Every server requests [`BASE_LEVEL`] when it starts. Lower levels remain in stored logs and snapshots, so `apply` must
+//! keep testing them: a command that a lower level has refused must be refused again when the log is replayed.
 
 use std::collections::BTreeSet;
 
@@ -17,45 +19,18 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// The highest level that this version supports.
-pub const HIGHEST_SUPPORTED_LEVEL: Level = LARGE_PLUGINS_LEVEL;
+pub const HIGHEST_SUPPORTED_LEVEL: Level = BASE_LEVEL;
 
-/// The level that adds invitations. From this level on, agents that have TLS configured also use it between each other.
-pub const TLS_LEVEL: Level = 1;
+/// The level that every supported peer has.
+pub const BASE_LEVEL: Level = LARGE_PLUGINS_LEVEL;
 
-/// The level that adds ACL tokens, policies and roles.
-pub const ACLS_LEVEL: Level = 2;
-
-/// The level that adds snapshot restore and prepared queries.
-pub const SNAPSHOTS_LEVEL: Level = 3;
-
-/// The level that adds config entries and the service mesh CA.
-pub const MESH_LEVEL: Level = 4;
-
-/// The level that adds the Raft command [`Command::Recover`]. Only servers need to support it, because client agents
-/// never see that command.
-pub const RAFT_RECOVERY_LEVEL: Level = 5;
-
-/// The level that adds the site registry. From this level on, servers also reject the datacenters that an operator has
-/// removed with `lictor site remove`. Both features run on servers and are invisible to client agents.
-pub const FLEET_LEVEL: Level = 6;
-
-/// The level that adds alerts and notifier queues on servers. Client agents never see alerts or queues.
-pub const ALERTS_LEVEL: Level = 7;
-
-/// The level that adds the commands that store a fleet's desired state. Only servers need to support them, because
-/// client agents never see these commands.
-pub const ROLLOUTS_LEVEL: Level = 8;
-
-/// The level that adds JWT providers, API gateways and request normalization. Servers need it for the first two. Client
-/// agents need it too, because their proxies normalize requests.
+/// The last level without a disk format of its own.
 pub const GATEWAYS_LEVEL: Level = 9;
 
-/// The level that adds the fleet records of version 0.8, such as maintenance windows. It also adds checks of type
-/// `session`. Older servers would ignore or misread these additions. Client agents do not need them.
+/// From this level on, `apply` knows checks of type `session`, and a restore keeps the fleet's newer records.
 pub const SAFE_ROLLOUTS_LEVEL: Level = 10;
 
-/// The level that raises the limits of the plugin store, for variants that together exceed 16 MiB. Client agents need it
-/// to download them.
+/// From this level on, `apply` accepts plugin files of more than 16 MiB.
 pub const LARGE_PLUGINS_LEVEL: Level = 11;
 
 /// The gossip tag that holds an agent's level. Consul has no such tag.
@@ -66,20 +41,6 @@ pub const REQUESTED_LEVEL_TAG: &str = "wants_level";
 
 /// The ID of the document that stores the datacenter's level.
 pub const DOCUMENT_ID: &str = "level";
-
-/// Returns the first release that supports a level.
-pub fn first_release_with_level(level: Level) -> &'static str {
-    match level {
-        0 => "0.1",
-        TLS_LEVEL => "0.2",
-        ACLS_LEVEL => "0.3",
-        SNAPSHOTS_LEVEL => "0.4",
-        MESH_LEVEL => "0.6",
-        RAFT_RECOVERY_LEVEL..=GATEWAYS_LEVEL => "0.7",
-        SAFE_ROLLOUTS_LEVEL => "0.8",
-        _ => "0.10",
-    }
-}
 
 /// An agent of the datacenter, as reported by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,16 +69,11 @@ pub struct DatacenterAgents {
 impl DatacenterAgents {
     /// Returns the names of the agents that do not support `level`. Clients count only while they are alive. Failed
     /// servers count too, because they must apply the log once they restart. A server that gossip has not discovered
-    /// yet is assumed not to support `level`.
+    /// yet is assumed to support only [`BASE_LEVEL`].
     pub fn agents_below_level(&self, level: Level) -> BTreeSet<&str> {
-        let for_clients = match level {
-            RAFT_RECOVERY_LEVEL | FLEET_LEVEL | ALERTS_LEVEL | ROLLOUTS_LEVEL => MESH_LEVEL,
-            SAFE_ROLLOUTS_LEVEL => GATEWAYS_LEVEL,
-            _ => level,
-        };
-        let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
-        let is_known = |id: &str| self.agents.iter().any(|agent| agent.id == id && agent.level >= level);
-        let servers = self.servers.iter().filter(|(id, _)| !is_known(id));
+        let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < level);
+        let level_of = |id: &str| self.agents.iter().filter(|agent| agent.id == id).map(|agent| agent.level).max();
+        let servers = self.servers.iter().filter(|(id, _)| level_of(id).unwrap_or(BASE_LEVEL) < level);
         heard.map(|agent| agent.name.as_str()).chain(servers.map(|(_, name)| name.as_str())).collect()
     }
 
@@ -144,7 +100,7 @@ impl State {
 }
 
 /// Returns the level in the setting [`DOCUMENT_ID`].
-pub fn level_in_document(document: &Document) -> Level {
+fn level_in_document(document: &Document) -> Level {
     // The document is first written when the level rises above 0. If it exists, the level is therefore at least 1,
     // even if the document cannot be parsed.
     parse_stored_feature_level(document).known.level.max(1)
@@ -213,41 +169,11 @@ mod tests {
     }
 
     #[test]
-    fn the_feature_level_for_raft_recovery_requires_only_the_servers_to_be_upgraded() {
-        let with = |other| {
-            datacenter_with_agents(&[agent("s1", RAFT_RECOVERY_LEVEL, RAFT_RECOVERY_LEVEL), other])
-                .next_feature_level(0)
-        };
-        assert_eq!(with(agent("c1", MESH_LEVEL, 0)), Some(RAFT_RECOVERY_LEVEL));
-        assert_eq!(with(agent("s2", MESH_LEVEL, 0)), Some(MESH_LEVEL));
-        assert_eq!(with(agent("c1", SNAPSHOTS_LEVEL, 0)), Some(SNAPSHOTS_LEVEL));
-    }
-
-    #[test]
-    fn the_alerts_feature_level_requires_upgraded_servers_but_not_upgraded_clients() {
-        let with = |other| {
-            datacenter_with_agents(&[agent("s1", ALERTS_LEVEL, ALERTS_LEVEL), other]).next_feature_level(MESH_LEVEL)
-        };
-        assert_eq!(with(agent("c1", MESH_LEVEL, 0)), Some(ALERTS_LEVEL));
-        assert_eq!(with(agent("s2", MESH_LEVEL, 0)), None);
-    }
-
-    #[test]
-    fn feature_level_10_does_not_require_upgraded_clients() {
-        let with = |other| {
-            datacenter_with_agents(&[agent("s1", SAFE_ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL), other])
-                .next_feature_level(ROLLOUTS_LEVEL)
-        };
-        assert_eq!(with(agent("c1", GATEWAYS_LEVEL, 0)), Some(SAFE_ROLLOUTS_LEVEL));
-        assert_eq!(with(agent("s2", GATEWAYS_LEVEL, 0)), Some(GATEWAYS_LEVEL));
-        assert_eq!(with(agent("c1", ROLLOUTS_LEVEL, 0)), None);
-    }
-
-    #[test]
-    fn a_server_unknown_to_gossip_prevents_raising_the_feature_level() {
-        let mut view = datacenter_with_agents(&[agent("s1", 1, 1)]);
+    fn a_server_unknown_to_gossip_blocks_only_later_levels() {
+        let mut view = datacenter_with_agents(&[agent("s1", BASE_LEVEL + 1, BASE_LEVEL)]);
         view.servers.push(("another id".to_owned(), "s2".to_owned()));
-        assert_eq!((view.next_feature_level(0), view.agents_below_level(1)), (None, BTreeSet::from(["s2"])));
+        assert_eq!(view.next_feature_level(2), Some(BASE_LEVEL));
+        assert_eq!(view.agents_below_level(BASE_LEVEL + 1), BTreeSet::from(["s2"]));
     }
 
     #[test]
@@ -268,12 +194,12 @@ mod tests {
         assert_eq!((write(&mut state, first.clone()), state.level()), (Reply::Bool(true), 1));
         assert_eq!(write(&mut state, first), Reply::Bool(false));
 
-        let text = r#"{"level":2,"since":"0.3"}"#;
+        let text = r#"{"level":2,"since":"a"}"#;
         let later = Box::new(Document::new(Collection::Setting, DOCUMENT_ID, text.into()));
         write(&mut state, Command::Documents(vec![DocumentOp::Put { document: later, cas: None }]));
         let raised = raise_level_command(&state, 3);
         write(&mut state, raised);
         let text = state.document(Collection::Setting, DOCUMENT_ID).value.unwrap().text.to_string();
-        assert_eq!((state.level(), text.as_str()), (3, r#"{"level":3,"since":"0.3"}"#));
+        assert_eq!((state.level(), text.as_str()), (3, r#"{"level":3,"since":"a"}"#));
     }
 }

@@ -74,6 +74,7 @@ pub mod mesh;
 pub mod migration;
 pub mod origin;
 pub mod overview;
+pub mod peer_version;
 pub mod peering;
 pub mod plugin;
 pub mod pressure;

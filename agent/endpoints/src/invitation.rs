@@ -13,7 +13,6 @@ use agent_core::ca::invitation::{Invitation, Invitee, InviteeSettings, LISTED_SE
 use agent_core::ca::invitation_options::InvitationOptions;
 use agent_core::digest::Digest;
 use agent_core::fleet::invitation::{SiteInvitation, become_hub_op, cancel_invitation_op};
-use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_core::state::document::DocumentBody;
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
@@ -194,15 +193,6 @@ async fn store_invitation(
         clients,
     };
     stored.validate().map_err(bad_invitation_request)?;
-    if clients > 0 {
-        // Call `barrier` first, so that the request fails if there is no leader. `try_reach_level` would wait for a
-        // leader without a timeout.
-        api.server().barrier().await?;
-        let reached = api.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL).await;
-        reached.map_err(|outdated| {
-            bad_invitation_request(format!("older servers cannot admit client agents: {outdated}"))
-        })?;
-    }
     let key = std::array::from_fn(|_| api.env.random.u64());
     update_documents_and_record_history(api, request, |state| {
         Ok(become_hub_op(state, key).into_iter().chain([stored.clone().into_put_op(id)]))

@@ -13,6 +13,7 @@ use agent_core::fleet::registry::Site;
 use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::wire::{HandshakeResponse, Hello, Rejection, Welcome};
 use agent_core::fleet::{Labels, PinnedCa, is_valid_name, trailer};
+use agent_core::peer_version::{OutdatedPeer, check_peer_version};
 use agent_fleet_rules::admission::{Applicant, Decision, decide};
 use agent_fleet_rules::repair::RepairHello;
 use agent_raft::ReadError;
@@ -62,6 +63,8 @@ enum AdmitError {
     /// The device is rejected, but is told to wait for approval.
     #[error("{0}")]
     NeedsFingerprint(Rejection),
+    #[error(transparent)]
+    Outdated(#[from] OutdatedPeer),
 }
 
 /// Performs the hub's side of the site handshake: reads the site's `Hello`, and sends the admission decision.
@@ -99,6 +102,8 @@ pub(super) async fn handshake(
         Ok(AcceptedSite { presence: None, .. }) | Err(AdmitError::NeedsFingerprint(_)) => HandshakeResponse::Pending,
         Ok(site) => HandshakeResponse::Accepted(Box::new(build_welcome(fleet, site))),
         Err(AdmitError::Rejected(reason)) => HandshakeResponse::Rejected(*reason),
+        // The site could not decode a new `Rejection`, but it shows the reason with which its connection is closed.
+        Err(AdmitError::Outdated(refusal)) => return Err(failed(refusal.to_string())),
         Err(AdmitError::Unavailable(_)) => HandshakeResponse::Unavailable,
     };
     let sending = async {
@@ -133,6 +138,13 @@ async fn admit_site(
     // Catch up with the leader first, because a lagging server may not know that the site was removed.
     fleet.context.server().barrier().await?;
     let ca = fleet.authenticate(uplink, hello).ok_or(Rejection::Certificate)?;
+    let faults = &fleet.context.env.faults;
+    let version = Some(hello.server.version.as_str());
+    // Anyone can present a CA of their own, so only a registered device becomes a finding.
+    match fleet.registry.site(name).is_some_and(|site| site.device.as_ref().is_some_and(|device| device.ca == ca)) {
+        true => faults.check_peer_version(&format!("site {name}"), version)?,
+        false => check_peer_version(&format!("site {name}"), version)?,
+    }
     let is_name_reserved = fleet.is_name_reserved(links, name);
     let is_admitted = fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await?;
     let ca = Box::pin(fleet.pin_rotated_site_ca(uplink, hello, ca)).await?;

@@ -218,6 +218,11 @@ impl HubConnection {
         let connected = Instant::now();
         match verdict {
             HandshakeResponse::Accepted(welcome) => {
+                let faults = &self.fleet.context.env.faults;
+                faults
+                    .check_peer_version(&format!("hub {}", self.name), Some(&welcome.server.version))
+                    .inspect_err(|refusal| uplink.close(&refusal.to_string()))
+                    .map_err(failed_attempt_error)?;
                 let replacement = self.serve_hub_connection(&uplink, address, *welcome, ca, own_ca).await?;
                 self.replacement = replacement;
             }

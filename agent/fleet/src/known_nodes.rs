@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use agent_cluster::leader::Leader;
 use agent_core::fleet::evidence::ops_to_update_known_nodes;
-use agent_core::level::ROLLOUTS_LEVEL;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use tokio::time::sleep;
@@ -24,13 +23,10 @@ const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(super) async fn maintain_known_nodes(fleet: &Fleet, leader: Leader) {
     let store = &fleet.context.store;
     loop {
-        // This task may write only once the feature level `ROLLOUTS_LEVEL` is reached. The level is stored as a
-        // setting, so watch the settings too.
-        let records = store.watch(&[Collection::Site, Collection::Setting].map(Topic::documents));
+        let records = store.watch(&[Topic::documents(Collection::Site)]);
         let nodes = store.watch(&[Topic::Nodes]);
-        let may_write = fleet.context.levels.has_reached(ROLLOUTS_LEVEL);
         let now_ms = fleet.context.env.clock.wall_ms();
-        let ops = if may_write { store.read(|state| ops_to_update_known_nodes(state, now_ms)) } else { Vec::new() };
+        let ops = store.read(|state| ops_to_update_known_nodes(state, now_ms));
         if !ops.is_empty() {
             if let Err(error) = leader.write_documents(ops).await {
                 tracing::warn!(%error, "could not store the list of this site's nodes; retrying");
@@ -38,7 +34,7 @@ pub(super) async fn maintain_known_nodes(fleet: &Fleet, leader: Leader) {
             }
             continue;
         }
-        let is_site_leader = may_write && store.read(|state| state.hubs().next().is_some());
+        let is_site_leader = store.read(|state| state.hubs().next().is_some());
         tokio::select! {
             biased;
             () = records => {}

@@ -50,6 +50,8 @@ pub struct Config {
     pub allowed: Vec<Cidr>,
     /// Whether an empty `allowed` admits the whole internet, even without a key.
     pub accepts_any_address: bool,
+    /// Returns why the member with this name and these tags is too old to be admitted, if it is.
+    pub refuse_version: fn(&str, &Tags) -> Option<String>,
     /// The gossip keys. If there are none, packets are sent and accepted unencrypted.
     pub keys: KeyRing,
     /// Whether to reject unencrypted packets if there are keys. Off only while encryption is rolled out.
@@ -77,6 +79,7 @@ impl Config {
             timing: Timing::LAN,
             allowed: Vec::new(),
             accepts_any_address: false,
+            refuse_version: |_, _| None,
             keys: KeyRing::default(),
             verify_incoming: true,
             verify_outgoing: true,

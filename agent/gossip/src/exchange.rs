@@ -234,6 +234,18 @@ impl Gossip {
         self.find_reason_to_reject_member(now, sender)
     }
 
+    /// Returns and reports the reason, if the member that has answered a join is too old.
+    fn refuse_version_of_sender(&mut self, theirs: &StateSnapshot) -> Option<String> {
+        let sender = &theirs.members.iter().find(|known| known.profile.name == theirs.sender)?.profile;
+        let reason = (self.config.refuse_version)(&sender.name, &sender.tags)?;
+        self.record_rejected_member(
+            &sender.name,
+            sender.address,
+            AdmissionConflict::Version { reason: reason.clone() },
+        );
+        Some(reason)
+    }
+
     /// Rejects a conflicting sender with Consul's error message. The sender's state is not merged.
     pub(super) fn refuse_sender(&mut self, request: RequestId, theirs: &StateSnapshot, conflict: AdmissionConflict) {
         let Some(sender) = theirs.members.iter().find(|known| known.profile.name == theirs.sender) else { return };
@@ -248,6 +260,7 @@ impl Gossip {
             AdmissionConflict::Network => {
                 format!("Member '{name}' has an address outside the allowed networks: {address}")
             }
+            AdmissionConflict::Version { reason } => reason.clone(),
             AdmissionConflict::Full => {
                 format!("Member '{name}' was refused: the gossip pool has reached its member limit")
             }
@@ -268,6 +281,11 @@ impl Gossip {
                 if self.is_join_from_self(&theirs) =>
             {
                 self.record_successful_join_attempt(ticket);
+            }
+            (Ok(StreamResponse::Exchange(theirs)), stream_use @ StreamPurpose::Join(..))
+                if let Some(reason) = self.refuse_version_of_sender(&theirs) =>
+            {
+                self.abandon_stream(stream_use, &reason);
             }
             (Ok(StreamResponse::Exchange(theirs)), StreamPurpose::Join(ticket, _)) => {
                 self.events.ignore_events_up_to(theirs.event_time);

@@ -58,7 +58,7 @@ impl Gossip {
         let holder = match conflict {
             AdmissionConflict::Name { .. } => self.table.find(&claimant.name),
             AdmissionConflict::Id { holder } => self.table.find(holder),
-            AdmissionConflict::Network | AdmissionConflict::Full => None,
+            AdmissionConflict::Network | AdmissionConflict::Full | AdmissionConflict::Version { .. } => None,
         };
         holder.filter(|slot| self.table.get(*slot).is_some_and(|entry| !self.is_me(&entry.profile.name)))
     }

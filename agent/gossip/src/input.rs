@@ -175,6 +175,8 @@ pub enum Output {
     Event(Event),
     /// A diagnostic for the operator.
     Note(Diagnostic),
+    /// A diagnostic that is only counted, because logging each occurrence would flood the log.
+    RepeatedNote(Diagnostic),
 }
 
 /// A change in the pool.
@@ -310,6 +312,13 @@ pub enum Diagnostic {
         /// The member's name.
         name: String,
     },
+    /// A member was rejected because its version is too old.
+    OutdatedMember {
+        /// The member's name.
+        name: String,
+        /// The text that the member gets.
+        reason: String,
+    },
     /// A member was rejected because the pool is full.
     PoolFull {
         /// The member's name.
@@ -347,6 +356,7 @@ impl Diagnostic {
             | Diagnostic::DatagramsBlocked { .. }
             | Diagnostic::Refuted { .. }
             | Diagnostic::Suspected { .. }
+            | Diagnostic::OutdatedMember { .. }
             | Diagnostic::PoolFull { .. }
             | Diagnostic::ExchangeRefused { .. }
             | Diagnostic::ExchangeFailed { .. } => false,

@@ -546,11 +546,13 @@ impl Gossip {
         self.outputs.push(Output::Note(note));
     }
 
-    /// Reports a diagnostic unless it was reported before.
+    /// Reports a diagnostic, as a repetition if it was reported before.
     pub(super) fn emit_diagnostic_once(&mut self, note: Diagnostic) {
         let noted = if note.is_spoofable() { &mut self.noted_of_packets } else { &mut self.noted };
         if noted.len() < REMEMBERED_DIAGNOSTICS_MAX && noted.insert(note.clone()) {
             self.emit_diagnostic(note);
+        } else {
+            self.outputs.push(Output::RepeatedNote(note));
         }
     }
 

@@ -33,6 +33,8 @@ pub(super) enum AdmissionConflict {
     Network,
     /// There are too many members.
     Full,
+    /// The member's version is too old.
+    Version { reason: String },
 }
 
 impl Gossip {
@@ -361,6 +363,9 @@ impl Gossip {
         if !self.config.allows_address(profile.address.ip()) {
             return Some(AdmissionConflict::Network);
         }
+        if let Some(reason) = (self.config.refuse_version)(&profile.name, &profile.tags) {
+            return Some(AdmissionConflict::Version { reason });
+        }
         if let Some(holder) = self.table.find_by_node_id(profile.id)
             && holder.is_alive_or_suspect()
             && holder.profile.name != profile.name
@@ -408,6 +413,9 @@ impl Gossip {
             AdmissionConflict::Network => {
                 self.counters.refused_network += 1;
                 self.emit_diagnostic_once(Diagnostic::NotAllowed { address: theirs.ip() });
+            }
+            AdmissionConflict::Version { reason } => {
+                self.emit_diagnostic_once(Diagnostic::OutdatedMember { name, reason })
             }
             AdmissionConflict::Full => {
                 self.counters.pool_full += 1;

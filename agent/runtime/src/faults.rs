@@ -5,6 +5,7 @@ use std::fmt::Display;
 use agent_core::Instant;
 pub use agent_core::doctor::faults::FaultKind;
 use agent_core::doctor::faults::{Fault, FaultCounts};
+use agent_core::peer_version::{OutdatedPeer, check_peer_version};
 use parking_lot::Mutex;
 
 /// Counts the failures of all subsystems.
@@ -35,6 +36,16 @@ impl Faults {
         if counts.has_any(kind) {
             counts.clear(kind, &subject.to_string());
         }
+    }
+
+    /// Checks the version of a peer that has proved its name, and keeps the finding about it current.
+    ///
+    /// # Errors
+    /// The peer is too old.
+    pub fn check_peer_version(&self, name: &str, version: Option<&str>) -> Result<(), OutdatedPeer> {
+        check_peer_version(name, version)
+            .inspect(|()| self.clear(FaultKind::OutdatedPeer, &name))
+            .inspect_err(|refusal| _ = self.record(FaultKind::OutdatedPeer, &name, refusal))
     }
 
     /// The series that are long enough to report.

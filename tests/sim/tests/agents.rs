@@ -94,11 +94,6 @@ fn a_new_server_gets_the_tokens_only_with_a_credential() {
 }
 
 #[test]
-fn acl_bootstrap_waits_until_the_last_server_is_upgraded() {
-    Seeds { ci: 1, all: 3 }.assert_all_pass(access::simulate_acl_upgrade);
-}
-
-#[test]
 fn alerts_arrive_in_order_through_outages_and_leader_changes() {
     Seeds { ci: 2, all: 20 }.assert_all_pass(alerts::run);
 }

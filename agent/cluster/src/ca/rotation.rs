@@ -9,7 +9,6 @@ use agent_core::ca::node_keys::{ServerRemovalError, check_quorum_after_removal, 
 use agent_core::ca::revocation::request_key_rotation_op;
 use agent_core::ca::rotation::{self, RotationError, check_can_rotate};
 use agent_core::leader::reconcile::GossipPresence;
-use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_core::state::State;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::{DocumentOp, UnixMs};
@@ -21,11 +20,7 @@ use hyper::StatusCode;
 
 use super::creation::generate_ca;
 use crate::gossip::{GossipHandle, roster};
-use crate::leader::levels::OutdatedAgents;
 use crate::{Server, ServerError};
-
-/// How long a rotation waits for the leader to raise the feature level.
-const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a rotation or a revocation failed.
 #[derive(Debug, thiserror::Error)]
@@ -36,9 +31,6 @@ pub enum CaOperationError {
     /// The CA cannot be replaced or removed at present, for example because nodes still need it.
     #[error(transparent)]
     Rotation(#[from] RotationError),
-    /// Some agents run a version that is too old. An old server would ignore the withdrawal of a CA.
-    #[error(transparent)]
-    Outdated(#[from] OutdatedAgents),
     /// The server to be revoked is needed for the quorum.
     #[error("cannot revoke server {0}, because {1}")]
     Quorum(String, ServerRemovalError),
@@ -59,9 +51,6 @@ pub enum CaOperationError {
     /// The new CA could not be generated.
     #[error(transparent)]
     Issue(#[from] IssuanceError),
-    /// The feature level was not raised in time.
-    #[error("timed out waiting for the leader to enable CA rotation: repeat the command")]
-    LevelTimeout,
     /// The state could not be read or written.
     #[error(transparent)]
     Server(#[from] ServerError),
@@ -72,9 +61,7 @@ impl From<CaOperationError> for ApiError {
         match error {
             CaOperationError::Server(error) => error.into(),
             CaOperationError::Rotation(RotationError::Unknown(_)) => ApiError::not_found(error.to_string()),
-            CaOperationError::Membership(_) | CaOperationError::Issue(_) | CaOperationError::LevelTimeout => {
-                ApiError::internal(error.to_string())
-            }
+            CaOperationError::Membership(_) | CaOperationError::Issue(_) => ApiError::internal(error.to_string()),
             _ => ApiError::new(StatusCode::CONFLICT, error.to_string()),
         }
     }
@@ -116,7 +103,6 @@ impl CaOperations<'_> {
         if grace.is_none() {
             self.check_quorum_without("").map_err(|_| CaOperationError::TooFewServers)?;
         }
-        self.reach_required_feature_level().await?;
         let Some(grace) = grace else { return self.replace_ca_and_node_tokens().await };
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         self.replace_ca(self.server.env.clock.wall_ms().saturating_add(grace_ms)).await
@@ -152,7 +138,6 @@ impl CaOperations<'_> {
         if node.eq_ignore_ascii_case(self.node_name) {
             return Err(CaOperationError::OwnName(node.to_owned()));
         }
-        self.reach_required_feature_level().await?;
         // Remove the server before revoking it, because the removal may need the server's vote. Remove it again
         // afterwards, because Autopilot may have added it back. The server must be gone before the new CA key is
         // written to the log.
@@ -197,7 +182,6 @@ impl CaOperations<'_> {
             rotation::remove_former_ca(state, fingerprint, self.server.env.clock.wall_ms(), is_connected)
         };
         self.server.read(remove)?;
-        self.reach_required_feature_level().await?;
         self.write_with_retries(remove).await
     }
 
@@ -206,12 +190,6 @@ impl CaOperations<'_> {
             return Err(CaOperationError::CertificateFiles);
         }
         Ok(self.server.read(check_can_rotate)?)
-    }
-
-    async fn reach_required_feature_level(&self) -> Result<(), CaOperationError> {
-        let reached =
-            tokio::time::timeout(FEATURE_LEVEL_WAIT_TIMEOUT, self.server.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL));
-        Ok(reached.await.map_err(|_| CaOperationError::LevelTimeout)??)
     }
 
     fn check_quorum_without(&self, node: &str) -> Result<(), ServerRemovalError> {

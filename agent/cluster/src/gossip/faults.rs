@@ -26,6 +26,7 @@ pub(super) fn classify_join_failure(reason: &str) -> Option<JoinRejection> {
 pub(super) fn count_event(faults: &Faults, event: &Event) {
     match event {
         Event::MemberFailed(member) => _ = faults.record(FaultKind::MemberFailure, &member.profile.name, &""),
+        Event::MemberUp(member) => faults.clear(FaultKind::OutdatedPeer, &member.profile.name),
         Event::MemberLeft(member) | Event::MemberReaped(member) => {
             faults.clear(FaultKind::MemberFailure, &member.profile.name);
         }
@@ -38,6 +39,7 @@ pub(super) fn count_diagnostic(faults: &Faults, note: &Diagnostic) {
         Diagnostic::NotAuthentic { from } | Diagnostic::NotEncrypted { from } => {
             faults.record(FaultKind::GossipKey, from, &"")
         }
+        Diagnostic::OutdatedMember { name, reason } => faults.record(FaultKind::OutdatedPeer, name, reason),
         Diagnostic::OtherPool { from, .. } => faults.record(FaultKind::GossipPool, from, &""),
         Diagnostic::NameConflict { name, ours, theirs } => {
             let cause = format!("the member at {ours} has the same name");

@@ -65,6 +65,7 @@ pub(super) fn log_diagnostic(note: &Diagnostic) {
         }
         Diagnostic::Refuted { accuser } => tracing::warn!(from = %accuser, "Refuting a suspect message"),
         Diagnostic::Suspected { name } => tracing::info!(node = %name, "Suspect node has failed, no acks received"),
+        Diagnostic::OutdatedMember { reason, .. } => tracing::error!(%reason, "rejected a member"),
         Diagnostic::PoolFull { name } => {
             tracing::error!(node = %name, "rejected a new member because the gossip pool already has the maximum \
                 number of members")

@@ -52,7 +52,6 @@ pub fn servers_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<Candidate
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let candidate = |member: &Member| {
         let tag = |name| member.profile.tags.get(name);
-        let level = level_from_tag(member, LEVEL_TAG);
         Some(CandidateServer {
             server: GossipServer {
                 id: member.profile.id.to_string(),
@@ -63,9 +62,8 @@ pub fn servers_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<Candidate
             expect: tag("expect").and_then(|text| text.parse().ok()).unwrap_or(0),
             bootstrap: tag("bootstrap") == Some("1"),
             cluster: tag(CLUSTER_TAG).and_then(|text| u128::from_str_radix(text, 16).ok()),
-            level,
-            // The tag is as new as this level.
-            may_limit_requests: tag(REQUEST_LIMITS_TAG).is_some() || level < level::LARGE_PLUGINS_LEVEL,
+            level: level_from_tag(member, LEVEL_TAG),
+            may_limit_requests: tag(REQUEST_LIMITS_TAG).is_some(),
         })
     };
     let all: Vec<CandidateServer> = of_ours.filter_map(candidate).collect();
@@ -96,7 +94,7 @@ pub(crate) fn any_member_awaits_feature_level(roster: &Roster) -> bool {
     roster.members.iter().any(|member| level_from_tag(member, REQUESTED_LEVEL_TAG) > 0)
 }
 
-/// Parses the feature level in a member's `tag`. Returns zero if the tag is missing, as on agents that run lictor 0.1.
+/// Parses the feature level in a member's `tag`. Returns zero if the tag is missing.
 fn level_from_tag(member: &Member, tag: &str) -> Level {
     member.profile.tags.get(tag).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
@@ -153,17 +151,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_server_that_could_announce_request_limits_is_known_to_have_none() {
-        let may_limit = |has_request_limits, level| {
+    fn a_server_announces_its_request_limits() {
+        let may_limit = |has_request_limits| {
             let (datacenter, server_port) = ("dc1".to_owned(), Some(8300));
-            let identity = MemberIdentity { datacenter, server_port, has_request_limits, level, ..Default::default() };
+            let identity = MemberIdentity { datacenter, server_port, has_request_limits, ..Default::default() };
             let tags = identity.tags();
             let tags: Vec<_> = tags.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
             let roster = Roster { members: vec![test_member("s", &tags, Status::Alive)], ..Roster::default() };
             servers_in_datacenter(&roster, "dc1")[0].may_limit_requests
         };
 
-        assert_eq!([may_limit(false, 11), may_limit(true, 11), may_limit(false, 10)], [false, true, true]);
+        assert_eq!([false, true].map(may_limit), [false, true]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use agent_core::ca::rotation::CA_GOSSIP_TAG;
 use agent_core::fleet::forward::NON_DEFAULT_AGENT_PORTS_TAG;
 use agent_core::leader::autopilot::CLUSTER_TAG;
 use agent_core::level::{LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
+use agent_core::peer_version::{VERSION_TAG, check_peer_version};
 use agent_gossip::config::RECONNECT_TIMEOUT;
 use agent_gossip::{self as gossip, Key, KeyRing, NodeId, Tags, Timing};
 
@@ -83,7 +84,7 @@ impl MemberIdentity {
         set("build", format!("{API_VERSION}:"));
         set("dc", self.datacenter.clone());
         set("id", self.id.clone());
-        set("lictor", env!("CARGO_PKG_VERSION").to_owned());
+        set(VERSION_TAG, env!("CARGO_PKG_VERSION").to_owned());
         set("segment", String::new());
         set("vsn", "2".to_owned());
         set("vsn_max", "3".to_owned());
@@ -220,6 +221,7 @@ impl PoolSettings {
             timing: self.timing,
             allowed: self.allowed.clone(),
             accepts_any_address: self.accepts_any_address,
+            refuse_version: |name, tags| Some(check_peer_version(name, tags.get(VERSION_TAG)).err()?.to_string()),
             keys,
             verify_incoming: self.verify_incoming,
             verify_outgoing: self.verify_outgoing,

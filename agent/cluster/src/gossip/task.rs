@@ -202,6 +202,7 @@ impl Task {
                     roster_changed |= is_membership_event(&event);
                     self.handle_event(event).await;
                 }
+                Output::RepeatedNote(note) => faults::count_diagnostic(&self.env.faults, &note),
                 Output::Note(note) => {
                     log::log_diagnostic(&note);
                     faults::count_diagnostic(&self.env.faults, &note);

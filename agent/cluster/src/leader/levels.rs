@@ -1,17 +1,14 @@
-//! Tracks the datacenter's feature level, and lets a server request a higher one. Agents that run older versions can
-//! block a request.
+//! Tracks the datacenter's feature level, and lets a server request a higher one.
 //!
 //! The rules are in [`agent_core::level`]. Only the leader raises the level. It does so in the same loop that adds
 //! servers, so an older server cannot join while the level is being raised.
 //!
-//! A server that needs a higher level asks for it with a gossip tag. A leader that runs an older version ignores the
-//! tag, but the tag remains visible to the next leader. No level is written to the Raft log until a server asks for
-//! one.
+//! A server that needs a higher level asks for it with a gossip tag, which remains visible to the next leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use agent_core::level::{DOCUMENT_ID, DatacenterAgents, Level, first_release_with_level};
+use agent_core::level::{BASE_LEVEL, DOCUMENT_ID, DatacenterAgents, Level};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::store::Store;
@@ -33,13 +30,8 @@ pub struct FeatureLevels {
 
 /// The error returned when some agents may not support the requested level. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "this operation requires lictor {} or later on every agent; the following agents run an older version or have \
-    not reported their version: {}",
-    first_release_with_level(*level),
-    agents.join(", ")
-)]
-pub struct OutdatedAgents {
+#[error("this operation requires feature level {level}: upgrade {}", agents.join(", "))]
+pub(super) struct OutdatedAgents {
     /// The requested level.
     pub level: Level,
     /// The names of the agents that do not support the level, or have not reported their version.
@@ -49,13 +41,12 @@ pub struct OutdatedAgents {
 impl FeatureLevels {
     /// Creates a tracker that reads the datacenter's feature level from `store`.
     pub fn new(store: Arc<Store>) -> FeatureLevels {
-        let (wanted, view) = (AtomicU32::new(0), ArcSwapOption::empty());
         FeatureLevels {
             store,
-            wanted,
+            wanted: AtomicU32::new(BASE_LEVEL),
             advertised: AtomicU32::new(0),
             wished: Notify::new(),
-            view,
+            view: ArcSwapOption::empty(),
             looked: Notify::new(),
         }
     }
@@ -66,12 +57,12 @@ impl FeatureLevels {
     }
 
     /// Whether the datacenter has reached `level`. Does not wait, and takes less than 1 µs.
-    pub fn has_reached(&self, level: Level) -> bool {
+    pub(super) fn has_reached(&self, level: Level) -> bool {
         self.current_level() >= level
     }
 
     /// Requests `level`. The leader raises the datacenter to that level once all agents support it.
-    pub fn request_level(&self, level: Level) {
+    fn request_level(&self, level: Level) {
         if self.wanted.fetch_max(level, Ordering::Relaxed) < level {
             // Discard the cached list of the levels that the agents support. It was collected when a lower level was
             // requested, and may be outdated by now.
@@ -93,7 +84,7 @@ impl FeatureLevels {
     }
 
     /// Requests `level` and waits until it is reached. Waits indefinitely while older agents block the level.
-    pub(crate) async fn wait_for_level(&self, level: Level) {
+    async fn wait_for_level(&self, level: Level) {
         self.request_level(level);
         loop {
             let written = self.store.watch(&[Topic::document(Collection::Setting, DOCUMENT_ID)]);
@@ -108,7 +99,7 @@ impl FeatureLevels {
     ///
     /// # Errors
     /// [`OutdatedAgents`].
-    pub async fn try_reach_level(&self, level: Level) -> Result<(), OutdatedAgents> {
+    pub(super) async fn try_reach_level(&self, level: Level) -> Result<(), OutdatedAgents> {
         tokio::select! {
             biased;
             () = self.wait_for_level(level) => Ok(()),
@@ -139,7 +130,7 @@ impl FeatureLevels {
     /// The level that this server has requested and is waiting for; zero for none.
     pub(crate) fn pending_requested_level(&self) -> Level {
         let wanted = self.wanted.load(Ordering::Relaxed);
-        if wanted == 0 || self.has_reached(wanted) { 0 } else { wanted }
+        if self.has_reached(wanted) { 0 } else { wanted }
     }
 
     /// Resolves when this server may have to update the feature levels in its gossip tags. That happens when the server
@@ -182,32 +173,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn try_reach_level_returns_only_after_the_level_is_committed() {
+    async fn a_server_requests_the_base_level_until_it_is_committed() {
         let store = Arc::new(Store::new(State::default()));
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
+        assert_eq!((levels.pending_requested_level(), levels.has_reached(BASE_LEVEL)), (BASE_LEVEL, false));
         let waits = tokio::spawn({
             let levels = Arc::clone(&levels);
-            async move { levels.try_reach_level(1).await }
+            async move { levels.try_reach_level(BASE_LEVEL).await }
         });
-        levels.wait_for_level_tag_change().await;
-        assert_eq!((levels.pending_requested_level(), levels.has_reached(1)), (1, false));
-        levels.set_agent_levels(agents_with_levels(&[("n1", 1), ("n2", 1)]));
-        raise_to(&store, 1);
+        levels.set_agent_levels(agents_with_levels(&[("n1", BASE_LEVEL), ("n2", BASE_LEVEL)]));
+        raise_to(&store, BASE_LEVEL);
         assert_eq!(waits.await.unwrap(), Ok(()));
-        assert_eq!((levels.pending_requested_level(), levels.has_reached(1)), (0, true));
+        assert_eq!((levels.pending_requested_level(), levels.has_reached(BASE_LEVEL)), (0, true));
     }
 
     #[tokio::test]
     async fn the_error_for_an_unavailable_feature_level_lists_the_outdated_agents() {
         let levels = FeatureLevels::new(Arc::new(Store::new(State::default())));
-        levels.request_level(1);
-        levels.set_agent_levels(agents_with_levels(&[("n1", 1), ("n2", 0), ("n3", 0)]));
-        let older = levels.try_reach_level(1).await.unwrap_err();
-        assert_eq!(
-            older.to_string(),
-            "this operation requires lictor 0.2 or later on every agent; the following agents run an older version \
-            or have not reported their version: n2, n3"
-        );
-        assert_eq!(levels.pending_requested_level(), 1);
+        levels.request_level(99);
+        levels.set_agent_levels(agents_with_levels(&[("n1", 99), ("n2", 98), ("n3", 98)]));
+        let older = levels.try_reach_level(99).await.unwrap_err();
+        assert_eq!(older.to_string(), "this operation requires feature level 99: upgrade n2, n3");
+        assert_eq!(levels.pending_requested_level(), 99);
     }
 }

@@ -4,21 +4,15 @@ use std::time::Duration;
 
 use agent_compat::go::format_time;
 use agent_compat::sort::CompactSort;
-use agent_core::level;
 use agent_core::mesh::{Entry, Kind, chain, check_entry, intention, report};
-use agent_core::state::Refusal;
 use agent_core::state::tables::Index;
 use agent_http::message::ApiError;
-use agent_raft::consensus::WriteError;
 use serde_json::Value;
 
 use crate::{Server, ServerError};
 
 /// The retry interval while there is no leader.
 const NO_LEADER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a write waits for the leader to raise the feature level.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a config entry was not changed.
 #[derive(Debug, thiserror::Error)]
@@ -52,27 +46,11 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
         intention::assign_source_ids(&mut entry, before.as_ref(), &now, || server.env.uuid());
     }
     validate_discovery_chains(server, &entry, Some(&entry))?;
-    require_entry_feature_level(server, &entry).await?;
     let is_written = server.write_documents(vec![entry.put_op(cas)]).await?;
     if is_written {
         log_warnings(server, &entry);
     }
     Ok(is_written)
-}
-
-/// Rejects a config entry if an agent in this datacenter is too old to support it, and would ignore it.
-///
-/// Replication from another datacenter does not call this function, because one blocked entry would also delay every
-/// intention replicated after it.
-async fn require_entry_feature_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
-    if entry.required_feature_level() <= level::MESH_LEVEL || server.levels.has_reached(entry.required_feature_level())
-    {
-        return Ok(());
-    }
-    let reached =
-        tokio::time::timeout(FEATURE_LEVEL_TIMEOUT, server.levels.try_reach_level(entry.required_feature_level()))
-            .await;
-    reached.map_err(|_| WriteError::NoLeader)?.map_err(|older| ServerError::Refused(Refusal::Other(older.to_string())))
 }
 
 /// Returns a warning for each part of a config entry that will not have its configured effect.
@@ -109,15 +87,9 @@ pub async fn create_bootstrap_entries(server: Server<'_>, configured: &[Value]) 
     // Store the proxy and service defaults first, because they set the protocol that all other entries depend on. Store
     // resolvers before the routers and splitters that depend on them.
     let rank = |entry: &Entry| chain::CHAIN_ENTRY_KINDS.iter().position(|kind| *kind == entry.kind);
-    entries.compact_sort_by_key(|entry| {
-        (
-            entry.required_feature_level(),
-            !matches!(entry.kind, Kind::ProxyDefaults | Kind::ServiceDefaults),
-            rank(entry),
-        )
-    });
+    entries
+        .compact_sort_by_key(|entry| (!matches!(entry.kind, Kind::ProxyDefaults | Kind::ServiceDefaults), rank(entry)));
     for entry in entries {
-        server.levels.wait_for_level(entry.required_feature_level()).await;
         while let Err(error) = create_if_missing(server, &entry).await {
             if server.consensus.has_leader() {
                 tracing::warn!(kind = entry.kind.name(), name = entry.name, %error, "could not write a config entry from config_entries.bootstrap");

@@ -64,8 +64,6 @@ struct NotifierActivity {
     attempts: BTreeMap<String, DeliveryAttempts>,
     /// The failed deliveries through other servers, by notifier. Each one makes the leader prefer the next server.
     remote_failures: BTreeMap<String, usize>,
-    /// The reason why all notifiers are prevented from starting, if they are.
-    blocked: Option<String>,
 }
 
 /// The notifiers of one server.
@@ -124,7 +122,7 @@ impl Notifiers {
                 self.sender.as_ref().zip(declared.get(name)).and_then(|(sender, settings)| sender.problem(settings));
             let activity = self.activity();
             let progress = activity.progress.get(name).cloned().unwrap_or_default();
-            let last_error = activity.blocked.clone().or(problem).unwrap_or(progress.last_error);
+            let last_error = problem.unwrap_or(progress.last_error);
             DeliveryProgress { last_error, ..progress }
         })
     }

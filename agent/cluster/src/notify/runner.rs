@@ -8,7 +8,6 @@ use std::time::Duration;
 use agent_core::alert::Notifier;
 use agent_core::alert::repetition::RepeatAlertsResult;
 use agent_core::alert::settings::NotifierSettings;
-use agent_core::level::{self, SAFE_ROLLOUTS_LEVEL};
 use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
 use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
@@ -51,12 +50,8 @@ pub(super) async fn run(
 ) {
     let settings = reloaded.borrow_and_update().clone();
     let mut machine = Notifier::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
-    let mut changed = deps.store.watch(&[
-        Topic::Checks,
-        Topic::documents(Collection::Alert),
-        Topic::documents(Collection::Rollout),
-        Topic::document(Collection::Setting, level::DOCUMENT_ID),
-    ]);
+    let mut changed =
+        deps.store.watch(&[Topic::Checks, Topic::documents(Collection::Alert), Topic::documents(Collection::Rollout)]);
     let (mut sites, mut records) = (deps.fleet.site_changes(), deps.store.watch(&[Topic::documents(Collection::Site)]));
     let (mut has_sites, mut sites_read_at) = (settings.sources.watches_sites(), None);
     let mut statuses = deps.fleet.node_status_changes();
@@ -69,9 +64,6 @@ pub(super) async fn run(
             next_findings = Some(Instant::now() + FINDINGS_SCAN_INTERVAL);
         }
         let next_sites = *sites_read_at.get_or_insert_with(|| {
-            if has_sites {
-                deps.levels.request_level(SAFE_ROLLOUTS_LEVEL);
-            }
             machine.set_sites(if has_sites { deps.fleet.site_overviews() } else { Vec::new() });
             Instant::now()
         }) + SITE_SCAN_INTERVAL_MIN;

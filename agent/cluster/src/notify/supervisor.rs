@@ -8,7 +8,6 @@ use std::time::Duration;
 use agent_core::alert::declared_notifiers::{self, UnusedNotifierCleanup};
 use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::fleet::report::{SharedFinding, SiteOverview};
-use agent_core::level::ALERTS_LEVEL;
 use agent_core::state::tables::{Check, Collection, DocumentOp};
 use agent_core::store::{Store, Watch};
 use agent_core::watch::Topic;
@@ -101,8 +100,7 @@ fn watch_recorded_names(deps: &Deps) -> Watch {
 }
 
 fn has_alert_state(deps: &Deps) -> bool {
-    deps.levels.has_reached(ALERTS_LEVEL)
-        && deps.store.read(|state| state.last_document_change_index(Collection::Alert) > 0)
+    deps.store.read(|state| state.last_document_change_index(Collection::Alert) > 0)
 }
 
 /// Returns the operation that records the names of this server's `notify` blocks, unless they are recorded.
@@ -115,7 +113,6 @@ async fn keep_names_recorded(deps: &Deps) {
     let (mut reloaded, mut recorded) = (deps.notifiers.declared.subscribe(), watch_recorded_names(deps));
     loop {
         let declared = Arc::clone(&reloaded.borrow_and_update());
-        deps.notifiers.activity().blocked = None;
         let work = async {
             while let Err(error) = record_names(deps, &declared).await {
                 tracing::debug!(%error, "could not update the replicated list of notifiers; retrying");
@@ -135,9 +132,6 @@ async fn keep_names_recorded(deps: &Deps) {
 async fn record_names(deps: &Deps, declared: &NotifierDeclarations) -> Result<(), ServerError> {
     if declared.is_empty() && !has_alert_state(deps) {
         return Ok(());
-    }
-    if !deps.levels.has_reached(ALERTS_LEVEL) {
-        wait_for_alerts_feature_level(deps).await;
     }
     deps.as_server().barrier().await?;
     while let Some(op) = op_to_record_names(deps, declared) {
@@ -187,19 +181,4 @@ async fn run_notifiers(deps: &Arc<Deps>, leader: Leader) {
             () = sleep(CLEANUP_INTERVAL), if has_alert_state(deps) => {}
         }
     }
-}
-
-async fn wait_for_alerts_feature_level(deps: &Deps) {
-    while let Err(older) = deps.levels.try_reach_level(ALERTS_LEVEL).await {
-        let reason = format!(
-            "notifiers start when every server runs lictor 0.7 and every client agent runs 0.6 or later; waiting for {}",
-            older.agents.join(", ")
-        );
-        if deps.notifiers.activity().blocked.replace(reason.clone()).as_ref() != Some(&reason) {
-            tracing::warn!("{reason}");
-        }
-        // Wait with a timeout, so that the loop regularly refreshes the list of outdated agents in the warning.
-        let _ = tokio::time::timeout(CLEANUP_INTERVAL, deps.levels.wait_for_level(ALERTS_LEVEL)).await;
-    }
-    deps.notifiers.activity().blocked = None;
 }

@@ -10,6 +10,7 @@ use agent_core::ca::enrollment::AdmissionError;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::WanPoolExclusionReason;
+use agent_core::peer_version::{OutdatedPeer, VERSION_TAG};
 use agent_core::wan::pool::Status;
 use agent_core::wan::{DialOutcome, PoolUpdates, Server};
 use agent_runtime::env::Stream;
@@ -69,6 +70,8 @@ pub(super) enum ConnectError {
     InvalidPoolState(#[from] InvalidPoolState),
     #[error(transparent)]
     Site(#[from] SiteHandshakeError),
+    #[error(transparent)]
+    Outdated(#[from] OutdatedPeer),
     #[error("{0}")]
     Failed(String),
 }
@@ -91,6 +94,7 @@ impl ConnectError {
             ConnectError::Malformed(_)
             | ConnectError::InvalidPoolState(_)
             | ConnectError::Site(_)
+            | ConnectError::Outdated(_)
             | ConnectError::Failed(_) => DialOutcome::Failed(self.to_string()),
         }
     }
@@ -381,6 +385,7 @@ fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> 
         return Err(format!("the remote server's certificate is not valid for {}", server.name).into());
     }
     check_not_excluded_from_pool(links, &server.datacenter)?;
+    links.env.faults.check_peer_version(&server.name, server.tags.get(VERSION_TAG).map(String::as_str))?;
     let me = links.own_member_record();
     if server.id == me.id {
         return Err(ConnectError::OwnAddress);

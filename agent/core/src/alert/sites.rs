@@ -30,7 +30,6 @@ use super::settings::AlertSources;
 use super::tracker::{AlertCondition, AlertObservation};
 use crate::Instant;
 use crate::fleet::report::SiteOverview;
-use crate::level::SAFE_ROLLOUTS_LEVEL;
 use crate::plugin::notification::{AffectedCheck, Severity};
 use crate::state::State;
 use crate::state::tables::{Collection, Index, UnixMs};
@@ -67,9 +66,6 @@ struct AlertScan<'a> {
     /// Whether the sites may still be reconnecting after a leader change. If so, the lists of failing sites may be
     /// incomplete.
     sites_may_be_reconnecting: bool,
-    /// Whether all servers support the alert types that were added in version 0.8. While this is false, alerts of those
-    /// types are not raised. An older server could become the leader, and would wrongly resolve them.
-    is_upgraded: bool,
     /// The state that this scan has found for each alert, by alert key.
     found: BTreeMap<String, AlertObservation>,
     /// The times at which the sites must be scanned again.
@@ -128,14 +124,11 @@ pub struct FleetAlertSource {
     unhealthy: UnhealthySites,
     /// The alert keys for which the last scan recorded `Failing` or `Silenced`.
     active: BTreeSet<String>,
-    /// The values that the last scan saw. A change in either triggers a new scan.
-    ///
-    /// The first is the change index of the rollout documents. The second is whether all servers support the newer
-    /// alert types ([`AlertScan::is_upgraded`]).
-    last_scan_inputs: (Index, bool),
     started: Option<Instant>,
     /// When the next scan of the sites is due.
     due: Option<Instant>,
+    /// The change index of the rollout documents at the last scan.
+    scanned_rollouts: Index,
 }
 
 impl FleetAlertSource {
@@ -149,7 +142,7 @@ impl FleetAlertSource {
             offline: OfflineSites::default(),
             unhealthy: UnhealthySites::default(),
             active: BTreeSet::new(),
-            last_scan_inputs: (0, false),
+            scanned_rollouts: 0,
             started: None,
             due: None,
         }
@@ -189,8 +182,8 @@ impl FleetAlertSource {
         mut report: impl FnMut(String, AlertObservation),
     ) {
         self.unhealthy.update_rate_limits(now, queue);
-        let current = (state.last_document_change_index(Collection::Rollout), state.level() >= SAFE_ROLLOUTS_LEVEL);
-        if std::mem::replace(&mut self.last_scan_inputs, current) == current && self.due.is_none_or(|due| now < due) {
+        let current = state.last_document_change_index(Collection::Rollout);
+        if std::mem::replace(&mut self.scanned_rollouts, current) == current && self.due.is_none_or(|due| now < due) {
             return;
         }
         let start_ends = *self.started.get_or_insert(now) + self.offline_after;
@@ -199,7 +192,6 @@ impl FleetAlertSource {
             datacenter: &self.datacenter,
             queue: *queue,
             sites_may_be_reconnecting: now < start_ends,
-            is_upgraded: current.1,
             found: BTreeMap::new(),
             timers: Vec::from_iter(self.sources.watches_sites().then_some(start_ends)),
         };

@@ -60,6 +60,13 @@ pub(super) fn check_addresses(facts: &Facts, findings: &mut Findings<'_>) {
              -node-identity`. Otherwise, set a gossip key (encrypt) on every agent.",
         );
     }
+    for Fault { subject, cause, .. } in facts.faults_of(FaultKind::OutdatedPeer) {
+        findings.of(FindingKind::OutdatedPeer).about(subject).add(
+            Critical,
+            format!("A peer is refused: {cause}."),
+            "Upgrade its package. A device that has fallen back to its installed binary gets no release until then.",
+        );
+    }
     let strangers = [
         (
             FaultKind::GossipKey,

@@ -44,6 +44,8 @@ pub enum FaultKind {
     IdentityConflict,
     /// The leader does not add the server with this name, because that server has no credential.
     ServerCredential,
+    /// The agent or site with this name is refused, because its version is too old. The cause is the whole refusal.
+    OutdatedPeer,
 }
 
 /// When failures of one kind count as lasting.
@@ -68,6 +70,7 @@ impl FaultKind {
             FaultKind::ConnectionLimit => (1, 0, 45),
             // A server publishes its credential just after it has joined.
             FaultKind::ServerCredential => (3, 3, 10),
+            FaultKind::OutdatedPeer => (1, 0, 900),
             FaultKind::CheckChange => (6, 0, 150),
             FaultKind::MemberFailure => (3, 0, 600),
             FaultKind::GossipKey | FaultKind::GossipPool | FaultKind::IdentityConflict => (2, 30, 150),

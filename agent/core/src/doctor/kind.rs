@@ -56,6 +56,7 @@ pub(super) enum FindingKind {
     NotifierFailingElsewhere,
     NotifierOnFewServers,
     OfflineSites,
+    OutdatedPeer,
     OutdatedPlugin,
     OutdatedTemplate,
     OutdatedServers,

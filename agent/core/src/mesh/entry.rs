@@ -4,11 +4,8 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use super::kinds::Mesh;
 use super::namespaced::{DEFAULT_NAMESPACE, NamespacedName};
-use super::normalization::RequestNormalizer;
 use super::{Kind, ShapeError, UnknownKind, shape};
-use crate::level::{self, Level};
 use crate::replication::records::SOURCE_DATACENTER_FIELD;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
@@ -204,19 +201,6 @@ impl Entry {
     pub fn documents(state: &State, kind: Option<Kind>) -> impl Iterator<Item = &Arc<Document>> {
         let prefix = kind.map(|kind| format!("{kind}/")).unwrap_or_default();
         state.documents_with_id_prefix(Collection::ConfigEntry, prefix).map(|(_, document)| document)
-    }
-
-    /// Returns the feature level that the datacenter must have for this entry. At that level, every agent understands
-    /// the entry and enforces the entry's restrictions.
-    #[must_use]
-    pub fn required_feature_level(&self) -> Level {
-        let restricts = |http: &Value| RequestNormalizer::parse(http).is_ok_and(RequestNormalizer::has_restrictions);
-        match self.kind {
-            Kind::ApiGateway | Kind::HttpRoute | Kind::TcpRoute | Kind::JwtProvider => level::GATEWAYS_LEVEL,
-            Kind::InlineCertificate | Kind::FileSystemCertificate => level::GATEWAYS_LEVEL,
-            Kind::Mesh if restricts(Mesh::of(&self.members).http) => level::GATEWAYS_LEVEL,
-            _ => level::MESH_LEVEL,
-        }
     }
 
     /// Like [`Entry::to_api_json`], but replaces the private key with a placeholder.

@@ -125,14 +125,6 @@ impl RequestNormalizer {
         })
     }
 
-    /// Whether the settings make a proxy treat requests more strictly. Version 0.6 proxies would ignore these
-    /// restrictions.
-    pub(super) fn has_restrictions(self) -> bool {
-        self.sanitize_client_cert
-            || self.escaped_slashes != EscapedSlashAction::Keep
-            || self.underscores != HeaderAction::Keep
-    }
-
     /// Returns the action to take for the request header with this name.
     #[must_use]
     pub fn action_for_header(&self, name: &str) -> HeaderAction {

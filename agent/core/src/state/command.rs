@@ -22,9 +22,7 @@ pub use super::txn::{CatalogVerb, TxnFailure, TxnOp, TxnResult};
 use super::{txn, write::WriteContext};
 use crate::digest::Digest;
 use crate::history::CheckTransition;
-use crate::level::{
-    LARGE_PLUGINS_LEVEL, Level, RAFT_RECOVERY_LEVEL, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL, SNAPSHOTS_LEVEL, TLS_LEVEL,
-};
+use crate::level::{BASE_LEVEL, Level};
 use crate::watch::Topic;
 
 /// The version byte in front of every stored command.
@@ -119,17 +117,17 @@ pub enum Command {
 }
 
 impl Command {
-    /// Returns the feature level that an agent needs to understand the command. See [`crate::level`].
+    /// Returns the feature level that the datacenter needs to apply the command as intended. See [`crate::level`].
     pub fn required_feature_level(&self) -> Level {
         let is_session_check = |check: &Check| check.required_session_name().is_some();
         let has_session_check = |op: &TxnOp| matches!(op, TxnOp::Check { check, .. } if is_session_check(check));
-        let is_large = |size: &u64| (FILE_BYTES_MAX + 1..=RELEASE_FILE_BYTES_MAX).contains(size);
-        let has_large_file = |op: &BundleOp| matches!(op, BundleOp::PutPlugin(_, version) if is_large(&version.size));
         match self {
-            Command::PluginChunk { size, .. } if is_large(size) => LARGE_PLUGINS_LEVEL,
-            Command::ApplyBundle(ops) if ops.iter().any(has_large_file) => LARGE_PLUGINS_LEVEL,
-            Command::Register(register) if register.checks.iter().any(is_session_check) => SAFE_ROLLOUTS_LEVEL,
-            Command::Txn(ops) if ops.iter().any(has_session_check) => SAFE_ROLLOUTS_LEVEL,
+            Command::Register(register) if register.checks.iter().any(is_session_check) => BASE_LEVEL,
+            Command::Txn(ops) if ops.iter().any(has_session_check) => BASE_LEVEL,
+            Command::PluginChunk { size, .. } if (FILE_BYTES_MAX + 1..=RELEASE_FILE_BYTES_MAX).contains(size) => {
+                BASE_LEVEL
+            }
+            Command::Restore(_) | Command::Recover(_) | Command::ApplyBundle(_) => BASE_LEVEL,
             Command::Register(_)
             | Command::Deregister { .. }
             | Command::Kv(_)
@@ -140,11 +138,8 @@ impl Command {
             | Command::Autopilot { .. }
             | Command::PluginChunk { .. }
             | Command::PluginSet { .. }
-            | Command::PluginRemove { .. } => 0,
-            Command::Restore(_) => SNAPSHOTS_LEVEL,
-            Command::Recover(_) => RAFT_RECOVERY_LEVEL,
-            Command::ApplyBundle(_) => ROLLOUTS_LEVEL,
-            Command::Documents(ops) => ops.iter().map(DocumentOp::required_feature_level).max().unwrap_or(TLS_LEVEL),
+            | Command::PluginRemove { .. }
+            | Command::Documents(_) => 0,
         }
     }
 

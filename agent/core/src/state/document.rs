@@ -25,9 +25,6 @@ use super::command::{Refusal, Reply};
 use super::invariants::{InvariantViolation, check_create_and_modify_indexes, ensure};
 use super::tables::{Index, Record, State, UnixMs};
 use super::write::WriteContext;
-use crate::level::{
-    ACLS_LEVEL, ALERTS_LEVEL, FLEET_LEVEL, Level, MESH_LEVEL, ROLLOUTS_LEVEL, SNAPSHOTS_LEVEL, TLS_LEVEL,
-};
 use crate::mesh::Kind;
 use crate::mesh::references::referenced_services;
 use crate::watch::Topic;
@@ -86,23 +83,6 @@ pub enum Collection {
 }
 
 impl Collection {
-    /// Returns the feature level that an agent needs to understand the collection. See [`crate::level`].
-    fn required_feature_level(self) -> Level {
-        match self {
-            Collection::Setting | Collection::Authority | Collection::Invitation | Collection::Revocation => TLS_LEVEL,
-            Collection::AclPolicy
-            | Collection::AclRole
-            | Collection::AclToken
-            | Collection::AuthMethod
-            | Collection::BindingRule => ACLS_LEVEL,
-            Collection::Query => SNAPSHOTS_LEVEL,
-            Collection::ConfigEntry | Collection::MeshAuthority => MESH_LEVEL,
-            Collection::Site => FLEET_LEVEL,
-            Collection::Alert => ALERTS_LEVEL,
-            Collection::Revision | Collection::Rollout | Collection::Blob | Collection::Applied => ROLLOUTS_LEVEL,
-        }
-    }
-
     /// Whether token permissions depend on the collection.
     fn affects_permissions(self) -> bool {
         matches!(self, Collection::AclToken | Collection::AclPolicy | Collection::AclRole)
@@ -206,18 +186,6 @@ pub enum DocumentOp {
         /// The expected modify index. Zero means that the document must not exist.
         index: Index,
     },
-}
-
-impl DocumentOp {
-    /// Returns the feature level that an agent needs to understand the operation.
-    pub(super) fn required_feature_level(&self) -> Level {
-        match self {
-            DocumentOp::Put { document, .. } => document.collection.required_feature_level(),
-            DocumentOp::Delete { collection, .. } | DocumentOp::Expect { collection, .. } => {
-                collection.required_feature_level()
-            }
-        }
-    }
 }
 
 type Key = (Collection, String);

@@ -18,7 +18,6 @@ use super::plugin::PluginIndexes;
 use super::snapshot;
 use super::tables::{Index, Record, State, TableIndexes, UnixMs};
 use super::write::WriteContext;
-use crate::level::first_release_with_level;
 use crate::watch::Topic;
 
 /// The size of every chunk except the last, in bytes.
@@ -211,10 +210,7 @@ impl WriteContext<'_> {
         });
         let mut saved = saved.map_err(|error| Refusal::Other(error.to_string()))?;
         if saved.level() > self.state.level() {
-            let why = format!(
-                "the snapshot requires lictor {}: upgrade every agent first",
-                first_release_with_level(saved.level())
-            );
+            let why = format!("the snapshot requires feature level {}: upgrade every agent first", saved.level());
             return Err(Refusal::Other(why));
         }
         match rules {

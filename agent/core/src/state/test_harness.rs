@@ -5,7 +5,7 @@ use super::tables::{Check, DocumentOp, Index, Node, RestoreChunk, Service, Sessi
 use super::{apply, invariants, snapshot};
 use crate::ca::enrollment::AgentCa;
 use crate::history::CheckHistory;
-use crate::level::{RAFT_RECOVERY_LEVEL, raise_level_command};
+use crate::level::raise_level_command;
 use crate::watch::Topic;
 
 /// A state under test, together with the log index and the wall time used to apply commands to it.
@@ -136,7 +136,7 @@ pub fn registration(node: Node, service: Option<Service>, checks: Vec<Check>) ->
 
 pub fn cluster_with_documents(ops: Vec<DocumentOp>) -> StateHarness {
     let mut trial = StateHarness::new();
-    trial.apply(raise_level_command(&trial.state, RAFT_RECOVERY_LEVEL));
+    trial.apply(raise_level_command(&trial.state, 5));
     write(&mut trial, ops);
     trial
 }

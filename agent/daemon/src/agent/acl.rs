@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::acl::enforcement::bootstrap_disabled_at_index;
-use agent_core::level::ACLS_LEVEL;
 use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
 use agent_endpoints::acl::{WanPrimaryClient, close_bootstrap_after_salvage, create_initial_management_token};
@@ -19,7 +18,6 @@ pub(super) async fn initialize_acls(api: Arc<ServerApi>) {
         return;
     }
     api.access.set_primary(Box::new(WanPrimaryClient(Arc::downgrade(&api))));
-    api.levels.request_level(ACLS_LEVEL);
     while let Err(error) = close_bootstrap_after_salvage(&api).await {
         tracing::debug!(%error, "could not record that the Raft log was salvaged; retrying");
         sleep(RETRY_DELAY).await;

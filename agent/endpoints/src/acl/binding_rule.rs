@@ -6,7 +6,6 @@ use agent_core::acl::login::{TEMPLATED_POLICY_BIND_TYPE, interpolate_bind_name, 
 use agent_core::acl::method::sample_identity;
 use agent_core::acl::record::Record;
 use agent_core::filter::{Filter, FilterError};
-use agent_core::level::ROLLOUTS_LEVEL;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::decode::string_field_or_empty;
@@ -111,14 +110,6 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     };
     if !why.is_empty() {
         return invalid(&why);
-    }
-    if kind == "policy" {
-        // A lictor 0.6 server does not know the bind type `policy`. It would grant a role of the same name instead. The
-        // feature level `ROLLOUTS_LEVEL` guarantees that all servers are newer.
-        api.levels
-            .try_reach_level(ROLLOUTS_LEVEL)
-            .await
-            .map_err(|outdated| BINDING_RULE_KIND.invalid_record_error(format!("BindType policy: {outdated}")))?;
     }
     write_documents(api, vec![rule.conditional_put_op()]).await?;
     let view = api.store.read(|state| find(state, &rule.id));

@@ -9,7 +9,6 @@ use agent_core::acl::enforcement::{
 };
 use agent_core::acl::node_token::is_node_token;
 use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
-use agent_core::level::ACLS_LEVEL;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
 use agent_core::state::{Command, Reply};
 use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
@@ -124,11 +123,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
-    // An older leader does not have this endpoint, so forward the request only from the feature level `ACLS_LEVEL` on.
-    // Below that level, continue locally. The write below then fails with an error that asks for an upgrade.
-    if api.levels.has_reached(ACLS_LEVEL)
-        && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
-    {
+    if let Some(answer) = Box::pin(api.forward_to_leader(request)).await {
         return answer;
     }
     let body = if request.body.trim_ascii().is_empty() { Ok(json!({})) } else { parse_first_json_value(&request.body) };

@@ -17,7 +17,6 @@ use agent_core::fleet::desired::store::{self, GarbageCollection, STORE_BYTES_MAX
 use agent_core::fleet::desired::{Revision, RevisionHeader};
 use agent_core::fleet::issued_ids::next_revision_id;
 use agent_core::fleet::registry::Site;
-use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_core::plugin::signature::PublicKey;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{QueryResult, State};
@@ -49,9 +48,6 @@ pub(crate) const ROUTES: &[Route] = &[
 
 /// The maximum number of errors in one response.
 const ERRORS_PER_RESPONSE_MAX: usize = 20;
-
-/// How long a request waits for the leader to raise the feature level.
-const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
@@ -94,9 +90,6 @@ enum SubmissionStep {
     /// The revision is new. The strings are warnings about its policies.
     Store(RevisionHeader, Vec<DocumentOp>, Vec<String>),
     Exists(RevisionHeader),
-    /// The feature level must be raised first, because the revision has placeholders, which older servers cannot
-    /// expand.
-    RaiseLevel,
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -124,7 +117,6 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
                     break header;
                 }
             }
-            SubmissionStep::RaiseLevel => require_placeholder_support(api).await?,
             SubmissionStep::Upload(missing, urgent) => {
                 if let Some(urgent) = urgent {
                     run_blob_sweep(api, urgent).await?;
@@ -147,12 +139,6 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &header))
 }
 
-async fn require_placeholder_support(api: &ServerApi) -> Result<(), ApiError> {
-    let raised = timeout(FEATURE_LEVEL_WAIT_TIMEOUT, api.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL)).await;
-    let raised = raised.map_err(|_| ApiError::internal("No cluster leader"))?;
-    raised.map_err(|outdated| ApiError::bad_request(format!("the revision has placeholders: {outdated}")))
-}
-
 impl RevisionSubmission {
     fn next_step(&self, state: &State) -> Result<SubmissionStep, ApiError> {
         let RevisionRequest { manifest, base, author, message, .. } = self.request.clone();
@@ -163,9 +149,6 @@ impl RevisionSubmission {
         }
         let Some(text) = state.blob(&manifest) else { return Ok(plan_blob_uploads(state, &[manifest].into())) };
         let revision = self.decode(state, &text)?;
-        if revision.has_placeholders() && state.level() < SAFE_ROLLOUTS_LEVEL {
-            return Ok(SubmissionStep::RaiseLevel);
-        }
         let mut blobs = check::distinct_blobs(&revision);
         blobs.insert(manifest);
         if !blobs.iter().all(|blob| state.has_blob(blob)) {

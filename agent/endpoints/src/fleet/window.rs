@@ -1,7 +1,6 @@
 //! The maintenance windows of a hub.
 
 use agent_core::fleet::window::{self, Window};
-use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
@@ -30,13 +29,6 @@ async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     let name = request.path_after_route();
     let body: Window = decode_typed_body(&request.body)?;
     api.store.read(|state| window::write_window_op(state, name, body.clone())).map_err(ApiError::bad_request)?;
-    // Call `barrier` first, so that the request fails if there is no leader. `try_reach_level` would wait for a leader
-    // without a timeout.
-    api.server().barrier().await?;
-    api.levels
-        .try_reach_level(SAFE_ROLLOUTS_LEVEL)
-        .await
-        .map_err(|outdated| ApiError::bad_request(format!("older servers would ignore the window: {outdated}")))?;
     update_documents_and_record_history(api, request, |state| {
         Ok([window::write_window_op(state, name, body.clone()).map_err(ApiError::bad_request)?])
     })

@@ -5,7 +5,6 @@ use std::io::Read;
 use agent_api::snapshot::archive;
 use agent_cluster::ca::creation::datacenter_of_ca;
 use agent_core::ca::enrollment::SIGNING_CA_DOCUMENT_ID;
-use agent_core::level::{self, Level, level_in_document};
 use agent_core::state::State;
 use agent_core::state::catalog::SERVER_SERVICE;
 use agent_core::state::tables::{Collection, Document};
@@ -19,8 +18,6 @@ use crate::{AgentApi, ServerApi};
 /// What a restore must know before it sends the first part.
 pub(super) struct ArchiveSummary {
     pub records: u64,
-    /// The feature level that the restoring datacenter needs.
-    pub level: Level,
     /// The name of the archive's datacenter. An archive without it in the metadata has it in the built-in CA, or not at
     /// all.
     pub origin: Option<String>,
@@ -29,19 +26,16 @@ pub(super) struct ArchiveSummary {
 }
 
 pub(super) fn verify_and_summarize(from: impl Read) -> Result<ArchiveSummary, String> {
-    let (mut name, mut is_in_fleet, mut level) = (None, false, 0);
+    let (mut name, mut is_in_fleet) = (None, false);
     let verified = archive::verify_and_inspect(from, |record| match record.document() {
         Some(Document { collection: Collection::Site, .. }) => is_in_fleet = true,
         Some(Document { collection: Collection::Authority, id, text, .. }) if id == SIGNING_CA_DOCUMENT_ID => {
             name = serde_json::from_str(text).ok().as_ref().and_then(datacenter_of_ca);
         }
-        Some(document @ Document { collection: Collection::Setting, id, .. }) if id == level::DOCUMENT_ID => {
-            level = level_in_document(document);
-        }
         _ => {}
     })?;
     let origin = verified.meta["Datacenter"].as_str().map(str::to_owned).or(name);
-    Ok(ArchiveSummary { records: verified.state, level, origin, is_in_fleet })
+    Ok(ArchiveSummary { records: verified.state, origin, is_in_fleet })
 }
 
 /// Fails if the backup of `origin` would overwrite the data of another datacenter, unless the request has `?force`.

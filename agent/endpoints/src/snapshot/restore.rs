@@ -9,7 +9,6 @@ use std::time::Duration;
 use agent_api::snapshot::archive::StateReader;
 use agent_api::snapshot::compress::compress;
 use agent_compat::go::escape_query;
-use agent_core::level::Level;
 use agent_core::state::restore::SAVED_STATE_BYTES_MAX;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
@@ -24,8 +23,7 @@ use tokio::time::timeout;
 use super::file::ArchiveSpool;
 use super::origin::{ArchiveSummary, protect_own_data, verify_and_summarize, warn_of_other_origin};
 use super::restore_parts::{self, RESTORE_PART_BYTES, RestorePartPosition};
-use super::{PATH, run_blocking};
-use crate::routes::SNAPSHOT_BYTES_MAX;
+use super::run_blocking;
 use crate::{AgentApi, Api, ServerApi, respond_to_forwarded_request};
 
 /// The size of the largest uploaded archive that is buffered in memory, in bytes. Such an archive is read and forwarded
@@ -35,13 +33,13 @@ pub const BUFFERED_ARCHIVE_BYTES_MAX: u64 = 1 << 20;
 /// How long the caller may pause during an upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Restores an archive from memory. An archive is in memory if it is small, or if an agent of version 0.6 forwarded it.
+/// Restores an archive that is small enough to be an ordinary request body.
 pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = request.body.clone();
     let opened = run_blocking(move || Ok((verify_and_summarize(&body[..])?, StateReader::open(Cursor::new(body))?)));
-    let (ArchiveSummary { records, level, origin, is_in_fleet }, mut state) = opened.await?;
+    let (ArchiveSummary { records, origin, is_in_fleet }, mut state) = opened.await?;
     protect_own_data(api, request, origin.as_deref())?;
-    let mut position = first_part_position(api, &state, records, level);
+    let mut position = first_part_position(api, &state, records);
     let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
         let part;
@@ -60,8 +58,8 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
         let mut spool = spool.flush_and_rewind()?;
         Ok((verify_and_summarize(&mut spool)?, StateReader::open(spool.flush_and_rewind()?)?))
     });
-    let (ArchiveSummary { records, level, origin, is_in_fleet }, mut state) = opened.await?;
-    let mut position = first_part_position(api, &state, records, level);
+    let (ArchiveSummary { records, origin, is_in_fleet }, mut state) = opened.await?;
+    let mut position = first_part_position(api, &state, records);
     let origin_parameter = origin.as_ref().map(|name| format!("origin={}&", escape_query(name))).unwrap_or_default();
     let query = &(origin_parameter + request.raw_query.as_deref().unwrap_or_default());
     let cancellation =
@@ -79,23 +77,17 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
             build_request_with_caller_token(request, Method::PUT, &position.to_request_target(query), part)?,
         )
         .await?;
-        match response.status {
-            StatusCode::OK => position.offset += RESTORE_PART_BYTES,
-            StatusCode::NOT_FOUND => return send_archive_in_one_request(api, request, query, state.into_inner()).await,
-            _ => return Ok(response),
+        if response.status != StatusCode::OK {
+            return Ok(response);
         }
+        position.offset += RESTORE_PART_BYTES;
     }
     guard.request = None;
     Ok(warn_of_other_origin(api, request, origin.as_deref().filter(|_| is_in_fleet), response))
 }
 
-fn first_part_position(
-    api: &AgentApi,
-    state: &StateReader<impl Read>,
-    records: u64,
-    level: Level,
-) -> RestorePartPosition {
-    RestorePartPosition { id: api.env.random.u64(), size: state.remaining(), records, level, offset: 0 }
+fn first_part_position(api: &AgentApi, state: &StateReader<impl Read>, records: u64) -> RestorePartPosition {
+    RestorePartPosition { id: api.env.random.u64(), size: state.remaining(), records, offset: 0 }
 }
 
 async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<ArchiveSpool, ApiError> {
@@ -113,24 +105,6 @@ async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<ArchiveSpool
         }
     }
     Ok(spool)
-}
-
-/// Sends the whole archive in one request, because servers of version 0.6 do not accept a restore in parts.
-async fn send_archive_in_one_request(
-    api: &Api,
-    request: &Request,
-    query: &str,
-    spool: ArchiveSpool,
-) -> Result<Response, ApiError> {
-    if spool.size() > SNAPSHOT_BYTES_MAX as u64 {
-        let why =
-            "the snapshot is too large for this server's version, which accepts at most 63 MiB: upgrade the server";
-        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, why));
-    }
-    let archive =
-        run_blocking(move || spool.flush_and_rewind()?.read_up_to(SNAPSHOT_BYTES_MAX).map(<[u8]>::to_vec)).await?;
-    send_to_server(api, build_request_with_caller_token(request, Method::PUT, &format!("{PATH}?{query}"), archive)?)
-        .await
 }
 
 /// Builds another request on behalf of the caller of `request`.

@@ -4,23 +4,14 @@
 //! A server keeps no state between parts, so each part may arrive at a different server.
 
 use std::io::Read;
-use std::time::Duration;
 
-use agent_cluster::leader::levels::OutdatedAgents;
-use agent_core::level::{
-    FLEET_LEVEL, GATEWAYS_LEVEL, HIGHEST_SUPPORTED_LEVEL, LARGE_PLUGINS_LEVEL, Level, MESH_LEVEL, RAFT_RECOVERY_LEVEL,
-    ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL,
-};
 use agent_core::migration::command_to_finish_import;
-use agent_core::state::restore::{
-    RESTORE_CHUNK_BYTES, RESTORE_CHUNK_BYTES_USIZE, RESTORE_COMMAND_BYTES_MAX, RestoreChunk,
-};
+use agent_core::state::restore::{RESTORE_CHUNK_BYTES, RESTORE_CHUNK_BYTES_USIZE, RestoreChunk};
 use agent_core::state::{Command, snapshot};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::draft_file::check_free_space;
 use flate2::bufread::GzDecoder;
 use hyper::StatusCode;
-use tokio::time::timeout;
 
 use super::origin::protect_own_data;
 use super::run_blocking;
@@ -38,9 +29,6 @@ pub(super) const RESTORE_PART_BYTES: u64 = 3 * RESTORE_CHUNK_BYTES;
 /// a quarter of `limits.memory`. This constant is the divisor.
 const SMALL_SNAPSHOT_MEMORY_DIVISOR: u64 = 4;
 
-/// How long the leader may take to raise the feature level.
-const RAISE_FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// A restore uploads the snapshot's state in several parts. This type says which restore a part belongs to, and at
 /// which offset the part starts.
 #[derive(Clone, Copy)]
@@ -51,8 +39,6 @@ pub(super) struct RestorePartPosition {
     pub size: u64,
     /// The number of records in the whole state.
     pub records: u64,
-    /// The feature level of the state.
-    pub level: Level,
     /// The number of bytes before this part.
     pub offset: u64,
 }
@@ -61,8 +47,8 @@ impl RestorePartPosition {
     /// Returns the URL path and query string of the request for this part. `query` is the caller's query string, which
     /// may name a datacenter.
     pub fn to_request_target(self, query: &str) -> String {
-        let RestorePartPosition { id, size, records, level, offset } = self;
-        format!("/v1/snapshot/part?id={id}&size={size}&records={records}&level={level}&offset={offset}&{query}")
+        let RestorePartPosition { id, size, records, offset } = self;
+        format!("/v1/snapshot/part?id={id}&size={size}&records={records}&offset={offset}&{query}")
     }
 
     fn from_request(request: &Request) -> Result<RestorePartPosition, ApiError> {
@@ -74,8 +60,6 @@ impl RestorePartPosition {
             id: number("id")?,
             size: number("size")?,
             records: number("records")?,
-            // Agents of version 0.10 and earlier do not send the level. This is the highest that they support.
-            level: request.parameter("level").and_then(|text| text.parse().ok()).unwrap_or(LARGE_PLUGINS_LEVEL),
             offset: number("offset")?,
         })
     }
@@ -111,9 +95,8 @@ pub(super) async fn cancel_restore(api: &ServerApi, request: &Request) -> Result
         offset: 1,
         bytes: [].into(),
     };
-    let command = if api.levels.has_reached(RAFT_RECOVERY_LEVEL) { Command::Recover } else { Command::Restore };
     // Send an empty chunk. The state machine rejects it, and discards the restore that the chunk belongs to.
-    let _ = api.write(command(empty)).await;
+    let _ = api.write(Command::Recover(empty)).await;
     Ok(Response::empty(StatusCode::OK))
 }
 
@@ -127,28 +110,16 @@ pub(super) async fn propose_restore_part(
     position: RestorePartPosition,
     part: &[u8],
 ) -> Result<Response, ApiError> {
-    let RestorePartPosition { id, size, level, mut offset, .. } = position;
+    let RestorePartPosition { id, size, mut offset, .. } = position;
     if offset == 0 {
         check_snapshot_fits(api, position).await?;
     }
-    let older = raise_feature_level(api, level).await?;
-    if let Some(older) = older.as_ref().filter(|_| size > RESTORE_COMMAND_BYTES_MAX) {
-        return Err(ApiError::internal(format!("cannot restore more than 1 GiB of snapshot data: {older}")));
-    }
-    let command = if older.is_none() { Command::Recover } else { Command::Restore };
     for chunk in part.chunks(RESTORE_CHUNK_BYTES_USIZE) {
-        api.write(command(RestoreChunk { id: id.into(), size, offset, bytes: chunk.into() })).await?;
+        api.write(Command::Recover(RestoreChunk { id: id.into(), size, offset, bytes: chunk.into() })).await?;
         offset += chunk.len() as u64;
     }
     if offset == size {
         tracing::info!(bytes = size, "restored a snapshot");
-        if let Some(OutdatedAgents { agents, .. }) = older {
-            tracing::warn!(
-                ?agents,
-                "some agents run an older lictor version, so the restore behaved as in version 0.6: the \
-                 cluster kept its current CA, and the snapshot's ACL tokens replaced all existing tokens"
-            );
-        }
         // The backup takes the place of an import that the replacement of a Consul server is waiting for.
         if api.store.is_import_pending()
             && let Some(command) = api.store.read(command_to_finish_import)
@@ -169,30 +140,6 @@ pub(super) async fn propose_restore_part(
         }
     }
     Ok(Response::empty(StatusCode::OK))
-}
-
-/// Raises the cluster's feature level to `saved`, the level of the backup, as far as its agents allow. A higher level
-/// would raise the disk format, and keep the servers from returning to the previous version. The minimum is
-/// [`SAFE_ROLLOUTS_LEVEL`], whose rules keep a restore from delivering old revisions or losing a CA rotation.
-///
-/// The result tells the caller whether the level is now at least [`RAFT_RECOVERY_LEVEL`]. It is `None` if so. Otherwise
-/// it lists the agents that are too old for that level.
-async fn raise_feature_level(api: &ServerApi, saved: Level) -> Result<Option<OutdatedAgents>, ApiError> {
-    let raised = async {
-        for level in (LARGE_PLUGINS_LEVEL..=saved.min(HIGHEST_SUPPORTED_LEVEL)).rev() {
-            api.levels.try_reach_level(level).await.err()?;
-        }
-        api.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL).await.err()?;
-        api.levels.try_reach_level(GATEWAYS_LEVEL).await.err()?;
-        api.levels.try_reach_level(ROLLOUTS_LEVEL).await.err()?;
-        api.levels.try_reach_level(FLEET_LEVEL).await.err()?;
-        let older = api.levels.try_reach_level(RAFT_RECOVERY_LEVEL).await.err()?;
-        // The cluster could not reach any of the higher levels, so try `MESH_LEVEL` as a last resort. It is safe to
-        // continue even if this fails too, because the state machine then rejects any snapshot that needs `MESH_LEVEL`.
-        let _ = api.levels.try_reach_level(MESH_LEVEL).await;
-        Some(older)
-    };
-    timeout(RAISE_FEATURE_LEVEL_TIMEOUT, raised).await.map_err(|_| ApiError::internal("No cluster leader"))
 }
 
 /// Rejects a state that would exhaust this server's disk or memory limit.

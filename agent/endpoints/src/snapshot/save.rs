@@ -1,7 +1,6 @@
 //! Saves a snapshot.
 //!
-//! An agent of version 0.8 relays an interrupted stream as a complete one. The agent that the HTTP client contacted
-//! therefore buffers and verifies the whole archive, and then sends it to the client with its length.
+//! The agent that the HTTP client contacted buffers and verifies the whole archive, and then sends it with its length.
 //! The client thus cannot mistake a partial archive for a backup.
 
 use std::io::{self, Write};

@@ -5,7 +5,7 @@ use agent_core::fleet::desired::{Revision, RevisionId};
 use agent_core::fleet::invitation::become_hub_op;
 use agent_core::fleet::issued_ids::{next_revision_id, next_rollout_id};
 use agent_core::fleet::rollout::{Phase, PolicyText, TargetRevisions};
-use agent_core::level::{Level, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL, raise_level_command};
+use agent_core::level::{Level, SAFE_ROLLOUTS_LEVEL, raise_level_command};
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::test_harness::{StateHarness, ca, cluster_with_documents, restore, write};
@@ -102,7 +102,7 @@ fn the_first_rollout_after_a_hub_restore_cannot_be_undone() {
 
 #[test]
 fn a_hub_with_an_old_feature_level_keeps_delivering_revisions_after_a_restore() {
-    let mut hub = hub(ROLLOUTS_LEVEL);
+    let mut hub = hub(SAFE_ROLLOUTS_LEVEL - 1);
     let backup = hub.state.clone();
     roll_out_new_revision(&mut hub, &[]).unwrap();
     restore(&mut hub, &backup);

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use agent_cluster::ServerError;
 use agent_cluster::leader::Leader;
-use agent_cluster::leader::levels::OutdatedAgents;
 use agent_core::backoff::Backoff;
 use agent_core::fleet::applied::confirmation::{
     self, RevertRecord, command_to_apply_offered_bundle, command_to_update_withdrawn_flag,
@@ -26,7 +25,6 @@ use agent_core::fleet::delivery::ChunkId;
 use agent_core::fleet::desired::{Bundle, ItemKind, check_bundle};
 use agent_core::fleet::report::RejectedRevision;
 use agent_core::fleet::window::prefetch;
-use agent_core::level::ROLLOUTS_LEVEL;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::Collection;
 use agent_core::state::{Command, Refusal, State};
@@ -51,9 +49,6 @@ pub(super) enum ApplyError {
     /// The site rejected the bundle. The error lasts until the bundle or the site's configuration changes.
     #[error("{0}")]
     Rejected(String),
-    /// Some of the site's agents are too old. The error lasts until those agents are upgraded.
-    #[error(transparent)]
-    Outdated(#[from] OutdatedAgents),
     #[error("the hub's target has changed")]
     Superseded,
     #[error("could not transfer the content: {0}")]
@@ -164,10 +159,6 @@ impl BundleReceiver {
                     self.set_rejected_revision(Some(RejectedRevision { revision, error }));
                     return self.revert_local_changes(leader, limits).await;
                 }
-                Err(ApplyError::Outdated(agents)) => {
-                    self.set_rejected_revision(Some(RejectedRevision { revision, error: agents.to_string() }));
-                    return Err(agents.into());
-                }
                 Err(error) => return Err(error),
             }
             return Ok(());
@@ -215,9 +206,6 @@ impl BundleReceiver {
     ) -> Result<(), ApplyError> {
         let bundle = &offer.bundle;
         check_bundle(&bundle.items).map_err(|error| ApplyError::Rejected(error.to_string()))?;
-        if !self.context.levels.has_reached(ROLLOUTS_LEVEL) {
-            self.context.levels.try_reach_level(ROLLOUTS_LEVEL).await?;
-        }
         self.delete_unreferenced_blobs(leader, bundle, &offer.terms.prefetch).await?;
         let validated = bundle.items.iter().filter(|((kind, _), _)| validation_needs_content(*kind));
         let first = validated.map(|(_, content)| *content);

@@ -198,6 +198,7 @@ impl Pool {
             }
             Output::Event(event) => self.events.push((number, event)),
             Output::Note(note) => self.notes.push((number, note)),
+            Output::RepeatedNote(_) => {}
         }
     }
 

@@ -63,6 +63,21 @@ fn a_duplicate_node_id_is_rejected_with_consuls_error_message() {
 }
 
 #[test]
+fn an_outdated_member_is_refused_whichever_side_joins() {
+    for (joiner, contacted) in [(0, 1), (1, 0)] {
+        let mut pool = Pool::default();
+        pool.add(Config { refuse_version: |name, _| Some(format!("{name} is too old")), ..member_config(0) });
+        pool.add(member_config(1));
+        pool.join(joiner, contacted);
+        pool.run(60);
+        assert_eq!(join_failure_reason(&pool, joiner), "m1 is too old");
+        assert_eq!(pool.status_seen_by(0, 1), None);
+        let note = Diagnostic::OutdatedMember { name: "m1".to_owned(), reason: "m1 is too old".to_owned() };
+        assert!(pool.notes.contains(&(0, note)));
+    }
+}
+
+#[test]
 fn members_outside_the_allowed_cidrs_are_refused() {
     let mut pool = Pool::default();
     let allowed = vec![Cidr::parse("10.0.0.0/30").unwrap()];

@@ -80,3 +80,13 @@ fn a_rejected_agent_says_why_it_cannot_join() {
     let _corrected = start(&network, &directory, 1, &[]);
     expect_no_problem("quorum", || doctor_at(network.host(1)));
 }
+
+#[test]
+fn an_agent_that_keeps_joining_with_another_gossip_key_is_named() {
+    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let _server = start(&network, &directory, 0, &["-encrypt=q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="]);
+    let _client = start(&network, &directory, 1, &["-encrypt=AAAAEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="]);
+    expect_problem("addresses", "10.77.0.2 is rejected, because it has another gossip key", || {
+        doctor_at(network.host(0))
+    });
+}

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use agent_core::acl::record::{MANAGEMENT_POLICY_ID, Record};
-use agent_core::level::ACLS_LEVEL;
 use agent_core::state::tables::Collection;
 
 use super::agent_process::AgentProcess;
@@ -39,20 +38,6 @@ pub fn simulate_acl_bootstrap(seed: u64) -> Report {
     let mut world = world_with_acls(seed);
     if world.boot_cluster() {
         let verdict = world.bootstrap_while_the_leader_dies();
-        world.scene.record_violation(verdict);
-    }
-    world.report()
-}
-
-/// Upgrades a server that does not support ACLs. Call outside a runtime.
-///
-/// # Panics
-/// When a client panics.
-pub fn simulate_acl_upgrade(seed: u64) -> Report {
-    let mut world = world_with_acls(seed);
-    world.hosts[1].set_feature_level(ACLS_LEVEL - 1);
-    if world.boot_cluster() {
-        let verdict = world.upgrade_and_bootstrap_acls();
         world.scene.record_violation(verdict);
     }
     world.report()
@@ -158,30 +143,5 @@ impl World {
         }
         self.run_for(DUPLICATE_TOKEN_CHECK_DURATION);
         if is_one(self) { Ok(()) } else { Err("access: there is a second token".to_owned()) }
-    }
-
-    fn upgrade_and_bootstrap_acls(&mut self) -> Result<(), String> {
-        let refused = self.request_until_status("PUT", "/v1/acl/bootstrap", &[200, 403, 500])?;
-        if !refused.contains("requires lictor 0.3 or later on every agent") {
-            return Err(format!("access: bootstrap says {refused:?} while s1 is old"));
-        }
-        self.request_until_status("PUT", "/v1/kv/early", &[403])?;
-
-        self.crash(1, false);
-        self.hosts[1].set_feature_level(ACLS_LEVEL);
-        self.boot(1);
-        let is_raised = |host: &Host| {
-            host.life.as_ref().and_then(AgentProcess::store).is_some_and(|store| store.snapshot().level() == ACLS_LEVEL)
-        };
-        if !self.run_until(WAIT_TIMEOUT, |world| world.servers().all(is_raised)) {
-            return Err("access: the level does not rise although all understand it".to_owned());
-        }
-        self.request_until_status("PUT", "/v1/kv/late", &[403])?;
-        self.request_until_status("PUT", "/v1/acl/bootstrap", &[200])?;
-        if !self.run_until(WAIT_TIMEOUT, |world| world.servers().all(|host| management_token_count(host) == Some(1))) {
-            return Err("access: there is no token on some server".to_owned());
-        }
-        let said = self.request_until_status("PUT", "/v1/kv/late", &[200, 403])?;
-        if said.starts_with("403") { Ok(()) } else { Err(format!("access: who has no token writes: {said}")) }
     }
 }

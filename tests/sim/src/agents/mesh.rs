@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use agent_core::level::{GATEWAYS_LEVEL, HIGHEST_SUPPORTED_LEVEL};
 use agent_runtime::env::{ListenAddress, Network};
 use bytes::Bytes;
 use http_body_util::Full;
@@ -78,18 +77,16 @@ pub fn run(seed: u64, bug: Option<InjectedBug>) -> Report {
     agent_raft::runtime::set_random_seed(seed);
     let mut world = World::new(seed, Plan { servers: SERVERS, clients: 2, ..Plan::from_seed(seed) });
     world.hosts.iter_mut().for_each(Host::enable_mesh);
-    let old = world.scene.random_below(SERVERS);
-    world.hosts[old].set_feature_level(GATEWAYS_LEVEL - 1);
     if world.boot_cluster() {
-        let verdict = world.run_mesh_scenario(old, bug);
+        let verdict = world.run_mesh_scenario(bug);
         world.scene.record_violation(verdict.map_err(|why| format!("mesh: {why}")));
     }
     world.report()
 }
 
 impl World {
-    fn run_mesh_scenario(&mut self, old: usize, bug: Option<InjectedBug>) -> Result<(), String> {
-        self.check_gateway_requires_upgrade(old)?;
+    fn run_mesh_scenario(&mut self, bug: Option<InjectedBug>) -> Result<(), String> {
+        self.configure_gateway()?;
         self.deploy_services_and_gateway()?;
         for port in [SHOP_UPSTREAM_PORT, GATEWAY_PORT] {
             self.wait_for_response_body(port, "/", "v1")?;
@@ -113,27 +110,11 @@ impl World {
         self.restart_without_servers(bug)
     }
 
-    /// Verifies that a gateway config entry is rejected while the server `old` is too old to support it. Then upgrades
-    /// that server.
-    fn check_gateway_requires_upgrade(&mut self, old: usize) -> Result<(), String> {
+    fn configure_gateway(&mut self) -> Result<(), String> {
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
         self.put(CALLER_HOST_INDEX, "/v1/config", &defaults)?;
         let listener = json!({"Name": "http", "Port": GATEWAY_PORT, "Protocol": "http"});
         let gateway = json!({"Kind": "api-gateway", "Name": "edge", "Listeners": [listener]});
-        let names_old_server = format!("s{old}");
-        self.retry_request_until(
-            self.hosts[CALLER_HOST_INDEX].http_address(),
-            "PUT",
-            "/v1/config",
-            &gateway,
-            |response| {
-                let text = String::from_utf8_lossy(&response.body);
-                text.contains("requires lictor 0.7") && text.contains(&names_old_server)
-            },
-        )?;
-        self.crash(old, false);
-        self.hosts[old].set_feature_level(HIGHEST_SUPPORTED_LEVEL);
-        self.boot(old);
         self.put(CALLER_HOST_INDEX, "/v1/config", &gateway)
     }
 

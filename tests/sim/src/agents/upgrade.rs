@@ -1,12 +1,11 @@
-//! A rolling upgrade: one server still runs lictor's oldest version (feature level 0) while the others try to use a
-//! newer feature.
+//! A rolling upgrade: one server advertises a lower feature level, while the others try to use the higher one.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use agent_core::level::BASE_LEVEL;
 use agent_core::state::Command;
-use agent_core::state::command::{DocumentOp, KvOp, KvWrite};
-use agent_core::state::tables::{Collection, Document};
+use agent_core::state::command::{KvOp, KvWrite};
 
 use super::agent_process::AgentProcess;
 use super::hosts::Host;
@@ -26,7 +25,7 @@ const OUTDATED_SERVER_WAIT: Duration = Duration::from_secs(20);
 pub fn run(seed: u64) -> Report {
     agent_raft::runtime::set_random_seed(seed);
     let mut world = World::new(seed, Plan { servers: 3, clients: 1, ..Plan::from_seed(seed) });
-    world.hosts[1].set_feature_level(0);
+    world.hosts[1].set_feature_level(BASE_LEVEL - 1);
     if world.form_cluster() {
         let verdict = world.check_rolling_upgrade(seed);
         world.scene.record_violation(verdict);
@@ -37,10 +36,10 @@ pub fn run(seed: u64) -> Report {
 impl World {
     fn check_rolling_upgrade(&mut self, seed: u64) -> Result<(), String> {
         for place in 0..3 {
-            let refused = self.submit_command(place, command_to_put_document("early"))?;
+            let refused = self.submit_command(place, Command::ApplyBundle(Vec::new()))?;
             if !refused
                 .as_ref()
-                .is_err_and(|why| why.contains("requires lictor 0.2 or later on every agent") && why.contains("s1"))
+                .is_err_and(|why| why.contains(&format!("requires feature level {BASE_LEVEL}: upgrade s1")))
             {
                 return Err(format!("level: s{place} answers {refused:?} while s1 is old"));
             }
@@ -48,21 +47,21 @@ impl World {
         }
 
         self.crash(1, false);
-        self.hosts[1].set_feature_level(1);
+        self.hosts[1].set_feature_level(BASE_LEVEL);
         self.boot(1);
         let is_raised = |host: &Host| {
-            host.life.as_ref().and_then(AgentProcess::store).is_some_and(|store| store.snapshot().level() == 1)
+            host.life.as_ref().and_then(AgentProcess::store).is_some_and(|store| store.snapshot().level() == BASE_LEVEL)
         };
         if !self.run_until(TIMEOUT, |world| world.servers().all(is_raised)) {
             return Err("level: it does not rise although all understand it".to_owned());
         }
         for place in 0..3 {
-            self.submit_command(place, command_to_put_document(&format!("late{place}")))??;
+            self.submit_command(place, Command::ApplyBundle(Vec::new()))??;
         }
 
         // An outdated server that joins later is not added until it is upgraded.
         let mut old = Host::new(seed, 4, 5, &self.ground);
-        old.set_feature_level(0);
+        old.set_feature_level(BASE_LEVEL - 1);
         self.hosts.push(old);
         self.boot(4);
         let is_in = |world: &mut World| {
@@ -73,7 +72,7 @@ impl World {
             return Err("level: a server is added that cannot read the log".to_owned());
         }
         self.crash(4, false);
-        self.hosts[4].set_feature_level(1);
+        self.hosts[4].set_feature_level(BASE_LEVEL);
         self.boot(4);
         if self.run_until(TIMEOUT, is_in) { Ok(()) } else { Err("level: an upgraded server is not added".to_owned()) }
     }
@@ -96,11 +95,6 @@ impl World {
         });
         outcome.ok_or_else(|| format!("level: s{place} does not answer"))
     }
-}
-
-fn command_to_put_document(id: &str) -> Command {
-    let document = Box::new(Document::new(Collection::Setting, id, "{}".into()));
-    Command::Documents(vec![DocumentOp::Put { document, cas: None }])
 }
 
 fn command_to_set_key(key: &str) -> Command {

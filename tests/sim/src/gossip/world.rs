@@ -278,6 +278,7 @@ impl World {
                 self.events.push((self.now, number, event));
             }
             Output::Note(note) => self.notes.push((number, note)),
+            Output::RepeatedNote(_) => {}
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use agent_core::leader::autopilot::{CandidateServer, servers_below_feature_level};
-use agent_core::level::{DatacenterAgents, first_release_with_level};
+use agent_core::level::DatacenterAgents;
 
 use super::Deps;
 use crate::gossip::{Roster, roster};
@@ -22,12 +22,7 @@ pub(super) fn agents_if_level_is_requested(deps: &Deps, roster: &Roster) -> Opti
 pub(super) async fn raise_feature_level(deps: &Deps, leader: &Leader, roster: &Roster) -> bool {
     let agents = agents_if_level_is_requested(deps, roster);
     if let Some(level) = agents.and_then(|agents| agents.next_feature_level(deps.levels.current_level())) {
-        tracing::info!(
-            level,
-            "all agents run lictor {} or later, so the features of that version are now enabled in this \
-             datacenter",
-            first_release_with_level(level)
-        );
+        tracing::debug!(level, "raising the feature level of this datacenter");
         if let Err(error) = leader.raise_feature_level(&deps.store, level).await {
             tracing::warn!(
                 %error,
@@ -46,7 +41,8 @@ pub(super) fn warn_about_outdated_servers(deps: &Deps, candidates: &[CandidateSe
         if warned.insert(server.id.clone()) {
             tracing::warn!(
                 node = %server.name,
-                "not adding an outdated server to the Raft cluster: the server must run lictor {} or later", first_release_with_level(level)
+                level,
+                "not adding an outdated server to the Raft cluster, because it lacks the feature level: upgrade it"
             );
         }
     }

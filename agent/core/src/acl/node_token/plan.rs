@@ -16,7 +16,6 @@ use crate::acl::record::{ANONYMOUS_ACCESSOR_ID, Record};
 use crate::acl::rules::Rule;
 use crate::acl::token::timestamp_value;
 use crate::fleet::applied::{self, plan as bundle_plan};
-use crate::level;
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs, fold_case};
 use crate::watch::Topic;
@@ -33,7 +32,7 @@ const PERMISSION_FIELDS: [&str; 5] = ["Policies", "Roles", "ServiceIdentities", 
 /// Returns the topics to watch for one node. They fire when the node's tokens change. They also fire when
 /// [`Planner::plan_issuance`] may have new work for the node.
 pub fn topics_for_node(state: &State, node: &str) -> Vec<Topic> {
-    let settings = [level::DOCUMENT_ID, BOOTSTRAP_SETTING_ID].map(|id| Topic::document(Collection::Setting, id));
+    let settings = [Topic::document(Collection::Setting, BOOTSTRAP_SETTING_ID)];
     let tokens = stored_tokens(state, node).into_iter().map(|(token, _)| token.id);
     let tokens =
         tokens.chain([super::DNS_TOKEN_ACCESSOR_ID.to_owned()]).map(|id| Topic::document(Collection::AclToken, &id));

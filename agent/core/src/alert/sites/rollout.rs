@@ -21,9 +21,7 @@ const SITES_IN_TITLE_MAX: usize = 3;
 pub(super) fn observe_rollout(pass: &mut AlertScan<'_>, latest: Option<&Rollout>, sites: &[SiteOverview]) {
     if let Some(rollout) = latest {
         observe_stopped_rollout(pass, rollout);
-        if pass.is_upgraded {
-            observe_post_rollout_failures(pass, rollout, sites);
-        }
+        observe_post_rollout_failures(pass, rollout, sites);
     }
     let current = latest.filter(|rollout| rollout.phase == Phase::Complete);
     let current = current.map(|rollout| format!("{POST_ROLLOUT_ALERT_KEY_PREFIX}{}/", rollout.id));

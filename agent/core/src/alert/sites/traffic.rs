@@ -22,7 +22,7 @@ const NEW_MONTH_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// individual alerts, and the remaining sites share one alert.
 pub(super) fn observe_traffic(pass: &mut AlertScan<'_>, sites: &[SiteOverview], budget: Option<u64>, wall_ms: UnixMs) {
     let open: Vec<&str> = pass.keys_of_open_alerts(KEY_PREFIX).map(|key| &key[KEY_PREFIX.len()..]).collect();
-    if let Some(budget) = budget.filter(|_| pass.is_upgraded) {
+    if let Some(budget) = budget {
         let used = sites.iter().filter_map(|site| Some((&*site.name, site.traffic_bytes_this_month(wall_ms)?)));
         let mut exceeding: Vec<(&str, u64)> = used.filter(|(_, bytes)| *bytes > budget).collect();
         // Only the first `INDIVIDUAL_ALERTS_MAX` sites get their own alert. Put the sites that already have one first,

@@ -306,9 +306,6 @@ fn causes_needing_alerts(
     site: &SiteOverview,
     stored: &StoredReport,
 ) -> BTreeSet<Option<ProblemCause>> {
-    if !pass.is_upgraded {
-        return BTreeSet::from([None]);
-    }
     let covered_until_ms = pass
         .queue
         .alert(&site_alert_key(&site.name, None))

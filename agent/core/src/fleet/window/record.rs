@@ -105,8 +105,7 @@ pub fn list(state: &State) -> BTreeMap<String, Window> {
     load(state).unwrap_or_default()
 }
 
-/// Creates or replaces a window. The caller must first ensure that the datacenter has reached the feature level
-/// [`crate::level::SAFE_ROLLOUTS_LEVEL`], because older servers ignore windows.
+/// Creates or replaces a window.
 ///
 /// # Errors
 /// [`WindowError`].

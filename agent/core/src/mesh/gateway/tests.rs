@@ -213,16 +213,3 @@ fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
         [Kind::ApiGateway]
     );
 }
-
-#[test]
-fn a_config_entry_needs_only_the_feature_level_of_the_features_it_uses() {
-    let mesh = |http: Value| json!({"Kind": "mesh", "HTTP": http});
-    for (entry, level) in [
-        (gateway(Kind::IngressGateway, Value::Null), crate::level::MESH_LEVEL),
-        (mesh(json!({"Incoming": {"RequestNormalization": {"MergeSlashes": true}}})), crate::level::MESH_LEVEL),
-        (mesh(json!({"SanitizeXForwardedClientCert": true})), crate::level::GATEWAYS_LEVEL),
-        (http_route("r", &[], Value::Null), crate::level::GATEWAYS_LEVEL),
-    ] {
-        assert_eq!(validated_entry(&entry).unwrap().required_feature_level(), level, "{entry}");
-    }
-}

@@ -95,8 +95,8 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
 /// Since the backup was taken, the hub may have withdrawn revisions or created new ones. These records therefore pause
 /// the delivery of revisions, and keep the hub from reusing revision IDs and rollout IDs.
 ///
-/// Returns nothing below the feature level [`SAFE_ROLLOUTS_LEVEL`]. Such a cluster may still have version 0.7 servers,
-/// and all servers must reach the same state.
+/// Returns nothing below the feature level [`SAFE_ROLLOUTS_LEVEL`], so that a stored log gives the same state
+/// when it is replayed.
 fn documents_for_restored_hub(saved: &State, live: &State, facts: IdReservationInputs) -> Vec<Arc<Document>> {
     if live.level() < SAFE_ROLLOUTS_LEVEL {
         return Vec::new();

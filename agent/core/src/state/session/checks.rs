@@ -1,7 +1,7 @@
 //! Checks of type `session`, which pass while their node has a session with a given name.
 //!
-//! These rules apply only at the feature level [`SAFE_ROLLOUTS_LEVEL`] and above, because servers of version 0.7 do not
-//! implement them.
+//! These rules apply only at the feature level [`SAFE_ROLLOUTS_LEVEL`] and above, so that a stored log gives the same
+//! state when it is replayed.
 
 use std::sync::Arc;
 
@@ -159,7 +159,7 @@ mod tests {
             Command::Register(Box::new(register.clone())),
             Command::Txn(vec![TxnOp::Check { verb: CatalogVerb::Set, check }]),
         ];
-        assert_eq!(commands.map(|command| command.required_feature_level()), [SAFE_ROLLOUTS_LEVEL; 2]);
+        assert_eq!(commands.map(|command| command.required_feature_level()), [crate::level::BASE_LEVEL; 2]);
 
         let mut old_log = StateHarness::new();
         old_log.register_successfully(register);

@@ -106,7 +106,7 @@ impl WanCaller {
             id: "caller".into(),
             address: self.connection.remote_address(),
             leaves: false,
-            tags: Arc::default(),
+            tags: Arc::new([("lictor".to_owned(), env!("CARGO_PKG_VERSION").to_owned())].into()),
         };
         self.send(Vec::new(), WanRequest::Handshake(Box::new(Handshake { server, cluster: None, invitation }))).await
     }

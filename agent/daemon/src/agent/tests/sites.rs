@@ -63,6 +63,17 @@ impl CompromisedSite {
         name: &str,
         tls: &AgentTlsSettings,
     ) -> CompromisedSite {
+        CompromisedSite::connect_with_version(hub, invitation, name, tls, env!("CARGO_PKG_VERSION")).await.unwrap()
+    }
+
+    /// Fails with the reason for which the hub has closed the connection.
+    async fn connect_with_version(
+        hub: &SecuredServer,
+        invitation: &Invitation,
+        name: &str,
+        tls: &AgentTlsSettings,
+        version: &str,
+    ) -> Result<CompromisedSite, String> {
         let tls = AgentTls::open(tls.clone(), None).await.unwrap().build_wan_tls().await.unwrap().unwrap();
         let endpoint =
             QuicEndpoint::listen(&Env::real(), (Ipv4Addr::LOCALHOST, 0).into(), &[], &tls, &[0; 32]).unwrap();
@@ -71,7 +82,7 @@ impl CompromisedSite {
         let uplink = endpoint.dialer().dial_hub(&hub.wan.to_string(), &options).await.unwrap();
         let hello = Hello {
             site: name.to_owned(),
-            server: ServerInfo { node: "box".to_owned(), ..ServerInfo::default() },
+            server: ServerInfo { node: "box".to_owned(), version: version.to_owned(), cluster: String::new() },
             instance: 1,
             ca: Digest::of(&tls.authority),
             external_ca: false,
@@ -81,8 +92,8 @@ impl CompromisedSite {
         };
         let mut stream = uplink.open_stream().await.unwrap();
         write_message(&mut stream, &hello, &[]).await.unwrap();
-        let verdict = split_message(&read_message(&mut stream).await.unwrap()).unwrap().0;
-        CompromisedSite { uplink, verdict, _endpoint: endpoint }
+        let Ok(response) = read_message(&mut stream).await else { return Err(uplink.closed().await) };
+        Ok(CompromisedSite { uplink, verdict: split_message(&response).unwrap().0, _endpoint: endpoint })
     }
 
     /// Sends an HTTP request that claims unlimited permissions, and returns its stream.
@@ -236,6 +247,21 @@ async fn a_hub_sends_no_token_to_a_site_and_filters_its_response_headers() {
     let nearest = json!({"Name": "near", "Service": {"Service": "db", "Failover": {"NearestN": 3}}});
     hub.call(ROOT_TOKEN, Method::POST, "/v1/query", nearest).await.unwrap();
     assert_eq!(hub.call(ROOT_TOKEN, Method::GET, "/v1/query/near/execute", Value::Null).await.unwrap()["Failovers"], 0);
+}
+
+#[tokio::test]
+async fn a_site_that_falls_back_to_an_old_version_is_told_so_and_becomes_a_finding() {
+    let ((hub, invitation), files) = (start_hub(false).await, Files::new());
+    let tls = tls_with_certificate(&files, "server.shop.consul");
+    let refusal = "site shop runs lictor 0.10, which is too old: upgrade it to lictor 0.11 first";
+    let findings = || Vec::from_iter(hub.api().env.faults.lasting().into_iter().map(|fault| fault.cause));
+    for expected in [&[][..], &[refusal]] {
+        let refused = CompromisedSite::connect_with_version(&hub, &invitation, "shop", &tls, "0.10.2").await;
+        assert!(refused.err().unwrap().contains(refusal));
+        assert_eq!(findings(), expected, "only a registered device counts");
+        CompromisedSite::connect(&hub, &invitation, "shop", &tls).await.uplink.close("done");
+        assert!(findings().is_empty());
+    }
 }
 
 #[tokio::test]

@@ -8,7 +8,6 @@ use agent_cluster::leader::Leader;
 use agent_core::acl::DefaultPolicy;
 use agent_core::acl::node_token::{self, HubGrants, NodeTokenRequest, NodeTokens, Planner};
 use agent_core::backoff::Backoff;
-use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, State};
 use agent_raft::ReadError;
@@ -20,10 +19,6 @@ use crate::fleet::definitions::derive_node_grants;
 
 /// The size limit for an encoded request, in bytes. The limit is large enough for node metadata of the maximum size.
 const QUERY_BYTES_MAX: usize = 64 << 10;
-
-/// How long a request for node tokens waits for the leader to raise the feature level to one that supports these
-/// tokens.
-const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of retries when a write conflicts with another server's change to the same tokens.
 const CONFLICT_RETRIES_MAX: usize = 3;
@@ -104,13 +99,7 @@ async fn issue_tokens(api: &ServerApi, needs: &NodeTokenRequest) -> Result<NodeT
             return Ok(NodeTokens::for_node(&state, &needs.node));
         }
         drop(state);
-        // Wait for the feature level `SAFE_ROLLOUTS_LEVEL` before writing the tokens. A server of version 0.7 would
-        // ignore their rules.
-        match timeout(FEATURE_LEVEL_WAIT_TIMEOUT, api.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL)).await {
-            Ok(Ok(())) => _ = api.server().write_documents(ops).await?,
-            Ok(Err(_)) => return Ok(NodeTokens::default()),
-            Err(_) => return Err(ReadError::NoLeader.into()),
-        }
+        api.server().write_documents(ops).await?;
     }
     Err(ServerError::Conflict)
 }

@@ -7,7 +7,6 @@ use agent_cluster::rpc::{RequestHead, TrafficLane};
 use agent_core::acl::node_token::NodeTokens;
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::forwarding::Policy;
-use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS_LEVEL};
 use agent_core::local::Input;
 use agent_gossip::{Member, Status};
 use bytes::Bytes;
@@ -30,7 +29,7 @@ pub async fn run(api: Arc<Api>) {
         let has_new_demand = demands.has_changed().unwrap_or(false);
         let demand = demands.borrow_and_update().clone();
         let may_wait = std::mem::take(&mut is_current) && !has_new_demand;
-        if let Some(roster_version) = check_server_readiness(&api).await {
+        if let Some(roster_version) = check_server_readiness(&api) {
             access.finish_node_token_refresh(&demand);
             tokio::select! {
                 biased;
@@ -76,28 +75,12 @@ async fn install_tokens(api: &Api, tokens: NodeTokens) {
 /// Checks whether this client agent must wait before it requests node tokens. If so, returns the current version of the
 /// gossip member list, so that the caller can wait for that list to change.
 ///
-/// The agent must wait while no server is alive. It must also wait while a live server runs lictor 0.7, because that
-/// server would log the request as an error.
-async fn check_server_readiness(api: &Api) -> Option<u64> {
-    if api.identity.server {
-        return None;
-    }
+/// The agent must wait while no server is alive.
+fn check_server_readiness(api: &Api) -> Option<u64> {
     let roster = api.gossip.roster();
-    let (mut has_new, mut has_old) = (false, false);
-    for Member { status, profile, .. } in &roster.members {
-        if *status == Status::Alive && profile.tags.get("role") == Some("consul") {
-            match profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) >= Some(SAFE_ROLLOUTS_LEVEL) {
-                true => has_new = true,
-                false => has_old = true,
-            }
-        }
-    }
-    if has_old && !has_new {
-        // All live servers run lictor 0.7, which does not recognize node tokens. Discard any stored node tokens, so
-        // that the agent uses its default token instead.
-        install_tokens(api, NodeTokens::default()).await;
-    }
-    (has_old || !has_new).then_some(roster.version)
+    let is_live_server =
+        |member: &Member| member.status == Status::Alive && member.profile.tags.get("role") == Some("consul");
+    (!api.identity.server && !roster.members.iter().any(is_live_server)).then_some(roster.version)
 }
 
 async fn send(api: &Api, query: NodeTokensQuery) -> Result<NodeTokens, String> {

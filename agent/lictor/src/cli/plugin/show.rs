@@ -148,7 +148,6 @@ fn show_nodes(run: &mut Invocation, view: &PluginStatusByNode) {
 
 fn node_row(NodeView { node, state, status }: &NodeView) -> Vec<String> {
     let details = [
-        (*state == NodePluginState::TooOld).then(|| "agent is older than 0.7: query its /v1/agent/plugins".to_owned()),
         (*state == NodePluginState::Unreachable && !status.digest.is_empty()).then(|| "last known status".to_owned()),
         (!status.candidate.is_empty()).then(|| format!("loading or testing {}", short_digest(&status.candidate))),
         (!status.rejected.is_empty())
