@@ -2,14 +2,11 @@
 //!
 //! A follower votes for no other candidate within its own [`RaftTiming::election_max`] after a leader's message
 //! ([`crate::election`]). That time depends on the follower's `raft_multiplier`, so the follower states it in each
-//! response. A follower of version 0.10 states nothing, and is trusted only for [`LEASE_MIN`].
+//! response.
 
 use std::time::Duration;
 
 use crate::RaftTiming;
-
-/// The lease that every server grants, whatever its version and settings.
-pub(crate) const LEASE_MIN: Duration = Duration::from_millis(300);
 
 /// The longest lease that a follower states. A server waits this long after a restart, because it may have stated that
 /// lease under other settings. Later versions rely on this value.

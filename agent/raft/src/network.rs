@@ -179,8 +179,7 @@ impl Peer {
         response.into_result(&request).ok_or_else(|| invalid().into())
     }
 
-    /// Sends a heartbeat. It has a time limit, because the next one waits for it, and a follower of version 0.9 whose
-    /// disk hangs may never respond.
+    /// Sends a heartbeat. It has a time limit, because the next one waits for it.
     async fn send_heartbeat(&self, body: Vec<u8>) -> Result<AppendResponse, TransportError> {
         let (sent, heartbeat) = (Instant::now(), send_rpc(&*self.transport, &self.server, Rpc::Heartbeat, body));
         let response = timeout(self.links.contact_timeout_of(self.envelope.to), heartbeat).await;

@@ -12,7 +12,7 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::consensus::{Inner, LeaderLocation, ReadError, ReadMode, describe_fatal_error};
-use crate::lease::{LEASE_MAX, LEASE_MIN, usable_part};
+use crate::lease::{LEASE_MAX, usable_part};
 use crate::types::LogId;
 use crate::wire::{ReadIndexResponse, Rpc};
 
@@ -117,8 +117,7 @@ impl Inner {
         // Raft checks that a quorum has acknowledged a message of at most this age, and otherwise waits for a heartbeat.
         let age_max = match mode {
             ReadMode::Lease if self.has_stated_lease() => usable_part(LEASE_MAX),
-            ReadMode::Lease => usable_part(LEASE_MIN),
-            ReadMode::Quorum => std::time::Duration::ZERO,
+            ReadMode::Lease | ReadMode::Quorum => std::time::Duration::ZERO,
         };
         let wait = self.timing.election_max + self.links.slack();
         match self.raft.get_read_linearizer(LinearizerOption::new(Some(age_max), true).with_wait_timeout(wait)).await {

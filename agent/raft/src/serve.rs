@@ -23,8 +23,8 @@ use crate::snapshot::{SNAPSHOT_ACTIVATION_RESERVE_BYTES, run_blocking};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
-    ASKS_FOR_LEASE, AppendResponse, Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc,
-    RpcRejection, SNAPSHOT_BYTES_MAX, VoteMessage, decode_message, encode_response, split_envelope,
+    AppendResponse, Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection,
+    SNAPSHOT_BYTES_MAX, VoteMessage, decode_message, encode_response, split_envelope,
 };
 use crate::writes::ProposalOutcome;
 
@@ -172,8 +172,7 @@ impl Inner {
                 if rpc == Rpc::Heartbeat {
                     self.links.record_own_response_time(arrived.elapsed());
                 }
-                let lease_ms = (envelope.from == ASKS_FOR_LEASE).then(|| stated_lease_ms(self.timing));
-                Ok(encode_response(&AppendResponse::new(answer, last, lease_ms)))
+                Ok(encode_response(&AppendResponse::new(answer, last, stated_lease_ms(self.timing))))
             }
             Rpc::Vote => {
                 let request = self.decode_and_check_vote_request(body)?;

@@ -23,8 +23,8 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The size limit of a received snapshot, in bytes.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 
-/// Replaces the sender's ID in an append, whose vote names the sender anyway. It says that the sender can decode
-/// [`AppendResponse::SuccessWithLease`]. Version 0.10 ignores it.
+/// Replaces the sender's ID in an append, whose vote names the sender anyway. A follower of version 0.11 states its
+/// lease only in response to this value.
 pub(crate) const ASKS_FOR_LEASE: u64 = 0;
 
 /// The type of a Raft message.
@@ -166,6 +166,7 @@ impl VoteMessage {
 /// The response to [`Rpc::Append`] and [`Rpc::Heartbeat`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum AppendResponse {
+    /// Never sent. It keeps the numbers of the other variants.
     Success,
     /// The follower has stored the entries up to this one.
     PartialSuccess(Option<LogId>),
@@ -177,10 +178,10 @@ pub(crate) enum AppendResponse {
 }
 
 impl AppendResponse {
-    /// Returns the response to a request whose entries end at `last`. Pass a lease only if the leader has asked for it.
-    pub(crate) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>, lease_ms: Option<u16>) -> Self {
+    /// Returns the response to a request whose entries end at `last`.
+    pub(crate) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>, lease_ms: u16) -> Self {
         match result {
-            Ok(stored) if stored == last => lease_ms.map_or(AppendResponse::Success, AppendResponse::SuccessWithLease),
+            Ok(stored) if stored == last => AppendResponse::SuccessWithLease(lease_ms),
             Ok(stored) => AppendResponse::PartialSuccess(stored),
             Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
             Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
@@ -208,8 +209,7 @@ pub(crate) enum ForwardResponse {
     /// Nothing was proposed, because the recipient cannot act as the leader at the moment.
     NotLeader,
     Unknown,
-    /// Nothing was proposed, because disk space or memory is short. A server of version 0.7 cannot decode this variant,
-    /// and reports an unknown outcome.
+    /// Nothing was proposed, because disk space or memory is short.
     Rejected(String),
 }
 
@@ -289,8 +289,7 @@ mod tests {
         let entries = vec![Entry { log_id: log_id(2, 6), payload: Payload::Membership(members.clone()) }];
         let append = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: last, entries, leader_commit: None };
         assert_eq!(encode_response(&append), [&[2, 1, 9, 1, 1, 2, 5, 1, 2, 6, 2], members_bytes, &[0]].concat());
-        assert_eq!(encode_response(&AppendResponse::new(Ok(last), last, None)), [0]);
-        assert_eq!(encode_response(&AppendResponse::new(Ok(last), last, Some(300))), [4, 172, 2]);
+        assert_eq!(encode_response(&AppendResponse::new(Ok(last), last, 300)), [4, 172, 2]);
         assert_eq!(encode_response(&AppendResponse::Conflict), [2]);
         assert_eq!(encode_response(&AppendResponse::HigherVote(vote)), [3, 2, 1, 9, 1]);
 

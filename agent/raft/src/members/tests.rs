@@ -43,8 +43,6 @@ struct TestNetwork {
     black_hole: Mutex<String>,
     /// The servers whose timing is not the default.
     timings: Mutex<BTreeMap<&'static str, RaftTiming>>,
-    /// Whether followers state no lease, as those of version 0.10.
-    has_old_followers: AtomicBool,
     sent: Mutex<BTreeMap<Rpc, u64>>,
 }
 
@@ -75,10 +73,6 @@ impl Transport for TestTransport {
             let delay_ms = delay_ms + if slow == self.from || slow == target.id { slow_ms } else { 0 };
             let entry_ms = if rpc == Rpc::Append { self.wires.entry_delay_ms.load(Ordering::Relaxed) } else { 0 };
             tokio::time::sleep(Duration::from_millis(delay_ms + entry_ms)).await;
-            let (envelope, message) = split_envelope(&body).unwrap();
-            let from =
-                if self.wires.has_old_followers.load(Ordering::Relaxed) { raft_id(&self.from) } else { envelope.from };
-            let body = [&encode_with_envelope(Envelope { from, ..envelope }, &())[..], message].concat();
             Ok(Consensus { inner }.handle(rpc, &body).await?)
         })
     }

@@ -72,9 +72,8 @@ async fn a_leader_trusts_only_the_lease_that_its_followers_grant() {
         let [heartbeat, election_min, election_max] = [1, 3, 6].map(|ms| Duration::from_millis(ms * percent));
         RaftTiming { heartbeat, election_min, election_max }
     };
-    for (follower_percent, are_old, has_lease) in [(50, false, false), (50, true, false), (200, false, true)] {
+    for (follower_percent, has_lease) in [(50, false), (200, true)] {
         let wires = Arc::<TestNetwork>::default();
-        wires.has_old_followers.store(are_old, Ordering::Relaxed);
         let follower = scaled(follower_percent);
         wires.timings.lock().unwrap().extend([("a", scaled(200)), ("b", follower), ("c", follower)]);
         let servers = start_with_leader_a(&wires).await;
@@ -82,6 +81,6 @@ async fn a_leader_trusts_only_the_lease_that_its_followers_grant() {
 
         sleep(Duration::from_millis(300)).await;
 
-        assert_eq!(servers[0].barrier(ReadMode::Lease).await.is_ok(), has_lease, "{follower_percent} {are_old}");
+        assert_eq!(servers[0].barrier(ReadMode::Lease).await.is_ok(), has_lease, "{follower_percent}");
     }
 }
