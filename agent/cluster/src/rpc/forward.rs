@@ -26,13 +26,13 @@ use crate::load_shedding::{ResponseBudget, STREAM_WINDOW_BYTES};
 /// The header with the length of a streamed body.
 pub(crate) const LENGTH_HEADER: &str = "x-lictor-length";
 
-/// Starts the URI fragment with the size above which the sender wants a streamed body. Version 0.9 ignores it.
+/// Starts the URI fragment with the size above which the sender wants a streamed body.
 const STREAM_ABOVE_FRAGMENT: &str = "#stream-above=";
 
-/// The part of the URI fragment that lets a server without a leader return the request. Version 0.10 ignores it.
+/// The part of the URI fragment that lets a server without a leader return the request.
 const MAY_DECLINE_FRAGMENT: &str = "#may-decline";
 
-/// The part of the URI fragment which says that no agent of version 0.10 or earlier has forwarded the request.
+/// The part of the URI fragment without which a server of version 0.11 hides the secrets in a list of tokens.
 const CURRENT_FORWARDERS_FRAGMENT: &str = "#v2";
 
 /// The header of a response with which a server without a leader has returned a request unprocessed.
@@ -55,9 +55,7 @@ impl<'a> HttpHead<'a> {
             uri.push('?');
             uri.push_str(query);
         }
-        if !request.has_older_forwarder {
-            uri.push_str(CURRENT_FORWARDERS_FRAGMENT);
-        }
+        uri.push_str(CURRENT_FORWARDERS_FRAGMENT);
         HttpHead {
             method: request.method.as_str(),
             uri: uri.into(),
@@ -68,8 +66,7 @@ impl<'a> HttpHead<'a> {
         .with_request_id()
     }
 
-    /// Appends the ID of the current request, if there is one, to the URI as a fragment. URI parsers drop the fragment,
-    /// so older agents ignore the ID.
+    /// Appends the ID of the current request, if there is one, to the URI as a fragment. URI parsers drop the fragment.
     pub fn with_request_id(self) -> Self {
         match RequestId::current() {
             Some(id) => HttpHead { uri: format!("{}#{id}", self.uri).into(), ..self },
@@ -129,13 +126,12 @@ impl<'a> HttpHead<'a> {
     pub fn into_http_request(self, body: Bytes) -> Result<Request, ApiError> {
         let delivery = if self.streaming_threshold().is_some() { Delivery::Streamed } else { Delivery::Whole };
         let HttpHead { method, uri, token, agent, peer } = self;
-        let has_older_forwarder = !uri.contains(CURRENT_FORWARDERS_FRAGMENT);
         let method = Method::from_bytes(method.as_bytes()).map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let uri: Uri = uri.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let request = Request::new(method, &uri, &HeaderMap::new(), body, peer)?;
         let origin = if agent.is_empty() && peer.is_none() { RequestOrigin::Agent } else { RequestOrigin::Forwarded };
         let authorizer = Authorizer::new(token.to_owned());
-        Ok(Request { authorizer, agent: Some(agent.into()), origin, delivery, has_older_forwarder, ..request })
+        Ok(Request { authorizer, agent: Some(agent.into()), origin, delivery, ..request })
     }
 }
 
@@ -311,18 +307,9 @@ mod tests {
             let head = head.with_permission_to_decline().with_streaming_above(9);
             let extras = (head.request_id(), head.may_be_declined(), head.streaming_threshold());
             assert_eq!(extras, (Some(RequestId(7)), true, Some(9)));
+            assert!(head.uri.contains("#v2"));
             let received = head.into_http_request(Bytes::new()).unwrap();
-            assert!(!received.has_older_forwarder);
             assert_eq!((received.path, received.raw_query), (sent.path, sent.raw_query));
         }
-    }
-
-    #[test]
-    fn a_request_from_an_older_agent_stays_marked_at_the_next_hop() {
-        let head =
-            HttpHead { method: "GET", uri: "/v1/acl/tokens?a=%23v2".into(), token: "", agent: "old", peer: None };
-        let first = head.into_http_request(Bytes::new()).unwrap();
-        let second = HttpHead::of(&first, "follower").into_http_request(Bytes::new()).unwrap();
-        assert!(first.has_older_forwarder && second.has_older_forwarder);
     }
 }

@@ -19,8 +19,6 @@ const QUEUE_TIME: Duration = Duration::from_millis(250);
 const HORIZON_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct SendWindow {
-    /// Whether the peer confirms bulk frames. Version 0.9 does not, and gets them without a limit.
-    pub is_enabled: bool,
     sent: u64,
     confirmed: u64,
     /// When the first frame of a transfer was sent. No earlier data delays its receipt, which measures the idle link.
@@ -33,8 +31,7 @@ pub(super) struct SendWindow {
 
 impl SendWindow {
     pub fn new(now: Instant) -> SendWindow {
-        let (is_enabled, sent, confirmed, started_at) = Default::default();
-        SendWindow { is_enabled, sent, confirmed, started_at, horizon: QUEUE_TIME, recent: (0.0, now) }
+        SendWindow { sent: 0, confirmed: 0, started_at: None, horizon: QUEUE_TIME, recent: (0.0, now) }
     }
 
     fn recent_bytes(&self, now: Instant) -> f64 {
@@ -50,15 +47,12 @@ impl SendWindow {
 
     /// Whether another frame may be sent. Only a receipt opens a closed window.
     pub fn is_open(&self, now: Instant) -> bool {
-        !self.is_enabled || self.sent - self.confirmed < self.size_bytes(now) as u64
+        self.sent - self.confirmed < self.size_bytes(now) as u64
     }
 
     /// The size at which to split a message, so that several frames are in transit.
     pub fn frame_bytes(&self, now: Instant) -> usize {
-        match self.is_enabled {
-            true => (self.size_bytes(now) / 4).clamp(BULK_FRAME_BYTES_MIN, BODY_BYTES_MAX),
-            false => BODY_BYTES_MAX,
-        }
+        (self.size_bytes(now) / 4).clamp(BULK_FRAME_BYTES_MIN, BODY_BYTES_MAX)
     }
 
     pub fn record_sent(&mut self, now: Instant, bytes: usize) {
@@ -92,7 +86,7 @@ mod tests {
     /// longest wait in its queue.
     fn transfer(round_trip_ms: u64, bytes_per_second: u32, busy: Duration) -> (f64, Duration) {
         let started = Instant::now();
-        let mut window = SendWindow { is_enabled: true, ..SendWindow::new(started) };
+        let mut window = SendWindow::new(started);
         let (mut now, mut free_at, mut waited, mut receipts) =
             (started, started + busy, Duration::ZERO, VecDeque::new());
         while now < started + Duration::from_secs(60) {

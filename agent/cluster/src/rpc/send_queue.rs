@@ -159,13 +159,8 @@ impl SendQueue {
     pub fn record_frame(&mut self, Frame { kind, id, body }: Frame<'_>) {
         let now = Instant::now();
         match (kind, id.checked_sub(RECEIPT_ID)) {
-            (FrameKind::Ping, _) => {
-                // One pong answers all outstanding pings.
-                self.is_pong_due = true;
-                if id == RECEIPT_ID && !std::mem::replace(&mut self.window.is_enabled, true) {
-                    self.is_receipt_due |= self.received_bytes > 0;
-                }
-            }
+            // One pong answers all outstanding pings.
+            (FrameKind::Ping, _) => self.is_pong_due = true,
             (FrameKind::Pong, None) => self.liveness.record_pong(now),
             (FrameKind::Pong, Some(total)) => {
                 self.liveness.record_transfer(now);
@@ -174,7 +169,7 @@ impl SendQueue {
             _ => {
                 self.liveness.record_transfer(now);
                 self.received_bytes += body.len() as u64;
-                self.is_receipt_due |= self.window.is_enabled;
+                self.is_receipt_due = true;
             }
         }
     }

@@ -331,13 +331,13 @@ impl RawConnection {
         let _ = self.stream.write_all(&frame).await;
     }
 
-    /// The next frame that is not a ping; `None` when the connection has ended.
+    /// The next frame that is neither a ping nor a receipt; `None` when the connection has ended.
     async fn next(&mut self) -> Option<(FrameKind, u64, Vec<u8>)> {
         loop {
             if let Some((frame, size)) = parse(&self.buffer, usize::MAX).unwrap() {
                 let frame = (frame.kind, frame.id, frame.body.to_vec());
                 self.buffer.drain(..size);
-                if frame.0 == FrameKind::Ping {
+                if matches!(frame.0, FrameKind::Ping | FrameKind::Pong) {
                     continue;
                 }
                 return Some(frame);

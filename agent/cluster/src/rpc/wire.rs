@@ -21,8 +21,8 @@ pub(super) const SMALL_MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// The size of bulk frames on the slowest link, in bytes.
 pub(super) const BULK_FRAME_BYTES_MIN: usize = 4 << 10;
 
-/// A pong with at least this ID is a receipt, and the excess is the total size of the bulk frames that have arrived. A
-/// ping with this ID says that its sender sends and expects receipts. Version 0.9 ignores both IDs.
+/// A pong with at least this ID is a receipt, and the excess is the total size of the bulk frames that have arrived.
+/// Every ping has this ID, because version 0.11 confirms bulk frames only after such a ping.
 pub(super) const RECEIPT_ID: u64 = 1;
 
 /// The size of a frame header, in bytes.

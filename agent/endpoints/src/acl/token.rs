@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use agent_api::definition::Fields;
 use agent_cluster::acl::UnknownToken;
+use agent_cluster::acl::is_delegated_token;
 use agent_compat::duration;
 use agent_compat::go::try_parse_time;
 use agent_core::acl::record::Record;
@@ -57,10 +58,10 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let (policy, role, method) = (wanted("policy"), wanted("role"), wanted("authmethod"));
     let service = wanted("servicename");
     let filter = crate::agent::service::compile_filter_parameter(request, RecordKind::Tokens)?;
-    // An older agent does not tell whether it forwards for a web UI session.
+    // A delegated token marks a request from a site connection, which no secret may cross.
     let sees_secrets = request.authorizer.allows(Access::Write, Resource::Acl)
         && !request.has_parameter(HIDE_SECRETS_PARAMETER)
-        && !request.has_older_forwarder;
+        && !is_delegated_token(request.authorizer.token());
     super::serve_acl_list(api, request, Collection::AclToken, &|state, token| {
         let is_listed = token.is_unexpired(now_ms)
             && (policy.is_empty() || token.string_list_field("Policies").any(|id| id == policy))

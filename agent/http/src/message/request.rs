@@ -71,8 +71,6 @@ pub struct Request {
     pub agent: Option<Box<str>>,
     /// Whether the request comes from another datacenter.
     pub is_remote_origin: bool,
-    /// Whether an agent of version 0.10 or earlier may have forwarded the request.
-    pub has_older_forwarder: bool,
     /// The cluster peer that sent the request, if any. A peer sees only the services exported to it.
     pub of_peer: Option<Arc<str>>,
     /// The web UI session, if the request comes from a signed-in UI page.
@@ -131,7 +129,6 @@ impl Request {
             authorizer: Authorizer::new(token),
             agent: None,
             is_remote_origin: false,
-            has_older_forwarder: false,
             of_peer: None,
             session: None,
             follows: None,
