@@ -330,10 +330,6 @@ impl Connector {
         keep_alive: Duration,
     ) {
         self.links.add(&server, uplink.clone(), direction);
-        if server.is_version_0_6_or_older() {
-            self.tasks
-                .spawn_boxed(Arc::clone(&self.links).poll_old_version_server(Arc::clone(&server.name), uplink.clone()));
-        }
         if *server.datacenter == self.links.identity.datacenter {
             self.tasks.spawn_boxed(Arc::clone(&self.links.fleet).track_sibling_site_connections(uplink.clone()));
         }

@@ -11,7 +11,7 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::wan::pool::Status;
-use agent_core::wan::{DialOutcome, PoolUpdates, Server};
+use agent_core::wan::{DialOutcome, Server};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use agent_tls::WanTls;
@@ -202,7 +202,7 @@ pub(super) async fn initiate(
     let request = async {
         let mut stream = uplink.open_stream().await.map_err(|error| error.to_string())?;
         let envelope = RequestEnvelope { through: Vec::new(), asks: WanRequest::Handshake(Box::new(handshake)) };
-        write_message(&mut stream, &envelope, &links.handshake_view(&verified.datacenter, None))
+        write_message(&mut stream, &envelope, &links.handshake_view(&verified.datacenter))
             .await
             .map_err(|error| error.to_string())?;
         read_message(&mut stream).await.map_err(|error| error.to_string())
@@ -307,8 +307,8 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     let decision = authorize_inbound_server(links, uplink, trusted, &handshake)
         .await
         .and_then(|()| Ok(links.merge_pool_state(&view)?));
-    let response = |(received, _): &(PoolUpdates, _)| {
-        let view = links.handshake_view(&handshake.server.datacenter, Some(received));
+    let response = |_| {
+        let view = links.handshake_view(&handshake.server.datacenter);
         (links.own_member_record(), Verbatim(view))
     };
     send_decision(uplink, stream, decision.as_ref().map(response)).await?;

@@ -135,9 +135,7 @@ impl ConnectionDirectory {
             return ChangeOutcome::Ignored;
         };
         let known = &self.servers[slot as usize];
-        // At equal versions, prefer a list that is not empty. A server that runs lictor 0.6 clears the connection list
-        // of a failed server without changing the list's version.
-        if (version, base == 0 && !links.is_empty()) <= (known.version, !known.links.is_empty()) {
+        if version <= known.version {
             return ChangeOutcome::Ignored;
         }
         if known.version < base {
@@ -257,7 +255,8 @@ impl ConnectionDirectory {
     }
 
     /// Iterates over the latest connection list of each server that has announced one.
-    pub fn connection_lists(&self) -> impl Iterator<Item = ConnectionList> {
+    #[cfg(test)]
+    pub(super) fn connection_lists(&self) -> impl Iterator<Item = ConnectionList> {
         self.servers.iter().filter(|server| server.version > 0).map(|server| self.connection_list_of(server))
     }
 

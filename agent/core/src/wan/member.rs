@@ -7,8 +7,7 @@ use std::sync::Arc;
 use foca::{Identity, Incarnation, Member, State};
 use serde::{Deserialize, Serialize};
 
-/// The tag of a pruned server. Such a server has left the pool and is omitted from member lists. Version 0.6 still
-/// lists it, with the status "left".
+/// The tag of a pruned server. Such a server has left the pool and is omitted from member lists.
 const PRUNED_TAG: &str = "pruned";
 
 /// A member of the WAN pool: a server in the local datacenter or in a remote one.
@@ -45,11 +44,6 @@ impl Server {
             Arc::make_mut(&mut left.tags).insert(PRUNED_TAG.to_owned(), "1".to_owned());
         }
         Member::down(left)
-    }
-
-    /// Whether the server runs version 0.6 or earlier. Those versions set no version tag.
-    pub fn is_version_0_6_or_older(&self) -> bool {
-        !self.tags.contains_key("lictor")
     }
 
     pub(super) fn is_pruned(&self) -> bool {

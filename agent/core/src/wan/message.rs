@@ -3,11 +3,11 @@
 //! ```text
 //! gossip (foca's format)  header, member count (u16), members, connection lists (each with a u16 length prefix)
 //! changes                 a zero byte, sender, members, changes of connection lists
-//! state sync              members, connection lists, then a digest that 0.6 ignores, and a summary that 0.10 ignores
+//! state sync              members, connection lists, a digest, and a summary unless the message is empty
 //! ```
 //!
-//! Changes are sent only to a neighbor that has sent a summary. foca's format cannot start with a zero byte, which
-//! would be the length of the sender's name.
+//! foca's format carries probes, and the updates of a server of version 0.11 that lacks the recipient's summary. It
+//! cannot start with a zero byte, which would be the length of the sender's name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,16 +26,16 @@ use crate::split_mix::mix_bits;
 /// The size limit of a gossip message, in bytes. Each message has its own stream, so it need not fit in a datagram.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// A server's whole view of the pool, or some updates to that view.
+/// A part of a server's view of the pool.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PoolUpdates {
-    /// The members. When a server sends its whole view of the pool, it lists itself last.
+    /// The members. In a handshake or a state sync, the sender lists itself last.
     pub members: Vec<Member<Server>>,
     /// The connection lists. Each one says which WAN connections one server has.
     pub notices: Vec<ConnectionList>,
-    /// What the sender has, if it is version 0.11 or later. It then need not send its whole view.
+    /// What the sender has, so that it need not send its whole view.
     #[serde(skip)]
-    pub summary: Option<Summary>,
+    pub summary: Summary,
 }
 
 /// Everything that a server has, in 8 bytes for each member.
@@ -79,29 +79,24 @@ pub(super) fn digest<'a>(
 
 impl PoolUpdates {
     /// Whether there are no members and no connection lists.
-    pub fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.members.is_empty() && self.notices.is_empty()
-    }
-
-    /// The digest of a whole view; see [`super::Pool::digest`].
-    pub fn digest(&self) -> [u8; 32] {
-        digest(self.members.iter(), self.notices.iter().map(|notice| (&notice.of, notice.version)))
     }
 
     /// Encodes a state sync message. `digest` covers everything that the sender knows about the pool.
     pub fn encode(&self, digest: [u8; 32]) -> Vec<u8> {
-        [to_bytes(self), digest.to_vec(), self.summary.as_ref().map(to_bytes).unwrap_or_default()].concat()
+        let summary = if self.is_empty() { Vec::new() } else { to_bytes(&self.summary) };
+        [to_bytes(self), digest.to_vec(), summary].concat()
     }
 
     /// Decodes a state sync message.
     ///
     /// # Errors
     /// The message is malformed.
-    pub fn decode(bytes: &[u8]) -> Result<(PoolUpdates, Option<[u8; 32]>), DecodeError> {
-        let (updates, rest): (PoolUpdates, _) = encoding::take_from_bytes(bytes)?;
-        let (digest, summary) = rest.split_first_chunk().unzip();
-        let summary = summary.and_then(|bytes| encoding::from_bytes(bytes).ok());
-        Ok((PoolUpdates { summary, ..updates }, digest.copied()))
+    pub fn decode(bytes: &[u8]) -> Result<(PoolUpdates, [u8; 32]), DecodeError> {
+        let ((updates, digest), rest): ((PoolUpdates, _), _) = encoding::take_from_bytes(bytes)?;
+        let summary = if updates.is_empty() { Summary::default() } else { encoding::from_bytes(rest)? };
+        Ok((PoolUpdates { summary, ..updates }, digest))
     }
 }
 
@@ -157,27 +152,4 @@ fn take_u16(bytes: &mut &[u8]) -> Option<usize> {
     let (number, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
     Some(u16::from_be_bytes(*number).into())
-}
-
-/// Encodes updates, splitting them across as many gossip messages as necessary. An update that is too large for one
-/// message is skipped; the state sync delivers it instead.
-pub(super) fn encode_gossip(header: &Header<Server>, updates: &PoolUpdates) -> Vec<Vec<u8>> {
-    let header = to_bytes(header);
-    let capacity = MESSAGE_BYTES_MAX.saturating_sub(header.len() + size_of::<u16>());
-    let members = updates.members.iter().map(|member| (1_u16, to_bytes(member)));
-    let notices = updates.notices.iter().map(to_bytes).filter_map(|notice| {
-        let length = u16::try_from(notice.len()).ok()?;
-        Some((0, [&length.to_be_bytes()[..], &notice].concat()))
-    });
-    let mut bodies: Vec<(u16, Vec<u8>)> = Vec::new();
-    for (members, item) in members.chain(notices).filter(|(_, item)| item.len() <= capacity) {
-        match bodies.last_mut().filter(|(_, body)| body.len() + item.len() <= capacity) {
-            Some((count, body)) => {
-                *count += members;
-                body.extend(item);
-            }
-            None => bodies.push((members, item)),
-        }
-    }
-    bodies.into_iter().map(|(count, body)| [&header[..], &count.to_be_bytes(), &body].concat()).collect()
 }

@@ -21,7 +21,7 @@ use rand::rngs::StdRng;
 
 use super::directory::{ChangeOutcome, ConnectionDirectory, ListChange, WanRoute, WanRoutes};
 use super::member::MemberVersion;
-use super::message::{Changes, Fingerprint, MESSAGE_BYTES_MAX, decode_gossip, encode_gossip, to_bytes};
+use super::message::{Changes, Fingerprint, MESSAGE_BYTES_MAX, decode_gossip, to_bytes};
 use super::own_links::OwnLinks;
 use super::update_flooder::{Announcement, FloodingView, UpdateFlooder};
 use super::{PoolUpdates, Server, datacenter_of};
@@ -73,11 +73,6 @@ pub enum Input {
         /// Whether to remove the server from member lists too.
         prune: bool,
     },
-    /// Makes this server send an empty message to the named neighbor, to prompt a response.
-    ///
-    /// This is needed for neighbors that run version 0.6. If such a neighbor has marked this server as failed, it says
-    /// so only in a response.
-    Poll(Arc<str>),
     /// The set of excluded datacenters may have changed.
     ExclusionsChanged,
 }
@@ -359,24 +354,16 @@ impl Pool {
         match input {
             Input::Tick => {}
             Input::Message(bytes) => self.receive(&bytes, is_excluded, effects)?,
-            Input::Exchange(mut view) => {
+            Input::Exchange(view) => {
                 let Some(source) = view.members.last().map(|sender| sender.id().name.clone()) else { return Ok(()) };
                 self.raise_own_generation_above(view.members.iter().map(Member::id), effects)?;
-                self.flood.record_state(&source, &view);
-                departed::drop_lists_of_former_members(&mut view);
+                self.flood.record_summary(&source, &view.summary);
                 self.merge_changes(Changes::of(source, view), is_excluded, effects)?;
             }
             Input::Delivered(to) => self.flood.record_delivery(now, &to),
             Input::Links(links) => {
                 self.own_links.measured = links;
                 self.announce_own_links(now);
-            }
-            Input::Poll(name) => {
-                if let Some((to, _)) = self.members().find(|(server, _)| server.name == name) {
-                    effects
-                        .outputs
-                        .push(Output::Send { to: to.clone(), bytes: to_bytes(&self.header(to, Message::Gossip)) });
-                }
             }
             Input::Leave => self.has_left = true,
             Input::ForceLeave { name, prune } => {
@@ -590,16 +577,8 @@ impl Pool {
         let count = u32::try_from(members.len()).unwrap_or(u32::MAX);
         self.batch_at = now + (BATCH_PAUSE_PER_MEMBER * count).clamp(BATCH_PAUSE_MIN, BATCH_PAUSE_MAX);
         self.has_updates = false;
-        for Announcement { to, takes_changes, changes } in batch {
-            let messages = match members.iter().map(Member::id).find(|server| !takes_changes && server.name == to) {
-                Some(server) => {
-                    let notices = changes.lists.iter().filter_map(|list| self.directory.connection_list(&list.of));
-                    let updates = PoolUpdates { notices: notices.collect(), members: changes.members, summary: None };
-                    encode_gossip(&self.header(server, Message::Gossip), &updates)
-                }
-                None => vec![changes.encode()],
-            };
-            effects.outputs.extend(messages.into_iter().map(|bytes| Output::Announce { to: Arc::clone(&to), bytes }));
-        }
+        effects.outputs.extend(
+            batch.into_iter().map(|Announcement { to, changes }| Output::Announce { to, bytes: changes.encode() }),
+        );
     }
 }

@@ -83,7 +83,7 @@ impl Publication {
         Publication { own_name: own_name.to_owned(), is_primary, has: BTreeSet::new(), due: BTreeMap::new() }
     }
 
-    /// Takes the concatenated fingerprints that the subscriber has sent. Version 0.10 sends none.
+    /// Takes the concatenated fingerprints that the subscriber has sent.
     pub fn record_held(&mut self, fingerprints: &[u8]) {
         self.has.extend(fingerprints.as_chunks().0.iter().take((2 * RECORDS_MAX).saturating_sub(self.has.len())));
     }

@@ -2,7 +2,7 @@
 //!
 //! The records are `Collection::Setting` documents. A new cluster must be able to federate before it restores a backup,
 //! and a write to `Collection::Authority` would keep it from adopting that backup's sites and peers. A CA from an
-//! invitation and an operator's removal are stored where version 0.8 reads them, and this module merges them in.
+//! invitation and an operator's removal are stored where version 0.8 stored them, and this module merges them in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -79,8 +79,6 @@ struct World {
     uplinks: Option<traffic::Uplinks>,
     /// If the servers dial, `cables` has their open connections.
     dialers: Option<dialers::Dialers>,
-    /// The servers that send no summaries, as those of version 0.10.
-    old: BTreeSet<Name>,
     /// The observed departures. In each pair, the first server has marked the second server as failed or left.
     departures: Vec<(Name, Name)>,
     /// The datacenter that the hub's servers exclude from the WAN pool.
@@ -145,7 +143,6 @@ impl World {
             wan_bytes: 0,
             uplinks: None,
             dialers: None,
-            old: BTreeSet::new(),
             departures: Vec::new(),
             excluded: "",
         };
@@ -265,27 +262,23 @@ impl World {
     }
 
     /// Passes a view through its encoding, as the server `to` would read it.
-    fn deliver_view(&mut self, from: &Name, to: &Name, mut view: PoolUpdates) -> PoolUpdates {
-        if self.old.contains(from) {
-            view = self.pools[from].full_membership_view();
-        }
+    fn deliver_view(&mut self, from: &Name, to: &Name, view: PoolUpdates) -> PoolUpdates {
         let bytes = view.encode(self.pools[from].digest());
         self.transmit(from, to, bytes.len());
-        view = PoolUpdates::decode(&bytes).unwrap().0;
-        view.summary.take_if(|_| self.old.contains(to));
+        let view = PoolUpdates::decode(&bytes).unwrap().0;
         self.step(to, Input::Exchange(view.clone()));
         view
     }
 
     fn shake_hands(&mut self, name: &Name, other: &Name) {
-        let request = self.deliver_view(name, other, self.pools[name].handshake_view(datacenter_of(other), None));
-        self.deliver_view(other, name, self.pools[other].handshake_view(datacenter_of(name), Some(&request)));
+        self.deliver_view(name, other, self.pools[name].handshake_view(datacenter_of(other)));
+        self.deliver_view(other, name, self.pools[other].handshake_view(datacenter_of(name)));
     }
 
     fn exchange_summaries(&mut self, name: &Name, other: &Name) {
         if self.has_link(name, other) {
             let request = self.deliver_view(name, other, self.pools[name].sync_request(false));
-            let response = self.pools[other].sync_response(request.summary.as_ref(), Some(self.pools[name].digest()));
+            let response = self.pools[other].sync_response(&request.summary, self.pools[name].digest());
             self.deliver_view(other, name, response);
         }
     }

@@ -220,7 +220,7 @@ pub(super) mod tests {
         let updates = PoolUpdates {
             members: SERVERS.map(server).map(Member::alive).into(),
             notices: SERVERS.map(list).into(),
-            summary: None,
+            ..PoolUpdates::default()
         };
         for input in [Input::Exchange(updates), Input::Links(list(me).links)] {
             pool.step(Instant::START, input, &|_| false).1.unwrap();

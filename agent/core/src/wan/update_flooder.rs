@@ -15,7 +15,7 @@ use foca::{Member, State};
 
 use super::directory::{ConnectionDirectory, RelayDuties};
 use super::message::{Changes, Fingerprint, to_bytes};
-use super::{PoolUpdates, Server};
+use super::{Server, Summary};
 use crate::Instant;
 
 /// The window after a pause: a quarter of a second on the slowest supported link.
@@ -43,8 +43,6 @@ type ServerName = Arc<str>;
 /// What this server knows about a neighbor.
 #[derive(Debug, Default)]
 struct Neighbor {
-    /// Whether it can decode [`Changes`].
-    takes_changes: bool,
     has: BTreeSet<Fingerprint>,
     /// The latest version of each connection list that it was sent.
     list_versions: BTreeMap<ServerName, u64>,
@@ -74,8 +72,6 @@ pub(super) struct FloodingView<'a> {
 /// A message for one neighbor.
 pub(super) struct Announcement {
     pub to: ServerName,
-    /// If this is false, the changes have only whole lists, and must be sent in foca's format.
-    pub takes_changes: bool,
     pub changes: Changes,
 }
 
@@ -90,11 +86,10 @@ pub(super) struct UpdateFlooder {
 }
 
 impl UpdateFlooder {
-    /// Starts over with a neighbor that has sent a summary or its whole view.
-    pub fn record_state(&mut self, source: &ServerName, view: &PoolUpdates) {
+    /// Starts over with a neighbor that has sent a summary.
+    pub fn record_summary(&mut self, source: &ServerName, summary: &Summary) {
         let neighbor = self.neighbors.entry(Arc::clone(source)).or_default();
-        let has = view.summary.as_ref().map(|summary| summary.fingerprints.clone());
-        (neighbor.takes_changes, neighbor.has) = (has.is_some(), has.unwrap_or_default());
+        neighbor.has = summary.fingerprints.clone();
         neighbor.list_versions.clear();
     }
 
@@ -143,7 +138,7 @@ impl UpdateFlooder {
                     + QUEUE_TIME_MAX;
                 (neighbor.in_transit, neighbor.sent_at) = (Some((bytes, due)), Some(now));
                 room = room.saturating_sub(bytes);
-                batch.push(Announcement { to: Arc::clone(name), takes_changes: neighbor.takes_changes, changes });
+                batch.push(Announcement { to: Arc::clone(name), changes });
             }
             if items.len() > 0 {
                 self.blocked_until = Some(now + LATENESS_MAX);
@@ -219,7 +214,7 @@ impl Neighbor {
                     changes.members.push(member.clone());
                 }
                 Item::List(of) => {
-                    let base = self.list_versions.get(of).copied().filter(|_| self.takes_changes).unwrap_or(0);
+                    let base = self.list_versions.get(of).copied().unwrap_or(0);
                     let Some(change) = view.directory.change_since(of, base) else { continue };
                     self.list_versions.insert(Arc::clone(of), change.version);
                     bytes += to_bytes(&change).len();

@@ -10,7 +10,6 @@ use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::directory::SERVERS_MAX;
 use agent_core::wan::{Input, Output, PoolUpdates};
 use agent_runtime::silence;
-use agent_uplink::Uplink;
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -32,9 +31,6 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The time limit for announcing that this server leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How often a neighbor that runs version 0.6 is polled. This equals the probe interval of that version.
-const OLD_SERVER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The error returned when another server's view of the pool cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -147,16 +143,6 @@ impl Links {
         }
     }
 
-    /// Periodically sends an empty message to a connected server that runs version 0.6, until `uplink` closes.
-    ///
-    /// The other server may have marked this server as failed. Version 0.6 does not announce that on its own. It only
-    /// says so when it replies to a message, so this function gives it a message to reply to. See [`Input::Poll`].
-    pub(in crate::wan) async fn poll_old_version_server(self: Arc<Self>, name: ServerName, uplink: Uplink) {
-        while timeout(OLD_SERVER_POLL_INTERVAL, uplink.closed()).await.is_err() {
-            self.handle_gossip_input(Input::Poll(Arc::clone(&name)));
-        }
-    }
-
     fn direct_path(&self, name: &str) -> Option<ServerPath> {
         self.connection_to(name).map(|uplink| ServerPath {
             rtt_us: uplink.rtt_us().into(),
@@ -185,16 +171,16 @@ impl Links {
     }
 
     /// Encodes the view for a handshake; see [`agent_core::wan::Pool::handshake_view`].
-    pub(in crate::wan) fn handshake_view(&self, datacenter: &str, received: Option<&PoolUpdates>) -> Vec<u8> {
+    pub(in crate::wan) fn handshake_view(&self, datacenter: &str) -> Vec<u8> {
         let pool = self.pool();
-        pool.handshake_view(datacenter, received).encode(pool.digest())
+        pool.handshake_view(datacenter).encode(pool.digest())
     }
 
     /// Merges another server's encoded view into the pool, and returns the view and its digest.
     pub(in crate::wan) fn merge_pool_state(
         self: &Arc<Self>,
         encoded: &[u8],
-    ) -> Result<(PoolUpdates, Option<[u8; 32]>), InvalidPoolState> {
+    ) -> Result<(PoolUpdates, [u8; 32]), InvalidPoolState> {
         let (view, digest) = PoolUpdates::decode(encoded).map_err(InvalidPoolState)?;
         self.handle_gossip_input(Input::Exchange(view.clone()));
         Ok((view, digest))
@@ -203,7 +189,7 @@ impl Links {
     /// Responds to a state sync.
     pub(in crate::wan) fn respond_to_state_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
         let ((view, digest), pool) = (self.merge_pool_state(request)?, self.pool());
-        Ok(pool.sync_response(view.summary.as_ref(), digest).encode(pool.digest()))
+        Ok(pool.sync_response(&view.summary, digest).encode(pool.digest()))
     }
 
     /// Exchanges summaries with a neighbor, so that each floods what the other lacks.
@@ -211,31 +197,25 @@ impl Links {
         self.sync_state(&name, false).await;
     }
 
-    /// If a neighbor of version 0.10 has another digest, the two exchange their whole views instead of summaries.
     async fn sync_state(self: &Arc<Self>, name: &str, wants_repair: bool) {
-        let syncing = async {
-            let request = self.pool().sync_request(wants_repair);
-            let response = self.request_sync(name, request).await?;
-            if !response.is_empty() && response.summary.is_none() && response.digest() != self.pool().digest() {
-                let whole = self.pool().full_membership_view();
-                self.request_sync(name, whole).await?;
-            }
-            Ok::<(), SyncError>(())
-        };
+        let syncing = self.request_sync(name, wants_repair);
         if let Err(error) = silence::timeout(SYNC_TIMEOUT, syncing).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
         {
             tracing::debug!(server = %name, %error, "WAN state sync failed");
         }
     }
 
-    /// Sends `offer` to a neighbor, and merges and returns the response.
-    async fn request_sync(self: &Arc<Self>, name: &str, offer: PoolUpdates) -> Result<PoolUpdates, SyncError> {
-        let (path, request) = (self.direct_path(name).ok_or(SyncError::Closed)?, offer.encode(self.pool().digest()));
+    /// Sends a summary to a neighbor, and merges the response.
+    async fn request_sync(self: &Arc<Self>, name: &str, wants_repair: bool) -> Result<(), SyncError> {
+        let path = self.direct_path(name).ok_or(SyncError::Closed)?;
+        let offer = self.pool().sync_request(wants_repair);
+        let request = offer.encode(self.pool().digest());
         let response = read_message(&mut path.open(WanRequest::Exchange, &request).await?).await?;
         let (ReplyHead::Done, payload) = split_message::<ReplyHead<'_>>(&response)? else {
             return Err(SyncError::Rejected);
         };
-        Ok(self.merge_pool_state(&payload)?.0)
+        self.merge_pool_state(&payload)?;
+        Ok(())
     }
 
     /// Announces that this server leaves, and waits briefly for the messages to be sent.

@@ -8,17 +8,8 @@ use std::collections::BTreeSet;
 use foca::{Member, State};
 
 use super::{Output, Pool, StepEffects};
+use crate::wan::Server;
 use crate::wan::message::Fingerprint;
-use crate::wan::{PoolUpdates, Server};
-
-/// Version 0.10 never forgets a connection list, and sends all of them in its whole view.
-pub(super) fn drop_lists_of_former_members(view: &mut PoolUpdates) {
-    if view.summary.is_none() {
-        let members = view.members.iter().map(Member::id).filter(|server| !server.leaves);
-        let names: BTreeSet<_> = members.map(|server| &server.name).collect();
-        view.notices.retain(|list| names.contains(&list.of));
-    }
-}
 
 impl Pool {
     /// Records that the first thing that this server has learned about a member is its departure.

@@ -1,7 +1,6 @@
 //! What a server tells a neighbor in a handshake or a state sync.
 //!
-//! A whole view grows with the square of the pool. So servers exchange summaries, and flooding delivers the rest. Only a
-//! server of version 0.10 gets whole views.
+//! A whole view grows with the square of the pool. So servers exchange summaries, and flooding delivers the rest.
 
 use std::collections::BTreeSet;
 
@@ -17,11 +16,12 @@ const SMALL_VIEW_BYTES_MAX: usize = 4 << 10;
 
 impl Pool {
     /// Returns this server's whole view of the pool.
-    pub fn full_membership_view(&self) -> PoolUpdates {
+    #[cfg(test)]
+    pub(in crate::wan) fn full_membership_view(&self) -> PoolUpdates {
         PoolUpdates {
             members: self.member_records(),
             notices: self.directory.connection_lists().collect(),
-            summary: None,
+            summary: Summary::default(),
         }
     }
 
@@ -30,13 +30,10 @@ impl Pool {
         digest(self.member_records().iter(), self.directory.list_versions())
     }
 
-    /// The view for a handshake with a server of `datacenter`. `received` is that server's view, if it has dialed.
+    /// The view for a handshake with a server of `datacenter`.
     ///
     /// The view has that datacenter's members, so that the server can outbid a record from its earlier run.
-    pub fn handshake_view(&self, datacenter: &str, received: Option<&PoolUpdates>) -> PoolUpdates {
-        if received.is_some_and(|view| view.summary.is_none()) {
-            return self.full_membership_view();
-        }
+    pub fn handshake_view(&self, datacenter: &str) -> PoolUpdates {
         let is_small = to_bytes(&self.member_records()).len() <= SMALL_VIEW_BYTES_MAX;
         let is_theirs = |member: &Member<Server>| *member.id().datacenter == *datacenter;
         let whole =
@@ -49,23 +46,17 @@ impl Pool {
     /// The request of a state sync. With `wants_repair`, the response contains everything that this server lacks.
     pub fn sync_request(&self, wants_repair: bool) -> PoolUpdates {
         let mut view = self.view_with_summary(|_, _| false, |_| false);
-        view.summary.iter_mut().for_each(|summary| summary.wants_repair = wants_repair);
+        view.summary.wants_repair = wants_repair;
         view
     }
 
     /// The response to a state sync. It is empty if the digests match.
-    pub fn sync_response(&self, summary: Option<&Summary>, digest: Option<[u8; 32]>) -> PoolUpdates {
-        match summary {
-            _ if digest == Some(self.digest()) => PoolUpdates::default(),
-            Some(summary) => {
-                let is_wanted = |update| summary.wants_repair && !summary.fingerprints.contains(&update);
-                self.view_with_summary(
-                    |member, is_shared| is_shared && is_wanted(Fingerprint::of_member(member)),
-                    is_wanted,
-                )
-            }
-            None => self.full_membership_view(),
+    pub fn sync_response(&self, summary: &Summary, digest: [u8; 32]) -> PoolUpdates {
+        if digest == self.digest() {
+            return PoolUpdates::default();
         }
+        let is_wanted = |update| summary.wants_repair && !summary.fingerprints.contains(&update);
+        self.view_with_summary(|member, is_shared| is_shared && is_wanted(Fingerprint::of_member(member)), is_wanted)
     }
 
     /// Returns the selected members and connection lists, this server, and a summary of everything. `has_member`
@@ -85,10 +76,6 @@ impl Pool {
         });
         let notices =
             lists().filter(|(_, list)| has_list(*list)).filter_map(|(of, _)| self.directory.connection_list(of));
-        PoolUpdates {
-            members,
-            notices: notices.collect(),
-            summary: Some(Summary { fingerprints, wants_repair: false }),
-        }
+        PoolUpdates { members, notices: notices.collect(), summary: Summary { fingerprints, wants_repair: false } }
     }
 }

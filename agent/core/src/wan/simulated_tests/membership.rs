@@ -1,7 +1,6 @@
 //! Traffic, failure detection, forced departures and exclusions in a simulated pool.
 
-use foca::{AccumulatingRuntime, Config, Foca, Header, Member, Message, PostcardCodec};
-use rand::SeedableRng;
+use foca::{Header, Member, Message};
 
 use super::*;
 
@@ -32,7 +31,7 @@ fn an_idle_pool_stays_in_sync_with_little_traffic() {
     let mut world = converged_pool_with_hub(10);
     world.run(600 * SECOND);
     assert!(world.wan_bytes < 10 * 10 * 300, "{}", world.wan_bytes);
-    assert_eq!(world.pools.values().map(|pool| pool.full_membership_view().digest()).collect::<BTreeSet<_>>().len(), 1);
+    assert_eq!(world.pools.values().map(Pool::digest).collect::<BTreeSet<_>>().len(), 1);
 }
 
 #[test]
@@ -97,36 +96,20 @@ fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
     assert_eq!(world.membership_view_errors(), Vec::<String>::new());
 }
 
-/// Batches of pool updates must be in foca's format, because version 0.6 passes gossip messages directly to foca.
 #[test]
-fn updates_split_across_several_gossip_messages_stay_in_the_foca_format() {
+fn updates_in_the_foca_format_are_decoded_unless_they_are_truncated() {
     let member = |number| server(&server_name(number, 0), Instant::START);
     let header = Header { src: member(0), src_incarnation: 0, dst: member(1), message: Message::Gossip };
-    let updates =
-        PoolUpdates { members: (2..3_000).map(member).map(Member::alive).collect(), ..PoolUpdates::default() };
-    let config = Config { max_packet_size: message::MESSAGE_BYTES_MAX.try_into().unwrap(), ..Config::simple() };
-    let mut foca = Foca::new(member(1), config, rand::rngs::StdRng::seed_from_u64(0), PostcardCodec);
-    let messages = message::encode_gossip(&header, &updates);
-    for bytes in &messages {
-        foca.handle_data(bytes, AccumulatingRuntime::new()).unwrap();
-        assert!(message::decode_gossip(&bytes[..bytes.len() - 1]).is_none());
-    }
-    assert_eq!((messages.len(), foca.num_members()), (2, 2_999));
-}
+    let update = Member::alive(member(2));
+    let list = message::to_bytes(&ConnectionList { of: server_name(2, 0), version: 7, links: BTreeMap::new() });
+    let bytes =
+        [message::to_bytes(&header), vec![0, 1], message::to_bytes(&update), vec![0, list.len() as u8], list].concat();
 
-#[test]
-fn a_server_rejoins_when_a_version_0_6_neighbor_reports_it_as_failed() {
-    let mut world = converged_pool_with_hub(2);
-    let config = Config { notify_down_members: true, ..Config::simple() };
-    let hub = world.pools[&server_name(0, 0)].me().clone();
-    let mut legacy = Foca::new(hub, config, rand::rngs::StdRng::seed_from_u64(0), PostcardCodec);
-    let (pool, mut runtime) = (world.pools.get_mut(&server_name(1, 0)).unwrap(), AccumulatingRuntime::new());
-    legacy.apply_many([Member::down(pool.me().clone())].into_iter(), false, &mut runtime).unwrap();
-    let (outputs, _) = pool.step(world.now, Input::Poll(server_name(0, 0)), &|_| false);
-    let [Output::Send { bytes, .. }] = &outputs[..] else { panic!("{outputs:?}") };
-    legacy.handle_data(bytes, &mut runtime).unwrap();
-    let response = Input::Message(runtime.to_send().unwrap().1.to_vec());
-    assert!(pool.step(world.now, response, &|_| false).0.contains(&Output::Rejoined));
+    let (_, updates) = message::decode_gossip(&bytes).unwrap();
+
+    assert_eq!(updates.members, [update]);
+    assert_eq!(updates.notices[0].version, 7);
+    assert!(message::decode_gossip(&bytes[..bytes.len() - 1]).is_none());
 }
 
 #[test]

@@ -140,13 +140,6 @@ fn traffic_follows_the_change_if_half_of_the_datacenters_are_behind_nat() {
 }
 
 #[test]
-fn servers_that_take_only_whole_lists_learn_every_route() {
-    let mut world = federation(3, 12);
-    world.old = (0..12).step_by(2).map(|site| server_name(site, 0)).collect();
-    costs(&mut world, 12);
-}
-
-#[test]
 fn waiting_for_a_datacenter_is_cheap_and_finds_it_soon_even_if_it_cannot_dial() {
     const DAY: Duration = Duration::from_secs(86_400);
     let (mut world, absent) = (federation(10, 10), server_name(3, 0));

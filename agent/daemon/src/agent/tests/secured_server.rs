@@ -120,12 +120,7 @@ impl WanCaller {
         let has_response = !matches!(asks, WanRequest::Pool);
         let exchange = async {
             let (mut to, mut from) = self.connection.open_bi().await?;
-            write_message(
-                &mut to,
-                &RequestEnvelope { through, asks },
-                &postcard::to_vec(&PoolUpdates::default()).unwrap(),
-            )
-            .await?;
+            write_message(&mut to, &RequestEnvelope { through, asks }, &PoolUpdates::default().encode([0; 32])).await?;
             read_message(&mut from).await
         };
         let response: Bytes = match exchange.await {
