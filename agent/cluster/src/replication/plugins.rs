@@ -129,14 +129,7 @@ async fn replicate_plugin_version(
     let document =
         Box::new(Document::new(Collection::Applied, &format!("{REPLICATED_PLUGIN_ID_PREFIX}{name}"), "{}".into()));
     // Mark the plugin as replicated, so that it is removed here when the source removes it.
-    //
-    // Servers that run lictor 0.6 cannot store this mark, so ignore a rejection. The plugin then stays after the source
-    // removes it.
-    if let Err(error @ PluginReplicationError::Failed(_)) =
-        write(leader, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
-    {
-        return Err(error);
-    }
+    write(leader, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await?;
     write(leader, Command::PluginSet { name: name.to_owned(), version: Box::new(version), cas: None }).await
 }
 

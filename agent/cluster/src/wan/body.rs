@@ -30,7 +30,7 @@ pub(super) const STREAMED_BODY_BYTES: usize = STREAM_WINDOW_BYTES + (BUFFERED_CH
 /// Sends a response, and ends the stream unless the body is incomplete.
 pub(super) async fn write_response(to: &mut (impl AsyncWrite + Unpin), response: Box<Response>) -> io::Result<()> {
     let Response { status, mut headers, body } = *response;
-    // A relay of version 0.8 ends an incomplete body without a reset.
+    // The receiver checks the length, and learns from it whether to stream the body.
     if let Some(length) = body.length() {
         headers.insert(LENGTH_HEADER, length.into());
     }

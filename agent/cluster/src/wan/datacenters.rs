@@ -113,7 +113,7 @@ impl Wan {
     pub fn datacenter_views(&self) -> Vec<DatacenterView> {
         let mut records =
             self.read_state(|state| Some(records_to_share(state, &self.identity.datacenter))).unwrap_or_default();
-        // A datacenter behind a relay of version 0.8 has no record.
+        // The pool can know a datacenter before its record has arrived.
         self.datacenters().into_iter().for_each(|(name, _)| _ = records.entry(name).or_default());
         let describe = |(name, record): (String, DatacenterRecord)| {
             let status = match self.links_if_running().filter(|links| !links.paths(&name).is_empty()) {

@@ -19,9 +19,6 @@ use super::links::Links;
 /// The keepalive interval between the servers of one datacenter. They tell other datacenters when one of them fails.
 pub(super) const LOCAL_KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// The keepalive interval toward a server of version 0.8, which does not answer probes.
-const UNTUNED_KEEP_ALIVE: Duration = Duration::from_secs(10);
-
 /// The delay before the first probe of how long the NAT keeps an idle connection. A new connection's initial traffic
 /// normally ends within this time.
 pub const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
@@ -67,13 +64,13 @@ async fn adapt_to_nat(links: &Links, uplink: &Uplink) -> Infallible {
     let ping = RequestEnvelope { through: Vec::new(), asks: WanRequest::Ping };
     let mut tuner = KeepAliveTuner::new(links.keep_alive);
     sleep(FIRST_PROBE_DELAY).await;
-    while run_one_interval(&links.env, uplink, &ping, &mut tuner).await.probe != Some(NatProbeResult::Unsupported) {}
-    uplink.send_heartbeats(UNTUNED_KEEP_ALIVE).await
+    loop {
+        run_one_interval(&links.env, uplink, &ping, &mut tuner).await;
+    }
 }
 
 /// What happened during one keepalive interval.
 pub struct IntervalOutcome {
-    probe: Option<NatProbeResult>,
     /// Whether the interval proved too long.
     pub is_shortened: bool,
 }
@@ -87,10 +84,7 @@ pub async fn run_one_interval(
 ) -> IntervalOutcome {
     let (interval, validations) = (tuner.interval(), uplink.path_challenges_received());
     let probe = if tuner.is_probe_due(env.now()) {
-        Some(probe(uplink, ping, interval).await.unwrap_or_else(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => NatProbeResult::Unsupported,
-            _ => NatProbeResult::Inconclusive,
-        }))
+        Some(probe(uplink, ping, interval).await.unwrap_or(NatProbeResult::Inconclusive))
     } else {
         sleep(interval).await;
         None
@@ -102,7 +96,7 @@ pub async fn run_one_interval(
         tuner.record_packet_loss();
     }
     let is_shortened = tuner.adjust_interval(env.now(), probe, uplink.path_challenges_received() != validations);
-    IntervalOutcome { probe, is_shortened }
+    IntervalOutcome { is_shortened }
 }
 
 /// Tests whether the other side can still reach this side after the connection has been silent for `interval`.
@@ -125,9 +119,8 @@ async fn probe(uplink: &Uplink, ping: &impl Serialize, interval: Duration) -> io
     // Most responses are a postcard message followed by a JSON trailer. The probe was a ping, and the response to a
     // ping has no postcard part. So decode all of `reply` as JSON.
     Ok(match trailer::decode(&reply).map_err(io::Error::other)? {
-        None => NatProbeResult::Unsupported,
         Some(NatProbeReply {}) if was_silent => result,
-        Some(NatProbeReply {}) => NatProbeResult::Inconclusive,
+        _ => NatProbeResult::Inconclusive,
     })
 }
 

@@ -102,8 +102,7 @@ impl MemberConnection {
         let MemberConnection { links, server, uplink, introduction, .. } = self;
         records::store_connected_datacenter(links, &server.datacenter, introduction).await;
         let Err(error) = sharing::subscribe(links, uplink, &server.datacenter, &introduction.own_ca).await;
-        // A server of version 0.8 ends the subscription at once.
-        tracing::debug!(server = %server.name, %error, "the server does not share its datacenter records");
+        tracing::debug!(server = %server.name, %error, "the subscription to the server's datacenter records has ended");
         std::future::pending().await
     }
 

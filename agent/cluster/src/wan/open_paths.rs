@@ -37,7 +37,7 @@ const CLOSE_REASON: &str = "the network path needs more frequent keepalives";
 
 const PING: RequestEnvelope<'static> = RequestEnvelope { through: Vec::new(), asks: WanRequest::Ping };
 
-/// The trailer of a ping that asks for a knock. Version 0.10 answers it like any other ping.
+/// The trailer of a ping that asks for a knock.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct KnockBack {

@@ -286,14 +286,7 @@ async fn connect_to_target(links: &Arc<Links>, target: &PeerDialTarget) -> Resul
     // This cannot fail, because `links` owns the sender.
     let _ = dialling.wait_for(Option::is_some).await;
     let (dialer, tls) = dialling.borrow().clone().ok_or_else(|| PeeringRedeemError::NoCertificate.to_string())?;
-    let mut connected = connect_to_peer(links, &dialer, &tls.authority, target, "").await;
-    // A peer of version 0.8 recognizes only the CA that this cluster had when the peering was established.
-    for former in tls.own_chain().iter().filter(|ca| **ca != tls.authority && agent_tls::is_self_issued(ca)) {
-        if connected.as_ref().is_err_and(|why| *why == AdmissionError::InvalidSecret.to_string()) {
-            connected = connect_to_peer(links, &dialer, former, target, "").await;
-        }
-    }
-    let (about, uplink) = connected?;
+    let (about, uplink) = connect_to_peer(links, &dialer, &tls.authority, target, "").await?;
     // Without a leader, the next connection stores the CA.
     let _ = timeout(
         uplink.extend_timeout_for_rtt(handshake::DECISION_TIMEOUT),

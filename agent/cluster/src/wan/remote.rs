@@ -248,19 +248,16 @@ impl Wan {
     }
 
     /// Sends a DNS query together with an ACL token. To carry the token, the query is wrapped in an HTTP request.
-    ///
-    /// Returns `None` if the destination responds with 404, as a version 0.6 server does. Only the destination's
-    /// version matters: a version 0.6 server in the middle of the route still relays the request.
     async fn query_dns_with_token(
         &self,
         path: ServerPath,
         question: &DnsQuestion,
         token: &str,
-    ) -> Result<Option<DnsAnswer>, CallError> {
+    ) -> Result<DnsAnswer, CallError> {
         let request = self.dns_request(question, token)?;
         let head = send_http_via_path(path, &HttpHead::of(&request, ""), &request.body, true).await?;
         let response = read_http_response(head, &ResponseBudget::default()).await?;
-        (response.status != StatusCode::NOT_FOUND).then(|| decode_dns_answer(&response)).transpose()
+        decode_dns_answer(&response)
     }
 
     fn dns_request(&self, question: &DnsQuestion, token: &str) -> Result<Request, CallError> {
@@ -278,11 +275,8 @@ impl Wan {
         question: &DnsQuestion,
         token: &str,
     ) -> Result<DnsAnswer, CallError> {
-        if !token.is_empty()
-            && !self.is_local_token(token)
-            && let Some(answer) = self.query_dns_with_token(path.clone(), question, token).await?
-        {
-            return Ok(answer);
+        if !token.is_empty() && !self.is_local_token(token) {
+            return self.query_dns_with_token(path, question, token).await;
         }
         let asks = WanRequest::Dns { head: question.head.clone(), wan_addresses: self.settings.wan_addresses };
         let (answer, _) = send_hedged_read(&path, || send_and_read_head(&path, asks.clone(), &question.packet)).await?;

@@ -44,7 +44,7 @@ impl Wan {
         let ping = |path: ServerPath| async move { send_and_read_head(&path, WanRequest::Ping, &[]).await.map(drop) };
         let attempts =
             Attempts { links: &links, to, reads: true, limit: Some(PING_TIMEOUT), route_wait: RouteWait::NONE };
-        // A server of version 0.8 rejects the ping, but its path keeps working.
+        // A ping can fail although its path keeps working.
         attempts.run(ping).await.is_err() && paths(&links, to).is_empty()
     }
 }

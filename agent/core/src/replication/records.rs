@@ -41,7 +41,7 @@ pub struct RecordChanges {
     all: Option<Vec<(Collection, String)>>,
     /// The created or modified records.
     changed: Vec<Document>,
-    /// The datacenters from which the source replicated before it became the primary. Version 0.8 sends none.
+    /// The datacenters from which the source replicated before it became the primary.
     #[serde(skip)]
     pub former_primaries: BTreeSet<String>,
 }
@@ -60,8 +60,7 @@ impl RecordChanges {
     /// # Errors
     /// The message is malformed.
     pub fn decode(bytes: &[u8]) -> Result<RecordChanges, DecodeError> {
-        let (changes, rest) = encoding::take_from_bytes(bytes)?;
-        let former_primaries = if rest.is_empty() { BTreeSet::new() } else { encoding::from_bytes(rest)? };
+        let (changes, former_primaries) = encoding::from_bytes(bytes)?;
         Ok(RecordChanges { former_primaries, ..changes })
     }
 
@@ -144,7 +143,7 @@ pub fn changed_records_since(state: &State, collections: &[Collection], since: I
     let lists: Vec<_> = collections.iter().map(|collection| state.document_list(*collection)).collect();
     let index = lists.iter().map(|list| list.index).max().unwrap_or(1);
     let since = if since > index { 0 } else { since };
-    let records = || lists.iter().flat_map(|list| &list.value).filter(|document| is_replicated(document));
+    let records = || lists.iter().flat_map(|list| &list.value).filter(|document| is_shared(document));
     let is_complete =
         since == 0 || collections.iter().any(|collection| state.last_document_removal_index(*collection) > since);
     let all = is_complete.then(|| records().map(|document| (document.collection, document.id.clone())).collect());
@@ -164,18 +163,10 @@ pub fn is_local_kind(kind: Kind) -> bool {
     matches!(kind, Kind::InlineCertificate | Kind::ExportedServices)
 }
 
-/// Whether replication may write or delete a document. The source also sends its exports, because a secondary of
-/// version 0.8 would otherwise delete its copy.
+/// Whether a document is replicated to other datacenters. Local tokens and config entries of local kinds are not.
 fn is_shared(document: &Document) -> bool {
     let kind = document.id.split('/').next().filter(|_| document.collection == Collection::ConfigEntry);
-    is_replicated(document) && !kind.is_some_and(|kind| kind.parse().is_ok_and(is_local_kind))
-}
-
-/// Whether a document is replicated to other datacenters. Local tokens and the private keys of gateways are not.
-fn is_replicated(document: &Document) -> bool {
-    let has_key = document.collection == Collection::ConfigEntry
-        && document.id.split('/').next() == Some(Kind::InlineCertificate.name());
-    !has_key && !is_local_token(&Record::from_document(document))
+    !kind.is_some_and(|kind| kind.parse().is_ok_and(is_local_kind)) && !is_local_token(&Record::from_document(document))
 }
 
 /// Whether a token is local to its datacenter.

@@ -161,11 +161,6 @@ fn a_skipped_record_is_an_error_until_the_conflict_ends() {
 }
 
 #[test]
-fn changes_from_version_0_8_can_be_decoded() {
-    assert!(RecordChanges::decode(&[0, 0]).unwrap().former_primaries.is_empty());
-}
-
-#[test]
 fn a_full_comparison_sends_little_more_than_the_changed_records() {
     let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
     let compare = |primary: &StateHarness, other: &mut StateHarness| {
