@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 /// A server's reply to another agent's write.
 pub type WriteReply = Result<Reply, WriteError>;
 
-/// Appends a Raft index to a catalog write or to its reply. Version 0.8 ignores the index, and sends none.
+/// Appends a Raft index to a catalog write or to its reply.
 ///
 /// A write can wait in a paused server until its sender has given up and written a newer status through another server.
 /// A write therefore carries the index of the last reply that its sender has seen. If one of its records has changed
@@ -25,12 +25,12 @@ pub fn encode_with_index(message: &impl Serialize, index: Index) -> Vec<u8> {
     postcard::to_vec(&(message, index)).expect("commands and replies are serializable")
 }
 
-/// Decodes the result of [`encode_with_index`], or a message without an index.
+/// Decodes the result of [`encode_with_index`].
 ///
 /// # Errors
 /// The message is malformed.
-pub fn decode_with_index<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<Index>), DecodeError> {
-    encoding::take_from_bytes(bytes).map(|(message, rest)| (message, encoding::from_bytes(rest).ok()))
+pub fn decode_with_index<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Index), DecodeError> {
+    encoding::from_bytes(bytes)
 }
 
 /// Reads and writes the catalog: through Raft on a server, or through any reachable server on a client agent.

@@ -27,7 +27,8 @@ const PARAMETERS_NOT_IN_CACHE_KEY: [&str; 8] = [
     "leader",
     "consistent",
     "cached",
-    agent_cluster::views::wire::NEEDS_LEADER_PARAMETER,
+    // The views of version 0.11 send this parameter, which has no effect.
+    "needs-leader",
 ];
 
 /// A shared cache of encoded bodies. Each call holds a lock only for a lookup or insert.

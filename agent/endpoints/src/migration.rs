@@ -151,7 +151,7 @@ async fn announce(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 
 /// Responds whether the import is pending. A former Consul client has no valid token before the import.
 ///
-/// If that client must wait on its own, it gets 409. Version 0.10 then fails its calls too, as for any error.
+/// If that client must wait on its own, it gets 409.
 async fn expect_import(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     // A site gets its data from its hub.
     if request.origin == RequestOrigin::Agent && api.fleet.hubs().is_empty() && api.store.read(import_status).is_none()

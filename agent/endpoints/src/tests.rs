@@ -106,7 +106,7 @@ async fn an_agents_delayed_check_update_does_not_overwrite_a_newer_one() {
     let update = async |status, seen_index| {
         let checks = vec![Check { id: "web".to_owned(), status, ..Check::default() }];
         let command = Command::Register(Box::new(Register { node: test_node(), checks, ..Register::default() }));
-        catalog.write_on_behalf_of_agent(&command, Some(seen_index), "", None).await.unwrap();
+        catalog.write_on_behalf_of_agent(&command, seen_index, "", None).await.unwrap();
         server.store.read(|state| state.checks.find("n1", "web").unwrap().status)
     };
     let before = index();

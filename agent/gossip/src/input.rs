@@ -125,7 +125,7 @@ pub enum KeyOperation {
 }
 
 impl KeyOperation {
-    /// Returns the same operation with a fingerprint instead of the key. Members of version 0.8 ignore it.
+    /// Returns the same operation with a fingerprint instead of the key.
     #[must_use]
     pub fn hidden(self) -> KeyOperation {
         match self {

@@ -43,8 +43,8 @@ impl Key {
         }
     }
 
-    /// Returns a value that identifies the key without revealing it. It has the form of a key, so that it fits into the
-    /// messages of earlier versions.
+    /// Returns a value that identifies the key without revealing it. It has the form of a key, so that it takes a key's
+    /// place in messages.
     #[must_use]
     pub fn fingerprint(&self) -> Key {
         Key(digest(&SHA256, &[b"lictor gossip key fingerprint", self.bytes()].concat()).as_ref().to_vec())

@@ -313,7 +313,7 @@ fn a_cached_response_reports_its_age_while_the_cluster_has_no_leader() {
     let get = |agent: &Agent, path: &str| real::http::request(agent.address, "GET", path, b"");
     let cached = || get(&client, "/v1/catalog/services?cached");
     eventually("a view", || cached().header("x-cache") == Some("HIT"));
-    let query = format!("GET /v1/kv/absent?index={}&needs-leader", consul_index(&get(&first, "/v1/kv/absent")));
+    let query = format!("GET /v1/kv/absent?index={}", consul_index(&get(&first, "/v1/kv/absent")));
     let mut waiting = Connection::open(first.address).unwrap();
     waiting.send(format!("{query} HTTP/1.1\r\nHost: agent\r\n\r\n").as_bytes()).unwrap();
 

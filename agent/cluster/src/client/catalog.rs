@@ -46,8 +46,7 @@ impl ClientAgentCatalog {
         // Retries are safe, because registrations are idempotent: they describe a state, not a change.
         let policy = Policy { needs_leader: is_write, hold: servers.hold_time, ..Policy::ONE_ROUND };
         let send = |Attempt { to, .. }| {
-            let (head, payload) =
-                (build_request_head(servers.token_for_server(to, token), head.clone()), payload.clone());
+            let (head, payload) = (build_request_head(token, head.clone()), payload.clone());
             async move {
                 let reply = servers.pool.call_unary(to, TrafficLane::Requests, &head, payload).await?;
                 match reports_no_leader(&reply, is_write) {
@@ -78,7 +77,7 @@ impl ClientAgentCatalog {
     async fn send_blocking_query<T: DeserializeOwned>(&self, token: &str, head: CatalogRequestHead) -> Option<T> {
         let servers = &self.servers;
         let address = servers.server_list().addresses_by_preference().next()?;
-        let head = build_request_head(servers.token_for_server(address, token), head);
+        let head = build_request_head(token, head);
         let call = servers.pool.call_unary(address, TrafficLane::Requests, &head, Bytes::new());
         let answer = servers.call_server(address, None, call).await.ok()?;
         postcard::from_bytes(&answer).ok()
@@ -179,7 +178,7 @@ async fn write_with_index<F: Future<Output = Result<Bytes, WriteError>>>(
     for _ in 0..WRITE_ATTEMPTS_MAX {
         let response = send(encode_with_index(command, index).into()).await;
         (reply, index) = match response.and_then(|bytes| decode_with_index(&bytes).map_err(|_| WriteError::Unknown)) {
-            Ok((reply, newer)) => (reply, newer.unwrap_or(index)),
+            Ok(indexed) => indexed,
             Err(error) => (Err(error), index),
         };
         // The index decreases if the servers were replaced by a new cluster.
@@ -192,7 +191,7 @@ async fn write_with_index<F: Future<Output = Result<Bytes, WriteError>>>(
 }
 
 /// Converts a server's reply to a sync result. An ACL denial is recognized by its message. The wire format has no
-/// variant for a denial, because older agents could not decode a new variant.
+/// variant for a denial.
 fn sync_result_from_reply(reply: Result<Reply, WriteError>) -> SyncResult {
     match reply {
         Ok(Reply::Refused(Refusal::Other(message)))

@@ -72,7 +72,7 @@ impl Servers {
         key: Option<Vec<u8>>,
     ) -> Option<DnsAnswer> {
         self.check_rpc_rate_limit().ok()?;
-        let call = |to| self.pool.forward_dns(to, question.clone(), self.token_for_server(to, &token));
+        let call = |to| self.pool.forward_dns(to, question.clone(), &token);
         let answer = self.call_with_retries(Policy::DNS, call).await.ok()?;
         if let Some(key) = key {
             self.dns_cache.cache_answer(&key, &answer);

@@ -65,8 +65,7 @@ impl Servers {
         match (response.status.as_u16(), response.body_bytes().trim_ascii()) {
             // The server waits, and rejects the call itself.
             (200, b"true") => Ok(false),
-            // Version 0.9 lacks the route.
-            (200 | 404, _) => {
+            (200, _) => {
                 self.import_wait.send_replace(ImportWait::Over);
                 Ok(false)
             }

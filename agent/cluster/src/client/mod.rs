@@ -156,15 +156,6 @@ impl Servers {
         self.dns_cache.clear();
     }
 
-    /// Returns the token to send to the server at `address`. This is `token`, or an empty string if that server is too
-    /// old to decode a request with a token.
-    ///
-    /// Call this method for each attempt, not once per request. When a request starts, the server list may still be
-    /// empty, so the servers' versions are not known yet.
-    fn token_for_server<'a>(&self, address: SocketAddr, token: &'a str) -> &'a str {
-        if self.server_list().is_too_old_for_acl_tokens(address) { "" } else { token }
-    }
-
     fn server_list(&self) -> MutexGuard<'_, ServerList> {
         self.list.lock()
     }

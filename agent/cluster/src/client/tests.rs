@@ -152,21 +152,6 @@ async fn server_errors_are_not_cached() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_is_withheld_only_from_servers_without_acl_support() {
-    let servers = no_servers();
-    let current =
-        |place, presence| CandidateServer { level: agent_core::level::ACLS_LEVEL, ..server_candidate(place, presence) };
-    let old = server_candidate(1, GossipPresence::Alive);
-    servers.update_server_list(Input::Servers(vec![
-        old,
-        current(2, GossipPresence::Alive),
-        current(3, GossipPresence::Failed),
-    ]));
-    let tokens = [1, 2, 3, 4].map(|place| servers.token_for_server(server_address(place), "secret"));
-    assert_eq!(tokens, ["", "secret", "secret", "secret"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn only_a_repeatable_request_moves_on_from_a_silent_leader() {
     for (repeatable, seconds) in [(true, 2), (false, 5)] {
         let (servers, started) = (three_servers(), Instant::now());

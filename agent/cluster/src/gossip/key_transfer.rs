@@ -159,17 +159,16 @@ impl KeyTransfer<'_> {
         if !self.has_certificate() {
             return Ok(None);
         }
-        let (servers, mut revoked, mut is_known, mut refusals) = (self.servers(), None::<BTreeSet<String>>, false, 0);
-        for server in servers.keys() {
-            match self.call(*server, &KeyRequest::Revocations, 2 * FETCH_TIMEOUT).await {
+        let mut revoked = None::<BTreeSet<String>>;
+        let mut is_known = false;
+        for server in self.servers().into_keys() {
+            match self.call(server, &KeyRequest::Revocations, 2 * FETCH_TIMEOUT).await {
                 Ok(KeyResponse::Hide(names)) => revoked.get_or_insert_default().extend(names),
                 Ok(KeyResponse::Nothing) => is_known = true,
-                Err(CallError::Refused(_)) => refusals += 1,
                 Ok(KeyResponse::Key(_) | KeyResponse::Keyring(_) | KeyResponse::Unknown) | Err(_) => {}
             }
         }
-        // Servers of version 0.8 refuse the request.
-        if revoked.is_some() || is_known || refusals > 0 && refusals == servers.len() {
+        if revoked.is_some() || is_known {
             return Ok(revoked);
         }
         Err(ApiError::internal(

@@ -2,8 +2,7 @@
 //!
 //! A client agent subscribes to data on its servers, and a server subscribes to data in other datacenters. Each view
 //! has one task, which polls the view's [`Upstream`]. A poll is a forwarded HTTP request, so it is authorized, routed
-//! and limited like any other request. A version 0.6 server rejects a poll with 404. The subscription rules are in
-//! [`agent_core::subscription`].
+//! and limited like any other request. The subscription rules are in [`agent_core::subscription`].
 //!
 //! Views are limited in number and size. An unused view stops polling but keeps its contents, so that the agent can
 //! serve them during an outage. Keeping the contents also makes it cheap to subscribe again.

@@ -233,7 +233,7 @@ impl Poller {
         let separator = if target.contains('?') { '&' } else { '?' };
         let (target, wait) = match index {
             Some(index) => {
-                let query = format!("index={index}&wait={}s&{}", POLL_WAIT.as_secs(), wire::NEEDS_LEADER_PARAMETER);
+                let query = format!("index={index}&wait={}s", POLL_WAIT.as_secs());
                 (format!("{target}{separator}{query}"), POLL_WAIT + POLL_WAIT / 16)
             }
             None => (target.to_owned(), Duration::ZERO),

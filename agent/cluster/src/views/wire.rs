@@ -11,10 +11,6 @@ use flate2::write::DeflateEncoder;
 /// [`agent_core::subscription::PollRequest`].
 pub const VIEW_POLL_PATH: &str = "/v1/internal/view";
 
-/// The query parameter that makes a blocking query fail when a server of 0.8 has lost the leader. Later versions
-/// need no parameter.
-pub const NEEDS_LEADER_PARAMETER: &str = "needs-leader";
-
 /// The first byte of an uncompressed update. A compressed update starts with `DEFLATE_MARKER`.
 const UNCOMPRESSED_MARKER: u8 = 0;
 const DEFLATE_MARKER: u8 = 1;

@@ -140,12 +140,6 @@ impl Permissions {
         self.written.entries().any(|(known, ..)| *known == kind)
     }
 
-    /// Returns a copy without the rule kinds that older agents cannot decode.
-    #[must_use]
-    pub fn for_older_agents(&self) -> Permissions {
-        Permissions::new(self.rules().filter(|rule| rule.kind <= ResourceKind::Session), self.default_policy())
-    }
-
     /// The policy that applies when no rule matches.
     #[must_use]
     pub fn default_policy(&self) -> DefaultPolicy {
@@ -258,7 +252,6 @@ mod tests {
             DefaultPolicy::Deny,
         );
         assert!(all.allows(Access::Write, Resource::Intention("*")));
-        assert!(all.for_older_agents().rules().all(|rule| rule.kind == ResourceKind::Service));
     }
 
     #[test]
@@ -353,10 +346,9 @@ mod tests {
     }
 
     #[test]
-    fn permissions_are_sent_to_other_agents_without_fleet_and_rollout_rules() {
+    fn permissions_cross_a_site_connection_without_fleet_and_rollout_rules() {
         use crate::fleet::wire::AclRuleSet;
         let rights = parse_permissions(r#"fleet = "write" rollout = "write""#, DefaultPolicy::Deny);
-        assert_eq!(rights.for_older_agents().rules().count(), 0);
         assert!(AclRuleSet::from(&rights).rules.is_empty());
         assert!(AclRuleSet::deny_by_default(rights.rules().collect()).rules.is_empty());
     }

@@ -37,8 +37,7 @@ pub enum ResourceKind {
     Mesh,
     /// Cluster peerings.
     Peering,
-    /// The revisions on a hub. Version 0.7 cannot decode this variant or the variants after it. See
-    /// `ResourceKind::is_known_to_version_0_7`.
+    /// The revisions on a hub.
     Fleet,
     /// Pausing and undoing a hub's rollouts.
     Rollout,
@@ -97,10 +96,9 @@ impl ResourceKind {
         )
     }
 
-    /// Whether version 0.7 can decode rules of this kind. Only such rules may be sent over a site connection, because
-    /// the other end may run that version.
-    pub(crate) fn is_known_to_version_0_7(self) -> bool {
-        self <= ResourceKind::Peering
+    /// Whether rules of this kind are sent over a site connection. Those that control a hub's fleet are not.
+    pub(crate) fn may_cross_site_connection(self) -> bool {
+        !matches!(self, ResourceKind::Fleet | ResourceKind::Rollout | ResourceKind::Forward)
     }
 
     /// Whether names that differ only in case identify the same record.

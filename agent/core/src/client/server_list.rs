@@ -218,11 +218,6 @@ impl ServerList {
         self.order.iter().any(|entry| entry.address == address && entry.is_alive)
     }
 
-    /// Whether this server is known to be too old to decode a request that carries a token.
-    pub fn is_too_old_for_acl_tokens(&self, address: SocketAddr) -> bool {
-        self.order.iter().any(|entry| entry.address == address && entry.level < level::ACLS_LEVEL)
-    }
-
     /// Returns the number of servers that gossip reports as alive.
     pub fn alive_count(&self) -> usize {
         self.order.iter().filter(|entry| entry.is_alive).count()

@@ -207,7 +207,7 @@ pub struct AclRuleSet {
 impl AclRuleSet {
     /// Creates a rule set that denies everything that `rules` do not grant.
     pub fn deny_by_default(mut rules: Vec<Rule>) -> AclRuleSet {
-        rules.retain(|rule| rule.kind.is_known_to_version_0_7());
+        rules.retain(|rule| rule.kind.may_cross_site_connection());
         AclRuleSet { rules, default: DefaultPolicy::Deny }
     }
 
@@ -220,7 +220,7 @@ impl AclRuleSet {
 impl From<&Permissions> for AclRuleSet {
     fn from(permissions: &Permissions) -> AclRuleSet {
         AclRuleSet {
-            rules: permissions.rules().filter(|rule| rule.kind.is_known_to_version_0_7()).collect(),
+            rules: permissions.rules().filter(|rule| rule.kind.may_cross_site_connection()).collect(),
             default: permissions.default_policy(),
         }
     }

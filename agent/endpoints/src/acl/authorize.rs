@@ -68,13 +68,7 @@ fn parse_acl_resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
 /// Returns all permissions of the request's token, so that a client agent can authorize requests while the servers are
 /// unreachable.
 pub(super) async fn show_token_permissions(_: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    // Omit the rule kinds that older agents cannot decode. Intention rules are among them, but no client agent needs
-    // those, because only servers authorize requests about intentions.
-    let resolved = request
-        .authorizer
-        .resolved_token()
-        .map(|known| ResolvedToken { rights: known.rights.for_older_agents(), ..(**known).clone() });
-    let body = postcard::to_vec(&resolved);
+    let body = postcard::to_vec(&request.authorizer.resolved_token().map(|token| &**token));
     let mut response = Response::text(StatusCode::OK, body.map_err(ApiError::internal)?);
     response.set_header("content-type", "application/octet-stream");
     Ok(response)

@@ -289,7 +289,7 @@ enum MissingRecordResponse {
     Forbidden,
     /// Status 404.
     NotFound,
-    /// Status 404, with the words "ACL not found" that older clients look for.
+    /// Status 404, with the words "ACL not found" that older Consul clients look for.
     PolicyNotFound,
 }
 

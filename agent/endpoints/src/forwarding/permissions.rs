@@ -84,8 +84,6 @@ impl ClientApi {
                 self.evict_token_caches(secret);
                 return Err(UnknownToken);
             }
-            // Servers that do not support ACLs lack this endpoint.
-            Ok(response) if response.status == StatusCode::NOT_FOUND => return Ok(None),
             Ok(_) | Err(_) => TokenLookupOutcome::Unreachable,
         };
         self.access.record_lookup_result(secret, lookup)

@@ -236,10 +236,10 @@ pub async fn download(client: &Client, file: Digest, range: Range<u64>) -> Resul
             return Err(FetchError::Missing(file));
         }
         let body = response.ok()?.body;
-        // Servers of version 0.6 ignore `start` and `length`, and return the whole chunk.
-        let skipped = if body.len() as u64 == length { 0 } else { start as usize };
-        let part = body.get(skipped..skipped + length as usize);
-        bytes.extend_from_slice(part.ok_or_else(|| unavailable_error("the server sent an incomplete plugin file"))?);
+        if body.len() as u64 != length {
+            return Err(unavailable_error("the server sent an incomplete plugin file"));
+        }
+        bytes.extend_from_slice(&body);
         position += length;
     }
     Ok(bytes.into())

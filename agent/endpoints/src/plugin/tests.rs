@@ -205,30 +205,17 @@ async fn a_plugin_file_is_downloaded_once_and_verified_on_every_read() {
     assert!(refused.starts_with("the plugin is not signed, and plugin_trust is set"), "{refused}");
 }
 
-/// A mock of a 0.6 server, which ignores the parameters `start` and `length`.
-struct OldVersionServer(Arc<Api>);
-
-impl agent_api::Transport for OldVersionServer {
-    fn send(&self, mut call: agent_api::Call) -> BoxFuture<'_, Result<agent_api::RawResponse, agent_api::Error>> {
-        call.query.retain(|(name, _)| name == "offset");
-        Box::pin(async move { InProcessApi::new(Arc::clone(&self.0)).agent_client().send(call).await })
-    }
-}
-
 #[tokio::test]
-async fn byte_range_downloads_work_with_both_current_and_older_servers() {
+async fn a_download_returns_exactly_the_requested_byte_range() {
     let api = api_with_catalog_sync().await;
     let bytes: Vec<u8> = (0..2 * CHUNK_BYTES + 10).map(|position| (position % 251) as u8).collect();
     let (digest, size) = (upload_and_publish(&api, "redis", &bytes).await, bytes.len() as u64);
-    for client in
-        [InProcessApi::new(Arc::clone(&api)).agent_client(), agent_api::Client::new(OldVersionServer(Arc::clone(&api)))]
-    {
-        for range in [0..4, 0..size, 7..CHUNK_BYTES, CHUNK_BYTES - 1..2 * CHUNK_BYTES + 1, size - 10..size] {
-            let expected = &bytes[range.start as usize..range.end as usize];
-            assert!(fetch::download(&client, digest, range.clone()).await.unwrap() == expected, "{range:?}");
-        }
-        assert!(fetch::download(&client, digest, size - 1..size + 1).await.is_err());
+    let client = InProcessApi::new(Arc::clone(&api)).agent_client();
+    for range in [0..4, 0..size, 7..CHUNK_BYTES, CHUNK_BYTES - 1..2 * CHUNK_BYTES + 1, size - 10..size] {
+        let expected = &bytes[range.start as usize..range.end as usize];
+        assert!(fetch::download(&client, digest, range.clone()).await.unwrap() == expected, "{range:?}");
     }
+    assert!(fetch::download(&client, digest, size - 1..size + 1).await.is_err());
     let part = send(&api, &format!("GET /v1/plugin/chunk/{digest}?start=5&length=2"), "").await;
     assert_eq!(part.body_bytes(), [5, 6]);
 }

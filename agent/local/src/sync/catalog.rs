@@ -69,11 +69,11 @@ impl RaftCatalog {
     pub async fn write_on_behalf_of_agent(
         &self,
         command: &Command,
-        seen_index: Option<Index>,
+        seen_index: Index,
         token: &str,
         own_node: Option<&str>,
     ) -> WriteReply {
-        match self.authorize_and_write(command, seen_index, token, own_node).await {
+        match self.authorize_and_write(command, Some(seen_index), token, own_node).await {
             Ok(reply) => reply,
             Err(denial) => Ok(Reply::Refused(Refusal::Other(denial))),
         }

@@ -246,7 +246,7 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
             let command = Command::Deregister { node: node.into(), service_id: None, check_id: None };
             let payload = match name {
                 "GossipKey" => postcard::to_vec(&agent_cluster::gossip::key_transfer::KeyRequest::Revocations).unwrap(),
-                _ if name.contains(".Write") => postcard::to_vec(&command).unwrap(),
+                _ if name.contains(".Write") => agent_cluster::catalog::encode_with_index(&command, u64::MAX),
                 _ => Vec::new(),
             };
             let answer = pool
