@@ -168,9 +168,7 @@ async fn store_node_key(
     let node = NodeKey { node: &request.node, is_server: request.server, key };
     loop {
         let (authority, ops) = api.store.read(|state| {
-            let pinned = request.renewal.as_ref().filter(|renewed| !renewed.accepts_new_ca);
-            let authority = pinned.map_or_else(|| state.agent_ca(), |renewed| issuer_of(state, renewed));
-            let authority = authority.ok_or(EnrollError::NoCa)?;
+            let authority = state.agent_ca().ok_or(EnrollError::NoCa)?;
             let ops = certificate_issuance_ops(state, node, &authority, grant, api.env.clock.wall_ms())?;
             Ok::<_, EnrollError>((authority, ops))
         })?;
@@ -178,13 +176,6 @@ async fn store_node_key(
             return Ok(authority);
         }
     }
-}
-
-/// Returns the CA that issued the certificate being renewed. This only looks at the certificate chain, and does not
-/// verify the signature. A client of version 0.7 accepts a renewed certificate only from that same CA.
-fn issuer_of(state: &State, renewed: &RenewalCredential) -> Option<AgentCa> {
-    let former = state.former_cas().into_iter().find(|former| renewed.certificate.ends_with(&former.certificate));
-    former.or_else(|| state.agent_ca())
 }
 
 /// Whether an `auto_encrypt` client has presented a gossip key that a revocation has replaced. Its token is then

@@ -41,10 +41,9 @@ pub struct Enrollee {
 pub struct Credentials {
     /// The certificate for RPC.
     pub agent: IssuedCertificate,
-    /// The certificate for HTTPS, if the agent requested it. Servers that run lictor 0.6 issue no HTTPS certificate.
+    /// The certificate for HTTPS, if the agent requested it.
     pub https: Option<IssuedCertificate>,
-    /// The gossip keys. The list is empty in a response to an ordinary `auto_encrypt` request, and in a renewal response from a
-    /// server that runs lictor 0.7.
+    /// The gossip keys. The list is empty in a response to an ordinary `auto_encrypt` request.
     pub gossip_keys: Vec<String>,
     /// At a site, the fingerprint of each hub's CA, by hub name.
     pub hub_cas: BTreeMap<String, String>,

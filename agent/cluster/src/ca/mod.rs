@@ -100,9 +100,7 @@ pub struct RenewalCredential {
     pub certificate: String,
     /// The base64-encoded signature of the new public key, made with the private key of `certificate`.
     pub signature: String,
-    /// Whether the agent accepts a certificate from a successor of its CA. An agent running lictor 0.7 does not accept
-    /// such a certificate.
-    #[serde(default)]
+    /// Always true. Without it, a server of version 0.11 signs with the CA of `certificate` instead of its successor.
     pub accepts_new_ca: bool,
 }
 

@@ -156,8 +156,8 @@ async fn wait_for_new_ca(deps: &Deps, held: Option<&IssuedCertificate>, handled:
 /// their clocks show that it is due for renewal. Otherwise the future never resolves.
 ///
 /// An operator may have revoked this agent, and then configured it with a new invitation. This test makes the agent use
-/// that invitation right after startup. If `held` comes from lictor 0.7, the request also lets the servers record the
-/// agent's key.
+/// that invitation right after startup. If `held` was stored by lictor 0.7, the request also lets the servers record
+/// the agent's key.
 async fn wait_for_certificate_rejection(deps: &Deps, held: Option<&IssuedCertificate>) {
     let mut backoff = BACKOFF;
     while let Some(held) = held {

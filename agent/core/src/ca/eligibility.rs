@@ -115,7 +115,8 @@ impl IssuingPolicy<'_> {
         // A certificate from `auto_encrypt` cannot authorize its own renewal. Such a certificate is recognized in two
         // ways:
         //
-        // - It contains `AUTO_ENCRYPT_URI`. Version 0.6 did not add that name, so this test is not enough.
+        // - It contains `AUTO_ENCRYPT_URI`. A certificate stored by version 0.6 lacks that name, so this test is not
+        //   enough.
         // - This server has a `cert_file`. Such a server issues no invitations, so it assumes that every client
         //   certificate came from `auto_encrypt`.
         Ok(!self.has_certificate_file && !certificate_names.iter().any(|name| name == AUTO_ENCRYPT_URI))

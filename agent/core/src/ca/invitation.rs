@@ -16,11 +16,9 @@ pub const INVITATION_PREFIX: &str = "lictor-invitation:";
 
 /// The newest version of the invitation format. An invitation stores its version in the first byte after the prefix.
 ///
-/// Format 2 adds the fields `is_site` and `addresses`. An invitation that sets neither uses format 1, the only format
-/// that lictor 0.6 reads.
+/// Format 2 adds the fields `is_site` and `addresses`. An invitation that sets neither uses format 1.
 ///
-/// [`InviteeSettings`] needs no new format. It follows all other fields in both formats, so older lictor versions
-/// ignore it.
+/// [`InviteeSettings`] needs no new format. It follows all other fields in both formats.
 const VERSION: u8 = 2;
 
 /// The maximum number of hub addresses.
@@ -163,7 +161,7 @@ pub struct InviteeSettings {
     /// The datacenter's `wan.addresses`, if the invitee is a server.
     pub wan_addresses: Vec<String>,
     /// The primary datacenter, if the invitee is or belongs to a secure secondary that replicates tokens; otherwise
-    /// empty. It follows the other fields, where version 0.8 ignores it.
+    /// empty. It follows the other fields, and an invitation created by lictor 0.8 lacks it.
     #[serde(skip)]
     pub primary: String,
     /// The name and CA of the hub, if the invitee is a site's server. It follows `primary`.

@@ -33,7 +33,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REASON_CHARACTERS_MAX: usize = 400;
 
 /// A device's request to be admitted to a site. The device sends it to a server on the LAN, as the payload of the
-/// `Enrol` RPC. A server running lictor 0.7 cannot decode this payload, so it cannot relay the request.
+/// `Enrol` RPC.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SiteAdmissionRequest {
@@ -41,7 +41,7 @@ pub struct SiteAdmissionRequest {
     pub client_application: JoinApplication,
     /// The public key for the certificate, as DER.
     pub certificate_key: Base64,
-    /// Whether the device asks for a server's certificate. Version 0.9 ignores this, and refuses a server's name.
+    /// Whether the device asks for a server's certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_server: bool,
 }
@@ -203,9 +203,7 @@ async fn send_admission_request(
     match enroll(stream, serde_json::to_vec(request).map_err(relay_error)?.into()).await {
         // Discard the decoder's error, because its message could quote a gossip key.
         Ok(response) => serde_json::from_slice(&response).map_err(|_| unconfirmed_error("the response is malformed")),
-        Err(CallError::Refused(reason)) => Err(relay_error(format!(
-            "the server cannot relay applications to its hub: upgrade the site's servers to lictor 0.8 ({reason})"
-        ))),
+        Err(CallError::Refused(reason)) => Err(relay_error(format!("the server refused the application: {reason}"))),
         Err(error @ CallError::NotSent(_)) => Err(relay_error(error)),
         Err(error @ CallError::Lost(_)) => Err(unconfirmed_error(error)),
     }
