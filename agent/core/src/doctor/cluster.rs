@@ -331,10 +331,7 @@ pub(super) fn check_clock(facts: &Facts, findings: &mut Findings<'_>) {
     }
     for ServerProbeResult { address, status, .. } in &facts.servers {
         let Ok(status) = status else { continue };
-        let Some(offset) = &status.clock_offset_ms else {
-            findings.skip(format!("Server {address} is older than 0.7 and does not report its time."));
-            continue;
-        };
+        let offset = &status.clock_offset_ms;
         // The offset is a range, because the round-trip time makes it uncertain. Use the value closest to zero, so that
         // a slow response is not mistaken for skew.
         let offset_ms = 0.max(*offset.start()).min(*offset.end());

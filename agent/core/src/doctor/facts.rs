@@ -172,10 +172,10 @@ pub struct ServerStatus {
     /// On the leader, why each unhealthy server is unhealthy, by RPC address.
     pub unhealthy: BTreeMap<SocketAddr, String>,
     /// How far the server's clock is ahead of the agent's, in milliseconds. The value is a range, because the
-    /// measurement is uncertain by the round-trip time. `None` for a server older than 0.7.
-    pub clock_offset_ms: Option<RangeInclusive<i64>>,
-    /// `None` for a server older than 0.9.
-    pub duties: Option<ServerDuties>,
+    /// measurement is uncertain by the round-trip time.
+    pub clock_offset_ms: RangeInclusive<i64>,
+    /// The work that the server's own configuration asks for.
+    pub duties: ServerDuties,
 }
 
 /// The work that a server does only if its own configuration asks for it.

@@ -46,7 +46,7 @@ fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
 
 fn check_duties(facts: &Facts, findings: &mut Findings<'_>) {
     let duties_at =
-        |address| facts.servers.iter().find(|server| server.address == address)?.status.as_ref().ok()?.duties;
+        |address| Some(facts.servers.iter().find(|server| server.address == address)?.status.as_ref().ok()?.duties);
     let servers_where = |matches: fn(Option<ServerDuties>) -> bool| -> Vec<String> {
         facts
             .server_names

@@ -18,8 +18,8 @@ fn healthy_server_probes(count: u8) -> Vec<ServerProbeResult> {
         is_site: false,
         is_import_pending: false,
         voters: voters.clone(),
-        clock_offset_ms: Some(0..=0),
-        duties: Some(ServerDuties::default()),
+        clock_offset_ms: 0..=0,
+        duties: ServerDuties::default(),
     };
     voters
         .iter()
@@ -85,28 +85,19 @@ fn a_site_gets_a_failure_tolerance_warning_with_two_servers_but_not_with_a_singl
 
 #[test]
 fn a_slow_response_is_not_mistaken_for_clock_skew() {
-    expect_problems(&[], |facts| server_status_mut(facts, 1).clock_offset_ms = Some(-20..=60_000));
-    expect_problems(&[], |facts| server_status_mut(facts, 1).clock_offset_ms = Some(-60_000..=-5000));
-    let report = expect_problems(&[("clock", Warning)], |facts| {
-        server_status_mut(facts, 1).clock_offset_ms = Some(9990..=10_010)
-    });
+    expect_problems(&[], |facts| server_status_mut(facts, 1).clock_offset_ms = -20..=60_000);
+    expect_problems(&[], |facts| server_status_mut(facts, 1).clock_offset_ms = -60_000..=-5000);
+    let report =
+        expect_problems(&[("clock", Warning)], |facts| server_status_mut(facts, 1).clock_offset_ms = 9990..=10_010);
     assert_eq!(report.problems[0].message, "Clock skew: this host is 10 seconds behind server 10.0.0.2:8300.");
-    expect_problems(&[("clock", Critical)], |facts| {
-        server_status_mut(facts, 1).clock_offset_ms = Some(i64::MIN..=i64::MIN)
-    });
+    expect_problems(&[("clock", Critical)], |facts| server_status_mut(facts, 1).clock_offset_ms = i64::MIN..=i64::MIN);
     expect_problems(&[("clock", Critical)], |facts| facts.now_ms = 0);
 }
 
 #[test]
 fn doctor_checks_that_lack_their_input_are_listed_as_skipped() {
-    let report = expect_problems(&[], |facts| {
-        facts.federation = None;
-        server_status_mut(facts, 1).clock_offset_ms = None;
-    });
-    assert_eq!(
-        report.skipped.iter().map(|skipped| &skipped.check).collect::<Vec<_>>(),
-        ["wan", "replication", "clock"]
-    );
+    let report = expect_problems(&[], |facts| facts.federation = None);
+    assert_eq!(report.skipped.iter().map(|skipped| &skipped.check).collect::<Vec<_>>(), ["wan", "replication"]);
 }
 
 #[test]
@@ -235,10 +226,10 @@ fn work_that_depends_on_one_of_several_servers_is_reported() {
         assert!(report.problems.iter().all(|problem| problem.message.contains(text)), "{report:#?}");
         report.skipped.len()
     };
-    let backups = Some(ServerDuties { backups: true, ..ServerDuties::default() });
+    let backups = ServerDuties { backups: true, ..ServerDuties::default() };
     expect("backups stop if server b", &|facts| server_status_mut(facts, 1).duties = backups);
     assert_eq!(expect("", &|facts| (0..2).for_each(|index| server_status_mut(facts, index).duties = backups)), 0);
-    assert_eq!(expect("", &|facts| server_status_mut(facts, 1).duties = None), 1);
+    assert_eq!(expect("", &|facts| _ = facts.server_names.insert(([10, 0, 0, 9], 8300).into(), "unprobed".into())), 1);
     let notifier =
         NotifierStatus { plugin: Some("webhook".into()), servers: vec!["a".into(), "c".into()], ..Default::default() };
     expect("leads: b.", &|facts| facts.notifiers = vec![NotifierStatus { plugin: None, ..notifier.clone() }]);

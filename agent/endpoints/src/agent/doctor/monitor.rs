@@ -91,7 +91,7 @@ impl RemoteFacts {
             (self.probes, self.circumstances) = (ServerProbes::run(api).await, Some(current));
             // That changes without a sign, and each server reports its own notifiers.
             let statuses = self.probes.servers.iter_mut().filter_map(|server| server.status.as_mut().ok());
-            statuses.filter_map(|status| status.duties.as_mut()).for_each(|duties| duties.has_failing_notifier = false);
+            statuses.for_each(|status| status.duties.has_failing_notifier = false);
         }
         let queries = api.metrics.count_of(Timer::DnsDomainQuery);
         if std::mem::replace(&mut self.dns_queries, queries) != queries || self.unknown_dns_token.is_some() {

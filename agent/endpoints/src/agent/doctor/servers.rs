@@ -19,7 +19,6 @@ use agent_tls::HostPort;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::StatusCode;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::{Api, ServerApi};
@@ -35,16 +34,13 @@ const PROBED_SERVERS_MAX: usize = 32;
 #[serde(rename_all = "PascalCase")]
 struct ServerStatusView {
     has_leader: bool,
-    #[serde(default)]
     is_site: bool,
-    #[serde(default)]
     is_import_pending: bool,
     voters: Vec<SocketAddr>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     unhealthy: BTreeMap<SocketAddr, String>,
     time_ms: u64,
-    #[serde(default)]
-    duties: Option<ServerDuties>,
+    duties: ServerDuties,
 }
 
 impl ServerStatusView {
@@ -56,26 +52,18 @@ impl ServerStatusView {
             voters: server.consensus.servers().iter().filter(|peer| peer.voter).map(|peer| peer.address).collect(),
             unhealthy: server.server_health.lasting_faults().iter().map(|(at, why)| (*at, why.to_string())).collect(),
             time_ms: server.env.clock.wall_ms(),
-            duties: Some(ServerDuties {
+            duties: ServerDuties {
                 backups: server.backup.load().is_some(),
                 remote_write: server.fleet.settings().remote_write.is_some(),
                 extra_tcp_port: server.fleet.settings().extra_tcp_port.is_some(),
                 has_failing_notifier: server.notifiers.has_failure(),
-            }),
+            },
         }
     }
 
     fn into_status(self, clock_offset_ms: RangeInclusive<i64>) -> ServerStatus {
         let ServerStatusView { has_leader, is_site, is_import_pending, voters, unhealthy, duties, time_ms: _ } = self;
-        ServerStatus {
-            has_leader,
-            is_site,
-            is_import_pending,
-            voters,
-            unhealthy,
-            duties,
-            clock_offset_ms: Some(clock_offset_ms),
-        }
+        ServerStatus { has_leader, is_site, is_import_pending, voters, unhealthy, duties, clock_offset_ms }
     }
 }
 
@@ -152,43 +140,23 @@ async fn probe(api: &Api, address: SocketAddr) -> ServerProbeResult {
 }
 
 async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, String> {
-    let sent_ms = api.env.clock.wall_ms();
-    if let Some(view) = get::<ServerStatusView>(api, address, "/v1/status/server").await? {
-        let [least, most] =
-            [api.env.clock.wall_ms(), sent_ms].map(|own_ms| view.time_ms.wrapping_sub(own_ms).cast_signed());
-        return Ok(view.into_status(least..=most));
-    }
-    // The server lacks `/v1/status/server`, so it is older than 0.7. Treat the server's Raft peers as the voters,
-    // although the peer list also includes servers that are not yet voters.
-    let leader: String = get(api, address, "/v1/status/leader").await?.unwrap_or_default();
-    let voters = get(api, address, "/v1/status/peers").await?.unwrap_or_default();
-    Ok(ServerStatus {
-        has_leader: !leader.is_empty(),
-        is_site: false,
-        is_import_pending: false,
-        voters,
-        unhealthy: BTreeMap::new(),
-        clock_offset_ms: None,
-        duties: None,
-    })
-}
-
-/// Sends a request to one server over RPC. `None` means that the server lacks the route.
-async fn get<T: DeserializeOwned>(api: &Api, address: SocketAddr, path: &str) -> Result<Option<T>, String> {
     let pool = match api {
         Api::Server(server) => &server.servers,
         Api::Client(client) => &client.servers.pool,
     };
-    let head = HttpHead { method: "GET", uri: path.into(), token: "", agent: &api.identity.node_name, peer: None };
+    let agent = &api.identity.node_name;
+    let head = HttpHead { method: "GET", uri: "/v1/status/server".into(), token: "", agent, peer: None };
+    let sent_ms = api.env.clock.wall_ms();
     let response =
         pool.forward_http(address, &RequestHead::Http(head), Bytes::new()).await.map_err(|error| error.to_string())?;
-    match response.status {
-        StatusCode::OK => {
-            serde_json::from_slice(response.body_bytes()).map_err(|error| format!("invalid response: {error}"))
-        }
-        StatusCode::NOT_FOUND => Ok(None),
-        status => Err(format!("unexpected response code {status}")),
+    if response.status != StatusCode::OK {
+        return Err(format!("unexpected response code {}", response.status));
     }
+    let view: ServerStatusView =
+        serde_json::from_slice(response.body_bytes()).map_err(|error| format!("invalid response: {error}"))?;
+    let [least, most] =
+        [api.env.clock.wall_ms(), sent_ms].map(|own_ms| view.time_ms.wrapping_sub(own_ms).cast_signed());
+    Ok(view.into_status(least..=most))
 }
 
 /// Returns the names of the live servers whose feature level is below the datacenter's level. The list is empty on a
