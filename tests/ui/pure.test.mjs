@@ -48,7 +48,7 @@ test('a value is shown with the unit in its name', () => {
   assert.deepEqual(cases.map(([name, value]) => formatValue(name, value)), expected);
 });
 
-const siteWith = report => ({ Window: null, Report: { CanRevert: true, Rejected: null, Reverted: null, ...report } });
+const siteWith = report => ({ Window: null, Report: { Rejected: null, Reverted: null, ...report } });
 const notesOf = site => deliveryNotes(site).map(({ condition, title }) => `${condition}: ${title}`);
 
 test('a reverted revision is not shown as rejected', () => {
@@ -62,10 +62,10 @@ test('an earlier revert does not hide the rejection of another revision', () => 
   assert.deepEqual(notesOf(site), ['failing: The site rejected revision 8', 'warning: The site reverted revision 7 by itself']);
 });
 
-test('a site is marked as unable to revert only if its report says so', () => {
-  const sites = [siteWith({ CanRevert: false }), siteWith({}), { Window: null, Report: null }];
-  assert.deepEqual(sites.map(deliveryPhrases), [['cannot revert by itself'], [], []]);
-  assert.deepEqual(sites.map(notesOf), [['warning: The site cannot revert by itself'], [], []]);
+test('a site without refusals or without a report has no notes', () => {
+  const sites = [siteWith({}), { Window: null, Report: null }];
+  assert.deepEqual(sites.map(deliveryPhrases), [[], []]);
+  assert.deepEqual(sites.map(notesOf), [[], []]);
 });
 
 test('a block can change while its items keep their digests', () => {

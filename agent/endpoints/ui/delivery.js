@@ -29,11 +29,6 @@ export function deliveryNotes({ Report: report, Window: window, DesiredRevision:
     reverted && { condition: heldBack ? 'failing' : 'warning', title: `The site reverted revision ${reverted.Revision} by itself`, detail: heldBack?.Error ?? reverted.Reason },
     window?.Error && { condition: 'warning', title: `The maintenance window ${window.Name} cannot open`, detail: window.Error },
     window?.Waiting && window.Opens && { condition: '', title: `Revision ${desired} waits for the maintenance window ${window.Name}`, detail: `The window opens ${localTime(window.Opens)}.` },
-    report && !report.CanRevert && {
-      condition: 'warning',
-      title: 'The site cannot revert by itself',
-      detail: 'If a revision cuts its uplink, the site stays cut off. Upgrade its servers to lictor 0.8 or later.',
-    },
   ].flatMap(note => note || []);
 }
 
@@ -48,7 +43,6 @@ export function deliveryPhrases({ Report: report, Window: window }) {
     rejected && `rejected revision ${rejected.Revision}`,
     reverted && `reverted revision ${reverted.Revision}`,
     window?.Error ? `window ${window.Name} cannot open` : window?.Waiting && `waits for window ${window.Name}`,
-    report && !report.CanRevert && 'cannot revert by itself',
   ].flatMap(phrase => phrase || []);
 }
 

@@ -11,7 +11,7 @@ import { linkTo } from './route.js';
 /** @typedef {{ Fingerprint: string, Node: string, Version: string, Address: string, Since: string }} Device */
 /**
  * @typedef {{ Received: string, AppliedRevision: number, Converged: boolean, Rejected: { Revision: number, Error: string } | null,
- *   Reverted: { Revision: number, Reason: string } | null, CanRevert: boolean,
+ *   Reverted: { Revision: number, Reason: string } | null,
  *   ServiceCount: number, Services: { Name: string, Passing: number, Warning: number, Critical: number }[],
  *   ProblemCount: number, Problems: Problem[] }} Report
  */

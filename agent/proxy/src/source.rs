@@ -44,8 +44,8 @@ pub trait ProxySource: Send + Sync {
     /// instances that it found.
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)>;
 
-    /// Watches the data that is needed to authorize the callers of a service. Yields `None` if the server is too old to
-    /// provide that data. Requires `service:write` and `intentions:read`.
+    /// Watches the data that is needed to authorize the callers of a service. Yields `None` if the server does not
+    /// provide that data, like Consul's. Requires `service:write` and `intentions:read`.
     fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>>;
 
     /// Yields a new index whenever the intentions for a service may have changed. Requires `intentions:read`.

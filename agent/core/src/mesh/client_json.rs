@@ -2,7 +2,7 @@
 //!
 //! A stored entry differs from that format in two ways. Its durations are all strings, whereas most Go types take only
 //! nanoseconds. Its free-form blocks keep their author's spelling, such as `max_failures = "3"`. The stored format
-//! cannot change, because older servers and proxies read it.
+//! cannot change, because servers and proxies of version 0.11 read it.
 //!
 //! Encoding changes no meaning and drops nothing. A value that does not fit its type is returned as it was written.
 

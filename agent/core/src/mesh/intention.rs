@@ -353,7 +353,7 @@ pub(super) fn entry_names_for_destination(destination: &NamespacedName) -> [Stri
     ]
 }
 
-/// Authorizes a connection for a Connect-native application or a version 0.6 proxy. Neither can authorize individual
+/// Authorizes a connection for a Connect-native application or a third-party proxy. Neither can authorize individual
 /// HTTP requests, so an intention with HTTP conditions denies the whole connection. If no intention matches, the
 /// connection is allowed only if the `otherwise` parameter is true.
 #[must_use]

@@ -1,5 +1,5 @@
-//! Warnings about values that are valid but probably unintended. Version 0.6 accepted these values, so they are not
-//! errors.
+//! Warnings about values that are valid but probably unintended. They are not errors, because stored entries and
+//! users' files contain them.
 
 use std::time::Duration;
 

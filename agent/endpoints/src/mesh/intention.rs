@@ -326,12 +326,8 @@ async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<
         QueryResult { index: state.last_document_change_index(Collection::ConfigEntry).max(1), value }
     };
     let inputs = |state: &State| {
-        let of = |(_, service): &(&str, NamespacedName)| {
-            // Older proxies watch this route to learn of restrictions in the defaults too.
-            let defaults = [Entry::id(Kind::ServiceDefaults, &service.name), Entry::id(Kind::ProxyDefaults, "global")];
-            let defaults = defaults.map(|id| state.document(Collection::ConfigEntry, &id).value);
-            (Intention::documents_matching_service(state, service, by_source), defaults)
-        };
+        let of =
+            |(_, service): &(&str, NamespacedName)| Intention::documents_matching_service(state, service, by_source);
         Vec::from_iter(names.iter().map(of))
     };
     let found = wait_for_new_entries(api, &options, inputs).await?.with_result(api.store.read(ask));

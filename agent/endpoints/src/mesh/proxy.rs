@@ -27,7 +27,7 @@ pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/internal/connect/silent" =
     .allow_without_token()
     .with_serving_location(ServingLocation::Ours)];
 
-/// Where a client agent asks whether a datacenter or peer is silent. A server of version 0.9 responds with 404.
+/// Where a client agent asks whether a datacenter or peer is silent.
 pub(crate) const SILENCE_PATH: &str = "/v1/internal/connect/silent";
 
 /// How long a proxy may take to accept a connection.

@@ -136,8 +136,8 @@ impl LinkedServices {
         }
     }
 
-    /// Returns the proxy for a TLS server name. Proxies of version 0.6 send no server name, so a connection without one
-    /// is accepted if exactly one service is linked.
+    /// Returns the proxy for a TLS server name. A proxy sends none if the service's name is not valid in DNS, so a
+    /// connection without one is accepted if exactly one service is linked.
     fn find(&self, server_name: Option<&str>) -> Option<(Arc<InboundProxy>, Shutdown)> {
         let linked = self.linked.lock();
         let service = match server_name {

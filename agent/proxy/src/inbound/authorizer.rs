@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::remote::{RemoteAuthorizer, is_denial};
 use crate::source::{ProxySource, latest_value, log_failure};
 
-/// The polling interval if the server provides no inbound policy, for example because it is too old.
+/// The polling interval if the server provides no inbound policy, for example because it runs Consul.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The maximum backoff after a failed policy query. After an outage, a policy change is delayed by at most this time.

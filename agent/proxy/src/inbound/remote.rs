@@ -1,8 +1,8 @@
 //! Queries the servers to authorize each caller, and caches the decisions for use during outages.
 //!
-//! This module is the fallback for servers that provide no inbound policy: Consul, and lictor before 0.7. These servers
-//! only allow or deny a whole connection. Per-request (HTTP) rules therefore do not work here: a caller whose intention
-//! has such rules is denied.
+//! This module is the fallback for Consul's servers, which provide no inbound policy, and for a token that may not read
+//! the policy. The servers then only allow or deny a whole connection. Per-request (HTTP) rules therefore do not work
+//! here: a caller whose intention has such rules is denied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! The named ports and the Unix socket of a service instance.
 //!
 //! [`Service`] cannot gain fields, so the ports and the socket are stored under one key of the service's proxy JSON.
-//! Older versions replicate that JSON unchanged and ignore the key. Those versions see the default port, which is also
-//! stored as [`Service::port`].
+//! The default port is also stored as [`Service::port`].
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
