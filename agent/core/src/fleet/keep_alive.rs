@@ -82,8 +82,6 @@ pub enum NatProbeResult {
     /// The site learned nothing about the NAT's timeout. Either other traffic kept the NAT mapping alive, or the hub's
     /// reply never arrived.
     Inconclusive,
-    /// The hub does not support probes: it replied at once.
-    Unsupported,
 }
 
 /// Finds the longest keepalive interval that works on one QUIC connection.
@@ -153,7 +151,6 @@ impl KeepAliveTuner {
             }
             Some(NatProbeResult::Late) => self.late_replies += 1,
             Some(NatProbeResult::Inconclusive) => self.next_probe = Some(now + self.backoff.next_delay()),
-            Some(NatProbeResult::Unsupported) => self.next_probe = None,
             // Probe again, because a new address may belong to a different NAT.
             None if has_new_address => self.next_probe = Some(now),
             None => {}
@@ -254,14 +251,14 @@ mod tests {
         now: Instant,
         nat_timeout_s: u64,
         changes_ports: bool,
-        hub_delays_replies: bool,
+        has_conclusive_probes: bool,
         probes: u32,
     }
 
     impl SimulatedNatPath {
         fn new(limit_s: u64, nat_timeout_s: u64) -> SimulatedNatPath {
             let (search, now) = (KeepAliveTuner::new(Duration::from_secs(limit_s)), Instant::START);
-            SimulatedNatPath { search, now, nat_timeout_s, changes_ports: true, hub_delays_replies: true, probes: 0 }
+            SimulatedNatPath { search, now, nat_timeout_s, changes_ports: true, has_conclusive_probes: true, probes: 0 }
         }
 
         /// Simulates keepalives for at least `duration`, and returns `KeepAliveTuner::settled_interval` in seconds.
@@ -269,8 +266,8 @@ mod tests {
             let end = self.now + duration;
             while self.now < end {
                 let is_forgotten = self.search.interval().as_secs() >= self.nat_timeout_s;
-                let result = match (self.hub_delays_replies, is_forgotten) {
-                    (false, _) => NatProbeResult::Unsupported,
+                let result = match (self.has_conclusive_probes, is_forgotten) {
+                    (false, _) => NatProbeResult::Inconclusive,
                     (true, true) => NatProbeResult::Late,
                     (true, false) => NatProbeResult::OnTime,
                 };
@@ -287,9 +284,9 @@ mod tests {
 
     #[test]
     fn the_keepalive_interval_settles_just_below_the_nat_timeout() {
-        for (changes_ports, hub_delays_replies) in [(true, true), (false, true), (true, false)] {
+        for (changes_ports, has_conclusive_probes) in [(true, true), (false, true), (true, false)] {
             let settled = [1, 10, 20, 30, 120, 180].map(|timeout_s| {
-                SimulatedNatPath { changes_ports, hub_delays_replies, ..SimulatedNatPath::new(150, timeout_s) }
+                SimulatedNatPath { changes_ports, has_conclusive_probes, ..SimulatedNatPath::new(150, timeout_s) }
                     .run_for(HOUR)
             });
             assert_eq!(settled, [5, 8, 18, 25, 110, 150]);
