@@ -89,6 +89,21 @@ impl AclTestAgent {
     }
 }
 
+#[tokio::test]
+async fn a_list_of_tokens_hides_its_secrets_from_a_caller_on_a_site_connection() {
+    use agent_core::fleet::wire::{AclRuleSet, Caller};
+    let world = AclTestAgent::new().await;
+    let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
+    let management = server.access.resolve(&server.store, &world.first).await.unwrap().unwrap();
+    let caller = Caller { limits: vec![AclRuleSet::from(&management.rights)], ..Caller::default() };
+    let delegated = server.access.create_delegated_token(caller, 0);
+
+    let (status, list) = world.ask(Some(delegated.secret()), Method::GET, "/v1/acl/tokens", "").await;
+
+    assert!(status == 200 && list.contains("AccessorID") && !list.contains(&world.first), "{status} {list}");
+    assert!(world.ask(None, Method::GET, "/v1/acl/tokens", "").await.1.contains(&world.first));
+}
+
 /// Whether a web UI response contains no data.
 fn is_empty_ui_response(body: &str) -> bool {
     let view: Value = serde_json::from_str(body).unwrap_or_default();
