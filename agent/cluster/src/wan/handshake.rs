@@ -307,11 +307,10 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     let decision = authorize_inbound_server(links, uplink, trusted, &handshake)
         .await
         .and_then(|()| Ok(links.merge_pool_state(&view)?));
-    let response = |_| {
-        let view = links.handshake_view(&handshake.server.datacenter);
-        (links.own_member_record(), Verbatim(view))
-    };
-    send_decision(uplink, stream, decision.as_ref().map(response)).await?;
+    let response = decision
+        .as_ref()
+        .map(|_| (links.own_member_record(), Verbatim(links.handshake_view(&handshake.server.datacenter))));
+    send_decision(uplink, stream, response).await?;
     decision.map(|_| InboundPeer::Server(Box::new(handshake.server), handshake.cluster))
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use agent_compat::go::{encode_query, escape_path};
 use agent_compat::sort::CompactSort;
 use agent_core::backoff::Backoff;
-use agent_core::peering::{AdmissionError, DisconnectReason, PeerHandshake, PeerInfo, StoredPeering, Token};
+use agent_core::peering::{DisconnectReason, PeerHandshake, PeerInfo, StoredPeering, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;

@@ -23,7 +23,6 @@ use crate::forwarding::timeouts::{
 };
 use crate::leader::autopilot::CandidateServer;
 use crate::leader::reconcile::GossipPresence;
-use crate::level::{self, Level};
 use crate::split_mix::mix_bits;
 
 /// Where a request that needs the leader goes.
@@ -85,8 +84,6 @@ struct Entry {
     /// requests.
     is_in_largest_cluster: bool,
     has_failed: bool,
-    /// The highest feature level that the server supports.
-    level: Level,
     may_limit_requests: bool,
     /// The server's sort key in this client's order.
     place: u64,
@@ -235,7 +232,6 @@ impl ServerList {
                     is_alive: candidate.server.presence == GossipPresence::Alive,
                     is_in_largest_cluster: candidate.cluster.is_some() && candidate.cluster == cluster,
                     has_failed: old.iter().any(|entry| entry.address == address && entry.has_failed),
-                    level: candidate.level,
                     may_limit_requests: candidate.may_limit_requests,
                     place: rendezvous_hash(self.seed, &candidate.server.id),
                 }

@@ -1,6 +1,5 @@
 //! `/v1/internal/acl`: permission lookups for user interfaces and client agents.
 
-use agent_core::acl::ResolvedToken;
 use agent_core::acl::rules::ResourceKind;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use agent_api::definition::Fields;
-use agent_cluster::acl::UnknownToken;
-use agent_cluster::acl::is_delegated_token;
+use agent_cluster::acl::{UnknownToken, is_delegated_token};
 use agent_compat::duration;
 use agent_compat::go::try_parse_time;
 use agent_core::acl::record::Record;

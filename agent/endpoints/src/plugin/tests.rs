@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use agent_core::plugin::signature::SigningKey;
 use agent_local::plugin::trust::{key_text, signature_text};
-use agent_runtime::env::BoxFuture;
 use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::{Value, json};

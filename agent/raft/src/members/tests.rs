@@ -16,7 +16,7 @@ use crate::disk::memory::MemoryDisk;
 use crate::network::{ResponseFuture, Transport, TransportError};
 use crate::start::{Config, RaftTiming};
 use crate::types::TypeConfig;
-use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, encode_with_envelope, split_envelope};
+use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, encode_with_envelope};
 
 mod sick_leader;
 mod slow_links;
