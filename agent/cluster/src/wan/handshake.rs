@@ -12,7 +12,7 @@ use agent_core::digest::Digest;
 use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::peer_version::{OutdatedPeer, VERSION_TAG};
 use agent_core::wan::pool::Status;
-use agent_core::wan::{DialOutcome, PoolUpdates, Server};
+use agent_core::wan::{DialOutcome, Server};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use agent_tls::WanTls;
@@ -206,7 +206,7 @@ pub(super) async fn initiate(
     let request = async {
         let mut stream = uplink.open_stream().await.map_err(|error| error.to_string())?;
         let envelope = RequestEnvelope { through: Vec::new(), asks: WanRequest::Handshake(Box::new(handshake)) };
-        write_message(&mut stream, &envelope, &links.handshake_view(&verified.datacenter, None))
+        write_message(&mut stream, &envelope, &links.handshake_view(&verified.datacenter))
             .await
             .map_err(|error| error.to_string())?;
         read_message(&mut stream).await.map_err(|error| error.to_string())
@@ -311,11 +311,10 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     let decision = authorize_inbound_server(links, uplink, trusted, &handshake)
         .await
         .and_then(|()| Ok(links.merge_pool_state(&view)?));
-    let response = |(received, _): &(PoolUpdates, _)| {
-        let view = links.handshake_view(&handshake.server.datacenter, Some(received));
-        (links.own_member_record(), Verbatim(view))
-    };
-    send_decision(uplink, stream, decision.as_ref().map(response)).await?;
+    let response = decision
+        .as_ref()
+        .map(|_| (links.own_member_record(), Verbatim(links.handshake_view(&handshake.server.datacenter))));
+    send_decision(uplink, stream, response).await?;
     decision.map(|_| InboundPeer::Server(Box::new(handshake.server), handshake.cluster))
 }
 
