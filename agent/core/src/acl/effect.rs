@@ -169,7 +169,6 @@ impl<'a> WriteAuthorizer<'a> {
             | Input::Adjust { .. }
             | Input::Plugins(_)
             | Input::Policy(_)
-            | Input::Promote(_)
             | Input::ClusterSize(_)
             | Input::ServersChanged
             | Input::RemoteView(_)

@@ -15,7 +15,6 @@ use crate::acl::effect::MissingPermission;
 use crate::health::spec::{CheckOutcome, CheckSpec, ServiceSpec};
 use crate::origin::{Denial, OriginPolicy};
 use crate::plugin::Schema;
-use crate::secret::Secret;
 use crate::state::Command;
 use crate::state::tables::{CheckId, NodeName, ServiceId, Status};
 
@@ -190,9 +189,6 @@ pub enum Input {
     /// Replaces the policy that limits what a definition may do, depending on its `Origin`. Registered checks that the
     /// new policy denies become critical at their next run. Produces a reply.
     Policy(Arc<OriginPolicy>),
-    /// Reports that this token has `agent:write`. The stored services and checks that were registered with the token
-    /// get the more privileged `Origin::Administrator`. Produces a reply.
-    Promote(Secret),
     /// The number of cluster members, which scales the jitter of full syncs.
     ClusterSize(usize),
     /// A leader became known or servers changed: compare with the catalog soon.

@@ -251,10 +251,6 @@ impl LocalState {
                 self.mark_view_changed();
                 self.reply(Ok(()));
             }
-            Input::Promote(token) => {
-                self.promote_to_administrator_origin(now, &token.0);
-                self.reply(Ok(()));
-            }
             Input::Adjust { node_meta, discard_check_output } => {
                 self.settings.discard_check_output = discard_check_output;
                 self.set_node_meta(node_meta);

@@ -8,7 +8,6 @@
 //! results), `alias_checks` (alias checks), `due_work` (timers and syncing), `denials` (updates that ACLs deny),
 //! `tag_checks` (checks that set a tag), `sidecar` (sidecar proxies) and `hub` (definitions from a hub).
 
-mod admin_promotion;
 mod alias_checks;
 pub mod anti_entropy;
 mod cadence;

@@ -33,7 +33,7 @@ pub enum Origin {
     /// An API caller whose token has `agent:write` on this node.
     Administrator,
     /// An API caller that is not an `Administrator`. Version 0.7 did not store origins, so its registrations are loaded
-    /// with this one. They become `Administrator` if their token turns out to have `agent:write`.
+    /// with this one.
     #[default]
     Token,
     /// The desired state from a hub.

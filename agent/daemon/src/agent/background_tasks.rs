@@ -14,7 +14,7 @@ use agent_runtime::telemetry::collector::Collector;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::{Settings, admin_promotion, announce, gateways, gossip_keys, shortages, sidecars};
+use super::{Settings, announce, gateways, gossip_keys, shortages, sidecars};
 use crate::config::validated_config::ContainersConfig;
 use crate::memory::MemoryMonitor;
 
@@ -46,7 +46,6 @@ impl BackgroundTasks {
         self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
         let (data_dir, stopped) = (settings.config.data_dir.clone(), self.until_stopped());
         self.tasks.spawn_boxed(agent_endpoints::monitor_findings(Arc::clone(api), data_dir, stopped));
-        self.spawn_until_stopped(admin_promotion::restore_administrator_origins(Arc::clone(api)));
         self.spawn_until_stopped(agent_endpoints::acl::node_tokens::run(Arc::clone(api)));
         self.spawn_until_stopped(gossip_keys::keep_current(settings, Arc::clone(api)));
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));

@@ -5,7 +5,6 @@
 
 mod acl;
 mod address;
-mod admin_promotion;
 mod announce;
 mod background_tasks;
 mod banner;
