@@ -1,8 +1,8 @@
 //! Agent state outside Raft: registered services and checks, TTL states, and the node ID.
 //!
-//! Each record is a small JSON file with a checksum, named by a hash of its ID, in `services/`, `checks/`,
-//! `checks/tls/` or `checks/state/` of the data directory. Files are replaced atomically, so a crash leaves the old or
-//! the new content. An unreadable file is set aside with a warning and does not affect the others. All functions block.
+//! Each record is a small JSON file with a checksum, named by a hash of its ID, in `services/`, `checks/` or
+//! `checks/state/` of the data directory. Files are replaced atomically, so a crash leaves the old or the new
+//! content. An unreadable file is set aside with a warning and does not affect the others. All functions block.
 
 pub mod adoption;
 mod checks;
@@ -35,12 +35,10 @@ const FORMAT_VERSION: u32 = 1;
 /// without a battery boot in 1970 or at their build time.
 const EARLIEST_PLAUSIBLE_TIME_MS: UnixMs = 1_577_836_800_000;
 
-/// The prefix of a record's last field. That field holds the CRC-32 of all the bytes before it. lictor 0.6 and earlier
-/// ignore the field.
+/// The prefix of a record's last field. That field holds the CRC-32 of all the bytes before it.
 const CHECKSUM_FIELD: &str = ",\"crc32\":";
 
-/// The field of a stored definition for the fallback of a [`SyncToken::Default`]. lictor 0.10 ignores the field, and
-/// finds an empty `token`.
+/// The field of a stored definition for the fallback of a [`SyncToken::Default`]. Its `token` is then empty.
 const FALLBACK_TOKEN_FIELD: &str = "fallback_token";
 
 /// The agent's records in its data directory. Cheap to clone.
@@ -133,7 +131,7 @@ impl RecordStore {
     pub fn store(&self, record: &PersistedRecord, now_ms: UnixMs) -> io::Result<()> {
         match record {
             PersistedRecord::Service(spec) => write_definition(&self.services_directory(), &**spec, &spec.token),
-            PersistedRecord::Check(spec) => self.store_check(spec),
+            PersistedRecord::Check(spec) => write_definition(&self.checks_directory(), &**spec, &spec.token),
             PersistedRecord::Ttl { id, state, ttl_ms } => {
                 let stored = StoredTtlCheckState {
                     id: id.clone(),
@@ -168,8 +166,7 @@ impl RecordStore {
     pub(crate) fn remove_check_record(&self, id: &str) -> io::Result<()> {
         self.remove_ttl_record(id)?;
         let name = damaged_file_of(id);
-        remove_durably(&self.checks_directory().join(name.map_or_else(|| file_name(id), str::to_owned)))?;
-        self.remove_tls_check_file(id)
+        remove_durably(&self.checks_directory().join(name.map_or_else(|| file_name(id), str::to_owned)))
     }
 
     /// Returns a server's node ID as [`RecordStore::load_or_create_node_id`] does, but generates a new ID if the Raft
@@ -223,6 +220,7 @@ impl RecordStore {
         self.data_dir.join("checks")
     }
 
+    /// Exists only until [`RecordStore::migrate_tls_checks`] has run.
     fn tls_checks_directory(&self) -> PathBuf {
         self.data_dir.join("checks/tls")
     }
@@ -393,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fallback_token_is_loaded_and_is_no_token_for_version_0_10() {
+    fn a_fallback_token_is_stored_in_its_own_field() {
         let directory = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(directory.path());
         let token = SyncToken::Default { fallback: Some("secret") }.encode();

@@ -83,7 +83,7 @@ mod plugins_snmp;
 mod plugins_systemd;
 mod plugins_tls;
 mod plugins_tls_expiry;
-mod plugins_tls_rollback;
+mod plugins_tls_restart;
 mod pool;
 mod power_cut;
 mod process_supervision;

@@ -1,14 +1,4 @@
-//! Stores checks in a way that stays safe if the agent is rolled back to lictor 0.7.
-//!
-//! Version 0.7 does not know the TLS settings of plugin checks. It would run such a check without them, and erase them
-//! from the file at startup. A plugin check with TLS settings is therefore stored as two files:
-//!
-//! - The full definition is in `checks/tls/`, which 0.7 ignores.
-//! - A placeholder is in `checks/`, and 0.7 loads that instead. The placeholder never runs and is always critical, so
-//!   the service does not appear healthy while nothing checks it.
-//!
-//! When 0.7 removes or replaces the check, it changes only the placeholder and leaves the full definition behind. After
-//! an upgrade, a full definition without a placeholder therefore counts as removed.
+//! Loads the stored checks, including damaged ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,72 +7,47 @@ use std::path::Path;
 
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::damaged_checks::DamagedCheck;
-use agent_runtime::durable_file::{remove, remove_durably};
+use agent_runtime::durable_file::remove;
 use tracing::warn;
 
 use super::{
-    RecordStore, file_name, is_record_file_name, quarantine_file, read_all, read_all_with, read_bounded,
-    write_definition,
+    RecordStore, is_record_file_name, quarantine_file, read_all, read_all_with, read_bounded, write_definition,
 };
-
-const PLACEHOLDER_CHECK_NOTES: &str = "This check does not run, because this agent cannot read its TLS settings. Upgrade \
-    the agent if it runs lictor 0.7, or register the check again.";
 
 impl RecordStore {
     /// Loads all checks.
-    ///
-    /// A plugin check with TLS settings has two files: a placeholder in `checks/`, and the full definition in
-    /// `checks/tls/`. Returns the full definition of such a check. If that file is damaged or missing, returns the
-    /// placeholder, which is always critical.
     pub(super) fn load_checks(&self) -> (Vec<CheckSpec>, Vec<DamagedCheck>) {
-        let definitions = read_all::<CheckSpec>(&self.tls_checks_directory()).into_iter();
-        let mut definitions: BTreeMap<_, _> = definitions.map(|(path, spec)| (spec.id.clone(), (path, spec))).collect();
-        let (mut checks, mut damaged) = (Vec::new(), Vec::new());
+        let mut damaged = Vec::new();
         if fs::read_dir(self.checks_directory()).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
             damaged.push(DamagedCheck { file_name: "all".to_owned(), ids: None });
         }
-        for (_, stored) in read_all_with::<CheckSpec>(&self.checks_directory(), |path, error| {
+        let stored = read_all_with::<CheckSpec>(&self.checks_directory(), |path, error| {
             damaged.extend(examine_damaged_file(path, error))
-        }) {
-            let definition = if stored.kind == CheckKind::Fixed { definitions.remove(&stored.id) } else { None };
-            checks.push(definition.map_or(stored, |(_, spec)| spec));
-        }
-        for (path, _) in definitions.into_values() {
-            if let Err(error) = remove(&path) {
-                warn!("could not remove {}: {error}", path.display());
-            }
-        }
+        });
+        let mut checks = Vec::from_iter(stored.into_iter().map(|(_, spec)| spec));
+        self.migrate_tls_checks(&mut checks);
         (checks, damaged)
     }
 
-    /// Stores a check.
+    /// Replaces each placeholder with its definition, in `checks` and on disk.
     ///
-    /// A plugin check with TLS settings has two files: a placeholder in `checks/`, and the full definition in
-    /// `checks/tls/`. A crash must not leave a placeholder without its definition. The definition is therefore written
-    /// first and removed last.
-    pub(super) fn store_check(&self, spec: &CheckSpec) -> io::Result<()> {
-        if spec.plugin_tls.is_none() {
-            write_definition(&self.checks_directory(), spec, &spec.token)?;
-            return self.remove_tls_check_file(&spec.id);
+    /// Versions 0.8 to 0.11 stored a plugin check with TLS settings as two files: the definition in `checks/tls/`, and a
+    /// placeholder in `checks/` that is always critical. A definition without a placeholder belongs to a check that was
+    /// removed or replaced.
+    fn migrate_tls_checks(&self, checks: &mut [CheckSpec]) {
+        let placeholders = checks.iter_mut().filter(|spec| spec.kind == CheckKind::Fixed);
+        let mut placeholders: BTreeMap<_, _> = placeholders.map(|spec| (spec.id.clone(), spec)).collect();
+        for (path, definition) in read_all::<CheckSpec>(&self.tls_checks_directory()) {
+            let written = placeholders.remove(&definition.id).map_or(Ok(()), |check| {
+                *check = definition;
+                write_definition(&self.checks_directory(), &*check, &check.token)
+            });
+            if let Err(error) = written.and_then(|()| remove(&path)) {
+                warn!("could not migrate {}: {error}", path.display());
+            }
         }
-        write_definition(&self.tls_checks_directory(), spec, &spec.token)?;
-        write_definition(&self.checks_directory(), &build_placeholder_check(spec), &spec.token)
-    }
-
-    pub(super) fn remove_tls_check_file(&self, id: &str) -> io::Result<()> {
-        remove_durably(&self.tls_checks_directory().join(file_name(id)))
-    }
-}
-
-/// Returns a check that never runs and is always critical, but never deregisters its service.
-fn build_placeholder_check(spec: &CheckSpec) -> CheckSpec {
-    CheckSpec {
-        name: spec.name.clone(),
-        notes: PLACEHOLDER_CHECK_NOTES.to_owned(),
-        service_id: spec.service_id.clone(),
-        token: spec.token.clone(),
-        origin: spec.origin,
-        ..CheckSpec::new(&spec.id, CheckKind::Fixed)
+        // The directory is usually absent. It stays if it still has a file.
+        let _ = fs::remove_dir(self.tls_checks_directory());
     }
 }
 
@@ -100,4 +65,53 @@ fn examine_damaged_file(path: &Path, error: &io::Error) -> Option<DamagedCheck> 
     let text = String::from_utf8_lossy(&bytes);
     let field = |key: &str| serde_json::Deserializer::from_str(text.split_once(key)?.1).into_iter().next()?.ok();
     Some(DamagedCheck { file_name: name.to_owned(), ids: field(r#""id":"#).zip(field(r#""service_id":"#)) })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use agent_core::plugin::tls::{PluginTls, ServerTrust};
+
+    use super::*;
+
+    fn definition() -> CheckSpec {
+        let tls = PluginTls { server_name: "ups".to_owned(), trust: ServerTrust::default(), client: None };
+        CheckSpec { plugin_tls: Some(Arc::new(tls)), ..CheckSpec::new("ups", CheckKind::Ttl { ttl_ms: 1000 }) }
+    }
+
+    #[test]
+    fn a_definition_in_the_tls_directory_replaces_only_its_placeholder() {
+        let placeholder = CheckSpec::new("ups", CheckKind::Fixed);
+        let replacement = CheckSpec::new("ups", CheckKind::Ttl { ttl_ms: 5000 });
+        for (stored, expected) in [
+            (Some(placeholder), Some(definition())),
+            // The migration was interrupted.
+            (Some(definition()), Some(definition())),
+            (Some(replacement.clone()), Some(replacement)),
+            (None, None),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let store = RecordStore::new(directory.path());
+            write_definition(&store.tls_checks_directory(), &definition(), "").unwrap();
+            if let Some(stored) = &stored {
+                write_definition(&store.checks_directory(), stored, "").unwrap();
+            }
+
+            for start in 1..=2 {
+                assert_eq!(store.load(0).checks, expected.as_slice(), "start {start} with {stored:?}");
+                assert!(!store.tls_checks_directory().exists());
+            }
+        }
+    }
+
+    #[test]
+    fn a_placeholder_stays_if_its_definition_is_lost() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = RecordStore::new(directory.path());
+        let placeholder = CheckSpec::new("ups", CheckKind::Fixed);
+        write_definition(&store.checks_directory(), &placeholder, "").unwrap();
+
+        assert_eq!(store.load(0).checks, [placeholder]);
+    }
 }
