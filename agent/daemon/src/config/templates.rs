@@ -14,8 +14,8 @@ use serde_json::{Map, Value};
 use super::raw::ConfigDocument;
 use super::{Config, ConfigError};
 
-/// The blocks, besides `consul`, that apply to the `template` blocks.
-const SHARED_BLOCKS: [&str; 5] = ["deduplicate", "exec", "template_group", "vault", "wait"];
+/// The blocks that apply to the `template` blocks.
+const SHARED_BLOCKS: [&str; 6] = ["deduplicate", "exec", "template_group", "vault", "wait", "consul"];
 
 /// Returns `None` if there are no templates. In the result, `consul` has an address only if it names another agent.
 pub(super) fn read_template_settings(
@@ -31,23 +31,15 @@ pub(super) fn read_template_settings(
     };
     let written = document.definitions("templates");
     if written.is_empty() {
-        let unused = SHARED_BLOCKS.into_iter().chain(["consul"]).filter_map(blocks);
+        let unused = SHARED_BLOCKS.into_iter().filter_map(blocks);
         warnings.extend(
             unused.map(|(key, _)| format!("{key} has no effect without a template block in this agent's files")),
         );
         return Ok(None);
     }
-    let mut keys = Map::from_iter(SHARED_BLOCKS.into_iter().filter(|key| *key != "deduplicate").filter_map(blocks));
+    let mut keys = Map::from_iter(SHARED_BLOCKS.into_iter().filter_map(blocks));
     keys.insert("template".to_owned(), Value::Array(written));
     let is_remote = names_other_agent(document, config, host)?;
-    keys.extend(blocks("consul").filter(|_| is_remote));
-    // Earlier versions did not read these blocks, so an error in them must not stop the agent.
-    for block in [blocks("deduplicate"), blocks("consul").filter(|_| !is_remote)].into_iter().flatten() {
-        match decode_agent_templates(Map::from_iter([block.clone()])) {
-            Ok(_) => keys.extend([block]),
-            Err(error) => warnings.push(format!("the {} block is ignored: {error}", block.0)),
-        }
-    }
     let mut settings = decode_agent_templates(keys).map_err(ConfigError::new)?;
     warnings.extend(settings.warnings.iter().cloned());
     if !is_remote {
@@ -133,6 +125,12 @@ mod tests {
     }
 
     #[test]
+    fn the_block_of_this_agent_must_be_valid() {
+        let error = load(&format!(r#"consul {{ namespace = "a" }} {TEMPLATE}"#)).err();
+        assert!(error.unwrap().contains("consul.namespace"));
+    }
+
+    #[test]
     fn a_setting_without_effect_causes_a_warning() {
         let template = |rest: &str| format!(r#"template {{ contents = "x" {rest} }}"#);
         let beside_template = |block: &str| format!("{block} {TEMPLATE}");
@@ -140,7 +138,6 @@ mod tests {
             (r#"exec { command = "app" }"#.to_owned(), "exec has no effect without a template"),
             (r#"consul { address = "10.0.0.9:8500" }"#.to_owned(), "consul has no effect without a template"),
             (beside_template(r#"consul { token = "t" }"#), "because the templates read from this agent"),
-            (beside_template(r#"consul { namespace = "a" }"#), "the consul block is ignored: consul.namespace"),
             (beside_template("consul { retry { attempts = 3 } }"), "consul.retry"),
             (beside_template(r#"consul { transport { dial_timeout = "1s" } }"#), "consul.transport has no effect"),
             (
