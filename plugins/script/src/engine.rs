@@ -29,8 +29,7 @@ pub fn check_syntax(source: &str) -> Result<(), Problem> {
     start_interpreter()?.with(|js| compile(&js, source).map(drop).map_err(|error| describe_error(&js, source, error)))
 }
 
-/// Formats a problem, for example as `line 3: TypeError: not a function`. With `syntax_only`, `lictor fleet validate`
-/// of version 0.8 parses the line number.
+/// Formats a problem, for example as `line 3: TypeError: not a function`.
 pub fn format_problem(Problem { message, line }: Problem) -> String {
     match line {
         Some(line) => format!("line {line}: {message}"),

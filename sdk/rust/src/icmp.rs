@@ -19,7 +19,7 @@ impl Target {
         icmp::open(host).map(Target).map_err(io_error)
     }
 
-    /// Like [`Target::open`], but uses only a network interface such as `wwan0`. Needs lictor 0.10 or later.
+    /// Like [`Target::open`], but uses only a network interface such as `wwan0`.
     ///
     /// # Errors
     /// As for [`Target::open`], or the interface does not exist.

@@ -1,4 +1,4 @@
-//! Saves what a check has found so far. A plugin that uses this module needs lictor 0.10 or later.
+//! Saves what a check has found so far.
 
 use crate::Status;
 use crate::bindings::capabilities::lictor::plugin::progress;

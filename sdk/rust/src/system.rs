@@ -1,4 +1,4 @@
-//! The host's resource usage. A plugin that reads uptime, CPU use, mounts or processes needs lictor 0.10 or later.
+//! The host's resource usage.
 
 use std::io;
 use std::time::Duration;

@@ -42,10 +42,7 @@ pub(super) fn exchange(request: &Request, headers: &[(String, Vec<u8>)]) -> Resu
 fn prepare(request: &Request, headers: &[(String, Vec<u8>)]) -> Result<OutgoingRequest> {
     ensure!(!request.has_password_with_hash, MALFORMED_PASSWORD);
     let (scheme, authority, path) = split(&request.url)?;
-    let fields = Fields::from_list(headers).map_err(|error| {
-        let is_host = headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host"));
-        anyhow!("a header is not allowed: {error:?}{}", if is_host { "; Host needs lictor 0.10 or later" } else { "" })
-    })?;
+    let fields = Fields::from_list(headers).map_err(|error| anyhow!("a header is not allowed: {error:?}"))?;
     let outgoing = OutgoingRequest::new(fields);
     let refused = |what: &'static str| move |()| anyhow!("the request's {what} is malformed");
     outgoing.set_method(&method(&request.method)).map_err(refused("method"))?;
