@@ -121,7 +121,6 @@ fn fetch_report(run: &Invocation) -> Result<ReportWithNotes, Failure> {
     let cause = match response {
         Ok(Ok(report)) => return Ok(report),
         Ok(Err(error)) => match error.status() {
-            Some(404) => "the agent does not support this command. Upgrade it to lictor 0.7 or later.".to_owned(),
             Some(403) => {
                 format!(
                     "{error}\nUse a token with agent:read, such as the acl.tokens.agent_recovery token. After `lictor init`, run the command as root, or with -token-file=/etc/lictor.d/agent.token."

@@ -41,8 +41,8 @@ struct Destination {
     pending: bool,
     /// Whether the datacenter gets its global records from a primary datacenter.
     secondary: bool,
-    /// The node IDs of the agents that run lictor. Version 0.9 omits them.
-    #[serde(rename = "MemberIDs", default)]
+    /// The node IDs of the agents that run lictor.
+    #[serde(rename = "MemberIDs")]
     member_ids: BTreeSet<String>,
     earlier: Option<EarlierImport>,
 }
@@ -176,7 +176,6 @@ fn import(
             "\nThe new servers do not know Consul's tokens yet. Use acl.tokens.initial_management, or a token from \
              `lictor acl bootstrap`."
         }
-        404 => "\nThe agents are older than this command: upgrade them, or import with their version.",
         _ => "",
     };
     let destination: Destination = response.json().map_err(|error| failed(format!("{error}{hint}")))?;

@@ -104,19 +104,12 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
         approve: run.flags.bool("approve"),
     };
     let mut body = serde_json::json!(body);
-    // Send `Clients` only if it is nonzero, because version 0.7 rejects the field.
-    if run.flags.uint("clients") > 0 {
-        body["Clients"] = u32::try_from(run.flags.uint("clients")).unwrap_or(u32::MAX).into();
-    }
+    body["Clients"] = u32::try_from(run.flags.uint("clients")).unwrap_or(u32::MAX).into();
     if run.flags.bool("no-replication") {
         body["NoReplication"] = true.into();
     }
     let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).json(&body);
-    let made = run.client()?.fetch_json(call);
-    let made = made.map_err(|error| match error.contains("unknown field `Clients`") {
-        true => Failure::new("Error inviting: -clients needs lictor 0.8 or later on the hub's servers"),
-        false => Failure::new(format!("Error inviting: {error}")),
-    })?;
+    let made = run.client()?.fetch_json(call).map_err(|error| Failure::new(format!("Error inviting: {error}")))?;
     let line = json_field_text(&made, "Invitation");
     run.print_line(&line);
     let is_local = |server: &ServerEndpoint| server.address.is_loopback();

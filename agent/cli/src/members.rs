@@ -92,6 +92,7 @@ fn member_segment(member: &Value) -> String {
 
 fn member_row(member: &Value) -> Vec<String> {
     let build = match member_tag(member, "build") {
+        // Consul's text for a member without this tag.
         empty if empty.is_empty() => "< 0.3".to_owned(),
         build => build.split(':').next().unwrap_or_default().to_owned(),
     };
@@ -121,7 +122,7 @@ fn version_row(member: &Value) -> Vec<String> {
         json_field_text(member, "Name"),
         member_address(member),
         member_status_name(member).to_owned(),
-        version.unwrap_or_else(|| "<0.7".to_owned()),
+        version.unwrap_or_else(|| "unknown".to_owned()),
     ]
 }
 

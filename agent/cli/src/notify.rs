@@ -57,9 +57,6 @@ pub const COMMANDS: &[Command] = &[
 fn request_json<T: DeserializeOwned>(run: &Invocation, call: Call, action: &str) -> Result<T, Failure> {
     let failure = |cause: String| Failure::new(format!("Error {action}: {cause}"));
     let response = run.client()?.send(call).map_err(failure)?;
-    if response.status == 404 && response.body.is_empty() {
-        return Err(failure("the agent does not support notifiers. Upgrade it to lictor 0.7 or later.".to_owned()));
-    }
     response.json().map_err(|error| failure(error.to_string()))
 }
 

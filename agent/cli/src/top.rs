@@ -42,12 +42,9 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         other => return Err(Failure::new(format!("Invalid format {other:?}: expected pretty or json"))),
     };
     let client = run.client()?;
-    let report: TopReport = client.block_on(client.api().json(Call::get("/v1/agent/top"))).map_err(|error| {
-        Failure::new(match error.status() {
-            Some(404) => "Error reading the load: the agent is older than lictor 0.11".to_owned(),
-            _ => format!("Error reading the load: {error}"),
-        })
-    })?;
+    let report: TopReport = client
+        .block_on(client.api().json(Call::get("/v1/agent/top")))
+        .map_err(|error| Failure::new(format!("Error reading the load: {error}")))?;
     // The rows say what ACLs have hidden.
     run.observations.take_filtered();
     run.print_line(&if is_json {

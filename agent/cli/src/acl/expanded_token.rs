@@ -12,9 +12,6 @@ use crate::ordered_json::OrderedJson;
 pub(super) fn print(run: &mut Invocation, client: &Client, id: &str) -> Result<(), Failure> {
     let token = client.fetch_json(Call::get(format!("{}/{id}", TOKEN_KIND.one)).with("expanded", "true"));
     let token = token.map_err(|error| Failure::new(format!("Error reading token {id:?}: {error}")))?;
-    if token.get("AgentACLDefaultPolicy").is_none() {
-        return Err(Failure::new("The servers do not support -expanded: upgrade them, or omit the flag"));
-    }
     match run.wants_json()? {
         true => run.print_escaped(&json::encode(&OrderedJson(&token, TOKEN_KIND.order), true)),
         false => {

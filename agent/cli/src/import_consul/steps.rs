@@ -13,18 +13,13 @@ impl Writer<'_> {
     pub fn start(&self, snapshot_id: &str, force: bool) -> Result<ImportPlan, String> {
         let response = self.send_step(&ImportStep::Start { snapshot: snapshot_id.to_owned(), force })?;
         match response.status {
-            404 if force || self.destination.pending => Ok(ImportPlan { parts: ImportPart::ALL.into(), ..ImportPlan::default() }),
-            404 => Err("Agents of version 0.9 cannot tell whether this import would undo changes: upgrade them, or use -force.".to_owned()),
             409 => Err(format!("Error starting the import: {}", String::from_utf8_lossy(&response.body))),
             _ => Ok(response.json()?),
         }
     }
 
     pub fn record_sent_part(&self, part: ImportPart, is_complete: bool) -> Result<(), String> {
-        let response = self.send_step(&ImportStep::Sent { part, is_complete })?;
-        if response.status != 404 {
-            response.ok()?;
-        }
+        self.send_step(&ImportStep::Sent { part, is_complete })?.ok()?;
         Ok(())
     }
 

@@ -5,7 +5,6 @@ use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use agent_compat::hcl;
 use agent_core::mesh::entry::{Entry, field_order};
-use agent_core::mesh::report;
 use agent_http::message::json;
 use agent_http::message::response::names::WARNING;
 use serde_json::Value;
@@ -152,9 +151,7 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
         ))),
         _ => {
             run.print_line(&format!("Config entry written: {id}"));
-            let sent = response_warnings(&response);
-            // Compute the warnings locally if the server sent none, because version 0.6 never sends any.
-            warn(run, &if sent.is_empty() { report::single_entry_warnings(&entry) } else { sent });
+            warn(run, &response_warnings(&response));
             Ok(())
         }
     }

@@ -63,7 +63,7 @@ const INEFFECTIVE_FIELD_REASONS: [(&str, &str); 11] = [
 
 /// The warnings that depend only on the entry.
 #[must_use]
-pub fn single_entry_warnings(entry: &Entry) -> Vec<String> {
+fn single_entry_warnings(entry: &Entry) -> Vec<String> {
     let mut warnings: Vec<String> =
         unsupported::check_restrictions(entry).err().iter().map(ToString::to_string).collect();
     warnings.extend(ineffective_fields(entry).iter().map(|path| {

@@ -70,8 +70,6 @@ pub enum NodePluginState {
     Updating,
     /// Gossip has marked the node as failed.
     Unreachable,
-    /// The agent is older than 0.7 and sends no reports.
-    TooOld,
     /// The selected version is active.
     Active,
     /// The agent has not reported the plugin.
@@ -87,7 +85,6 @@ impl NodePluginState {
             NodePluginState::UpdateFailed => "update-failed",
             NodePluginState::Updating => "updating",
             NodePluginState::Unreachable => "unreachable",
-            NodePluginState::TooOld => "too-old",
             NodePluginState::Active => "active",
             NodePluginState::NotReported => "not-reported",
         }
@@ -113,8 +110,6 @@ pub struct GossipMember<'a> {
     pub name: &'a str,
     /// Whether the node responds to gossip.
     pub is_alive: bool,
-    /// Whether the node's agent is new enough to report its plugin status.
-    pub can_report: bool,
 }
 
 #[derive(Debug, Default)]
@@ -204,7 +199,6 @@ impl Reports {
         let is_current = entry.is_some_and(|entry| entry.queries > 0 || now_ms < entry.last_request_ms + REPORT_TTL_MS);
         match status {
             _ if !node.is_alive => (NodePluginState::Unreachable, status),
-            _ if !node.can_report => (NodePluginState::TooOld, None),
             Some(status) if is_current => (NodePluginState::from_status(status), Some(status)),
             _ => (NodePluginState::NotReported, None),
         }
@@ -215,7 +209,7 @@ impl Reports {
 mod tests {
     use super::*;
 
-    const NODE: GossipMember = GossipMember { name: "n1", is_alive: true, can_report: true };
+    const NODE: GossipMember = GossipMember { name: "n1", is_alive: true };
 
     fn report(digest: &str, rejected: &str, error: &str) -> Report {
         let (digest, rejected, error) = (digest.to_owned(), rejected.to_owned(), error.to_owned());
@@ -231,7 +225,6 @@ mod tests {
             (report("", "b", ""), NODE, NodePluginState::Failed),
             (report("", "", ""), NODE, NodePluginState::Updating),
             (report("a", "", ""), GossipMember { is_alive: false, ..NODE }, NodePluginState::Unreachable),
-            (Report::new(), GossipMember { can_report: false, ..NODE }, NodePluginState::TooOld),
             (Report::new(), NODE, NodePluginState::NotReported),
         ] {
             let mut reports = Reports::default();

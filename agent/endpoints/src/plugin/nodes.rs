@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use agent_compat::sort::CompactSort;
-use agent_core::level::{self, LEVEL_TAG, Level};
 use agent_core::plugin::report::{GossipMember, NodePluginState, PluginStatus, Report, Reports};
 use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
@@ -74,12 +73,8 @@ fn redact_status(mut status: PluginStatus) -> PluginStatus {
 
 /// Converts a gossip member to a node. Returns `None` for a member that has left.
 fn to_gossip_member(member: &Member) -> Option<GossipMember<'_>> {
-    let level: Option<Level> = member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse().ok());
-    (member.status != Status::Left).then(|| GossipMember {
-        name: &member.profile.name,
-        is_alive: member.status != Status::Failed,
-        can_report: level > Some(level::MESH_LEVEL),
-    })
+    (member.status != Status::Left)
+        .then(|| GossipMember { name: &member.profile.name, is_alive: member.status != Status::Failed })
 }
 
 /// Stores an agent's plugin status report. The response's index is a hash of the report's content.

@@ -178,6 +178,11 @@ fn execute_command(
         Ok(warnings) => (0, warnings.iter().map(|warning| format!("Warning: {warning}")).collect()),
         Err(Failure { message, code }) => (code, vec![message]),
     };
+    // An unknown route gets status 404 without a body. A command that expects this response reports it in other words.
+    let unknown_route = agent_api::Error::from_status(404, b"").to_string();
+    if lines.iter().any(|line| line.contains(&unknown_route)) {
+        lines.push("Hint: the agent lacks this endpoint. It may be Consul, or older than this command.".to_owned());
+    }
     lines.extend(request_hints(program, observations, code != 0));
     for line in lines.iter().filter(|line| !line.is_empty()) {
         // A closed standard error does not affect the exit code.

@@ -88,12 +88,12 @@ fn the_members_command_prints_a_table() {
 }
 
 #[test]
-fn the_members_command_can_show_the_versions_of_old_and_new_agents() {
+fn the_members_command_can_show_lictor_versions() {
     let tags = agent_cluster::gossip::MemberIdentity::default().tags();
-    let body = serde_json::json!([{"Name": "new", "Tags": tags}, {"Name": "old", "Tags": {"build": "1.8.7:"}}]);
+    let body = serde_json::json!([{"Name": "lictor", "Tags": tags}, {"Name": "consul", "Tags": {"build": "1.8.7:"}}]);
     let (_, out, _, _) = run_with_response(&["members", "-versions"], 200, &body.to_string());
     let versions: Vec<_> = out.lines().filter_map(|line| line.split_whitespace().last()).collect();
-    assert_eq!(versions, ["Version", env!("CARGO_PKG_VERSION"), "<0.7"]);
+    assert_eq!(versions, ["Version", env!("CARGO_PKG_VERSION"), "unknown"]);
 }
 
 #[test]
@@ -105,6 +105,14 @@ fn the_members_command_exits_with_code_2_if_no_member_matches() {
 fn kv_get_fails_for_a_missing_key() {
     let (code, _, err, _) = run_with_response(&["kv", "get", "nope"], 404, "");
     assert_eq!((code, err.as_str()), (1, "Error! No key exists at: nope\n"));
+}
+
+#[test]
+fn a_command_explains_an_endpoint_that_the_agent_lacks() {
+    for command in [&["doctor"][..], &["top"], &["notify", "status"]] {
+        let (code, _, err, _) = run_with_response(command, 404, "");
+        assert!(code != 0 && err.contains("Hint: the agent lacks this endpoint"), "{command:?}: {err}");
+    }
 }
 
 #[test]

@@ -21,8 +21,8 @@ pub(super) enum InitError {
     #[error("{0}")]
     Invitation(#[from] InvitationError),
     #[error(
-        "the invitation does not permit a secondary datacenter: it has -no-replication, or its datacenter runs lictor \
-         0.8 or lacks default-deny ACLs or mutual TLS. Pass it to `lictor agent -retry-join-wan`"
+        "the invitation does not permit a secondary datacenter: it has -no-replication, or its datacenter lacks \
+         default-deny ACLs or mutual TLS. Pass it to `lictor agent -retry-join-wan`"
     )]
     NoReplication,
     #[error("the invitation is from a secondary datacenter: run `lictor invite -wan` in the primary datacenter {0}")]
@@ -30,8 +30,8 @@ pub(super) enum InitError {
     #[error("{0}")]
     Federation(#[from] agent_cluster::wan::first_contact::FederationError),
     #[error(
-        "the invitation is from a datacenter that runs lictor 0.7, or that lacks its own default-deny ACLs or mutual \
-         TLS: configure this host like the other members, and pass the invitation to `lictor agent -join`"
+        "the invitation is from a datacenter that lacks its own default-deny ACLs or mutual TLS: configure this host \
+         like the other members, and pass the invitation to `lictor agent -join`"
     )]
     UnsecuredCluster,
     #[error("the invitation is for {0}: remove -role, or create another invitation")]

@@ -55,10 +55,10 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
     let plugin: Option<PluginView> = get_json_if_exists(&client, &format!("/v1/plugin/name/{name}"))
         .map_err(|error| plugin_read_error(&name, error))?;
-    let nodes: Result<Option<PluginStatusByNode>, String> =
-        get_json_if_exists(&client, &format!("/v1/plugin/nodes/{name}"));
+    let nodes: Result<PluginStatusByNode, String> =
+        client.send(Call::get(format!("/v1/plugin/nodes/{name}"))).and_then(|response| Ok(response.json()?));
     let has_report = |nodes: &PluginStatusByNode| nodes.nodes.iter().any(|node| node.status != Default::default());
-    if plugin.is_none() && !matches!(&nodes, Ok(Some(nodes)) if has_report(nodes)) {
+    if plugin.is_none() && !nodes.as_ref().is_ok_and(has_report) {
         return Err(Failure::new(format!("There is no plugin {name}")));
     }
     let is_json = run.wants_json()?;
@@ -68,11 +68,8 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
         None => run.print_line(&format!("Plugin {name} is not published.")),
     }
     match nodes {
-        Ok(Some(_)) if is_json => {}
-        Ok(Some(nodes)) => show_nodes(run, &nodes),
-        Ok(None) => {
-            run.eprint_line("The status of each node is unavailable until all servers run lictor 0.7 or later.")
-        }
+        Ok(_) if is_json => {}
+        Ok(nodes) => show_nodes(run, &nodes),
         Err(error) => run.eprint_line(&format!("Could not read the status of each node: {error}")),
     }
     Ok(())
@@ -148,7 +145,6 @@ fn show_nodes(run: &mut Invocation, view: &PluginStatusByNode) {
 
 fn node_row(NodeView { node, state, status }: &NodeView) -> Vec<String> {
     let details = [
-        (*state == NodePluginState::TooOld).then(|| "agent is older than 0.7: query its /v1/agent/plugins".to_owned()),
         (*state == NodePluginState::Unreachable && !status.digest.is_empty()).then(|| "last known status".to_owned()),
         (!status.candidate.is_empty()).then(|| format!("loading or testing {}", short_digest(&status.candidate))),
         (!status.rejected.is_empty())
