@@ -1,9 +1,9 @@
 //! The checksum of a precompiled file. Without a checksum, wasmtime would execute damaged code, which crashes the
 //! agent.
 //!
-//! The file is wasmtime's ELF image followed by the image's SHA-256. lictor 0.7 ignores the checksum, and writes none
-//! when it compiles a file. To detect whether a file has a checksum, this module computes the image's size from the ELF
-//! header: the image ends with its section table.
+//! The file is wasmtime's ELF image followed by the image's SHA-256. The files that lictor 0.7 compiled have no
+//! checksum. To detect whether a file has one, this module computes the image's size from the ELF header: the
+//! image ends with its section table.
 
 use std::io::{self, Read, Write};
 

@@ -17,7 +17,7 @@ pub const PLATFORM: Platform =
 static STAMP: [[u8; 4]; 6] =
     [*b"lict", *b"or-e", *b"ngin", *b"e\0\xff\x01", ENGINE.wasmtime.to_le_bytes(), ENGINE.revision.to_le_bytes()];
 
-/// Reads the engine of another lictor binary, which may be for another CPU. Binaries before 0.10 have no stamp.
+/// Reads the engine of another lictor binary, which may be for another CPU. Returns `None` if it has no stamp.
 pub fn engine_of_binary(binary: &[u8]) -> Option<EngineVersion> {
     // This keeps the compiler from dropping the stamp, or from making a copy of its start.
     let stamp = std::hint::black_box(&STAMP).as_flattened();

@@ -1,7 +1,7 @@
 //! Plugin releases: a plugin's WebAssembly component together with its variants. A variant is the component precompiled
 //! for one engine version and CPU architecture.
 //!
-//! The component is stored under the plugin's name, as in lictor 0.6. The variants go into a separate release file,
+//! The component is stored under the plugin's name. The variants go into a separate release file,
 //! which is stored as if it were another plugin. [`storage_name_for_releases`] gives the name of that plugin, such as
 //! `ping--release`. The version string of the release file is the digest of the component that it belongs to. To a
 //! server, a release file thus looks like any other plugin. Servers store and prune it in the same way, and

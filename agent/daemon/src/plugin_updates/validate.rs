@@ -141,8 +141,8 @@ impl PluginValidator<'_> {
         if let Some(version) = state.and_then(|state| state.active).filter(SavedVersion::is_from_servers) {
             return self.check_version(&version, |digest| directory.read_verified_file(name, digest)).map(Some);
         }
-        // Fall back to the download cache, because no published version is saved. This happens if the agent ran lictor
-        // 0.6, or if it could not load any version of the plugin.
+        // Fall back to the download cache, because no published version is saved. This happens if the data directory is
+        // from lictor 0.6, or if the agent could not load any version of the plugin.
         let cache = PluginDiskCache::new(data_dir);
         let record = cache.peek_cached_record(name).and_then(|body| PublishedPlugin::decode(body.into()).ok());
         let selected = record.as_ref().and_then(|record| match origin {

@@ -1,7 +1,7 @@
 //! Request IDs, which link the debug log lines of one request across agents.
 //!
 //! A request gets an ID only if debug logging is enabled, or if the request arrives with an ID from another agent. The
-//! ID does not change any message format, and version 0.6 ignores the ID. The ID crosses the network as follows:
+//! ID does not change any message format. The ID crosses the network as follows:
 //!
 //! | Hop | Carrier |
 //! |---|---|
