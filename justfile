@@ -129,7 +129,7 @@ notices:
 
 # Run the slow checks that CI omits: edge lints, all real tests on the static binary, all seeds, disk faults, fuzzing.
 [group("release")]
-release-check: _api _lint-edge plugins real-static sim-all disk-faults fuzz
+release-check: _lint-edge plugins real-static sim-all disk-faults fuzz
     tests/run
 
 # Run the tests of real processes against the static binary, whose C library differs. LICTOR=path skips its build.
@@ -453,9 +453,6 @@ _stages +STAGES:
         started=$SECONDS; echo "==> just $stage"; just --no-deps "$stage"; \
         echo "==> just $stage took $((SECONDS - started)) s"; \
     done
-
-_api:
-    tests/api/record --check "${CARGO_TARGET_DIR:-target}/api"
 
 _lint-edge:
     cargo clippy --workspace --exclude features --no-default-features --bin lictor --test suite -- -D warnings

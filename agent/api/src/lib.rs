@@ -39,10 +39,9 @@
 //!
 //! # Compatibility
 //!
-//! A program whose only lictor dependency is this crate keeps compiling with later versions. From 0.9 on, that includes
-//! the public methods of every type that it can get from this crate, even those that another crate defines, such as
-//! `State` and `ApiError`. The other `agent-*` crates are internal: a type that this crate does not export by name may
-//! gain fields and variants. Items marked `#[doc(hidden)]` are internal too.
+//! A program that uses only the items that this crate defines keeps compiling with later versions. The other `agent-*`
+//! crates are internal, and their types may change even if this crate re-exports them or names them in a signature. A
+//! re-export keeps only its name. Items marked `#[doc(hidden)]` are internal too.
 
 mod blocking;
 pub mod ca;
@@ -61,7 +60,6 @@ pub mod site;
 pub mod snapshot;
 pub mod template_state;
 mod transport;
-mod version_0_7;
 pub mod watch;
 
 pub use blocking::BlockingQuery;

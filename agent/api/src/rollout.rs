@@ -4,8 +4,6 @@ pub use agent_core::fleet::desired::RevisionId;
 pub use agent_core::fleet::rollout::{Activity, Counts as StageCounts, Phase, PolicyText};
 use serde::{Deserialize, Serialize};
 
-pub use crate::version_0_7::{Counts, RolloutRequest, RolloutStatus, RolloutView, StageView};
-
 /// The body of `PUT /v1/fleet/rollout`. An empty string selects the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
@@ -29,8 +27,8 @@ pub struct StartRollout {
     /// The action when the rollout fails: `undo` or `halt`.
     #[serde(default)]
     pub on_failure: String,
-    /// Whether the rollout ignores maintenance windows. Omitted if false, because lictor 0.7 rejects unknown fields.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether the rollout ignores maintenance windows.
+    #[serde(default)]
     pub emergency: bool,
 }
 

@@ -14,8 +14,6 @@ pub use agent_core::fleet::traffic::format_megabytes;
 pub use agent_core::fleet::window::Window;
 use serde::{Deserialize, Serialize};
 
-pub use crate::version_0_7::{ReportView, SiteView};
-
 /// Formats Unix milliseconds as RFC 3339.
 pub fn timestamp(unix_ms: u64) -> String {
     format_time(i64::try_from(unix_ms).unwrap_or(i64::MAX), "2006-01-02T15:04:05Z07:00")
@@ -59,7 +57,7 @@ pub struct SiteDetails {
     pub hub_server: Option<String>,
     /// `quic` or `tcp`.
     pub transport: Option<String>,
-    /// The time between the keepalives of an online site; `None` for a site of version 0.7.
+    /// The time between the keepalives of an online site.
     pub keep_alive_seconds: Option<u16>,
     /// The traffic between the site and the hub in this calendar month (UTC). The total includes both directions and
     /// the IP headers.
@@ -80,16 +78,16 @@ pub struct SiteDetails {
     pub report: Option<ReportDetails>,
 }
 
-/// A site with the fields that version 0.9 has added.
+/// A site with the details of its health.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[non_exhaustive]
 pub struct SiteWithHealth {
-    /// The earlier fields.
+    /// The other fields.
     #[serde(flatten)]
     pub site: SiteDetails,
     /// Like `Health`, but `unknown` unless the site is online and has reported, and `incomplete` instead of `passing`
-    /// while all nodes of one kind are missing. Empty from an older hub.
+    /// while all nodes of one kind are missing.
     pub current_health: String,
     /// The number of warnings in the last report, including those that are not listed.
     pub warning_count: u32,
@@ -134,8 +132,7 @@ pub struct ReportDetails {
     pub converged: bool,
     /// The desired revision, if the site has rejected it.
     pub rejected: Option<RejectedRevision>,
-    /// Whether the site automatically reverts a revision that breaks its connection to the hub. Sites of version 0.7 do
-    /// not.
+    /// Whether the site automatically reverts a revision that breaks its connection to the hub.
     pub can_revert: bool,
     /// The revision that the site has reverted automatically. Cleared when the site applies a new change from the hub.
     ///
@@ -154,7 +151,7 @@ pub struct ReportDetails {
     pub problems: Vec<Problem>,
 }
 
-/// The response of `/v1/sites/summary`, with the fields that were added after version 0.9.
+/// The response of `/v1/sites/summary`, with all of its fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[non_exhaustive]
@@ -171,7 +168,7 @@ fn summary_from_fields<'de, D: serde::Deserializer<'de>>(fields: D) -> Result<Fl
     serde_json::from_value(serde_json::Value::deserialize(fields)?).map_err(serde::de::Error::custom)
 }
 
-/// The response of `/v1/sites/summary`.
+/// The main fields of [`FleetSummaryView`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FleetSummary {
@@ -225,7 +222,7 @@ pub struct CauseView {
     pub detail: String,
 }
 
-/// The body of `PUT /v1/operator/invitation`. Unset fields are omitted, because lictor 0.6 rejects unknown fields.
+/// The body of `PUT /v1/operator/invitation`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
 pub struct InvitationRequest {
@@ -279,13 +276,12 @@ pub struct InvitationView {
     pub approve: bool,
 }
 
-/// An entry of `GET /v1/operator/invitations`. Extends `InvitationView` with the fields that were added after version
-/// 0.7.
+/// An entry of `GET /v1/operator/invitations`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 #[non_exhaustive]
 pub struct InvitationDetails {
-    /// The basic fields of the invitation. In version 0.7, the endpoint returned only these fields.
+    /// The basic fields of the invitation.
     #[serde(flatten)]
     pub invitation: InvitationView,
     /// The number of client agents that may use the invitation at each site.

@@ -88,7 +88,6 @@ pub mod subscription;
 pub mod token_bucket;
 pub mod top;
 pub mod trace;
-mod version_0_7;
 pub mod wan;
 pub mod watch;
 

@@ -110,7 +110,6 @@ impl Permissions {
     }
 
     /// Whether every key that starts with `prefix` can be read.
-    #[doc(hidden)]
     #[must_use]
     pub fn reads_all_keys(&self, prefix: &str) -> bool {
         self.intersection_parts().iter().all(|part| {
@@ -122,7 +121,6 @@ impl Permissions {
     }
 
     /// Whether some key that starts with `prefix` may be readable.
-    #[doc(hidden)]
     #[must_use]
     pub fn reads_any_key(&self, prefix: &str) -> bool {
         self.intersection_parts().iter().all(|part| {
@@ -184,7 +182,6 @@ impl Permissions {
     }
 
     /// Shares the rules with the other tokens of a cache. Returns the approximate memory use outside the pool, in bytes.
-    #[doc(hidden)]
     pub fn share_rules(&mut self, pool: &mut RulePool) -> usize {
         self.written.share_rules(pool) + self.folded.as_mut().map_or(0, |folded| folded.share_rules(pool))
     }

@@ -35,10 +35,6 @@ pub use facts::{
 pub use kind::ProblemIdentity;
 pub use load::write_rate_max;
 
-// Version 0.7 exposed this through `agent-api`.
-#[doc(hidden)]
-pub use self::TemplateReadFailure as DataFault;
-
 /// The maximum number of names that one message lists.
 const LISTED_NAMES_MAX: usize = 10;
 
@@ -90,7 +86,6 @@ pub struct Report {
 }
 
 /// The response of `/v1/agent/doctor`.
-#[doc(hidden)]
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ReportWithNotes {
@@ -105,7 +100,6 @@ pub struct ReportWithNotes {
 }
 
 /// Explains that DNS needs a token, and lists the commands that provide one. `site_policy` is `fleet.dns_policy`.
-#[doc(hidden)]
 #[must_use]
 pub fn dns_token_commands(site_policy: &str) -> (String, Vec<String>) {
     let remedy = match site_policy {

@@ -11,12 +11,6 @@ use serde::{Deserialize, Serialize};
 use crate::fleet::desired::ItemKind;
 use crate::state::State;
 
-/// The path of these types in version 0.8.
-#[doc(hidden)]
-pub mod selection {
-    pub use super::{RuleError, ValueRule, ValueSelection};
-}
-
 /// The prefix of the KV keys in which `values` blocks are delivered to a site.
 pub const KEY_PREFIX: &str = "lictor-values/";
 

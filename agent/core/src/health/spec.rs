@@ -177,9 +177,6 @@ pub struct CheckSpec {
     /// The limits that apply to one run of the check. They are derived from `origin` when the run starts.
     #[serde(skip)]
     pub permit: CheckRunPermissions,
-    /// Withholds the agent's certificate, whatever `permit` says. Only programs written for version 0.7 set this.
-    #[serde(skip)]
-    pub without_agent_tls: bool,
 }
 
 /// Formats the check without its token and parameters, which may contain credentials.

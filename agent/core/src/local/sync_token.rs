@@ -1,7 +1,6 @@
 //! The token with which a service or check is written to the catalog.
 //!
-//! A definition has one string for its token, and is a public type that cannot gain a field. So the string also says
-//! which kind of token it holds.
+//! A definition has one string for its token, which also says which kind of token it holds.
 
 /// Starts the string of a [`SyncToken::Default`] that has a fallback.
 const FALLBACK_PREFIX: &str = "lictor-fallback:";

@@ -16,7 +16,3 @@ pub mod signature;
 pub mod tls;
 
 pub use schema::{Schema, SchemaError};
-
-// Version 0.7 exposed this through `agent-api`.
-#[doc(hidden)]
-pub use crate::digest;

@@ -76,12 +76,6 @@ impl ApiError {
         response.set_header("connection", "close");
         response
     }
-
-    /// The name in version 0.7.
-    #[deprecated = "use `response_with_connection_close`"]
-    pub fn last_response(&self) -> Response {
-        self.response_with_connection_close()
-    }
 }
 
 impl From<UnknownToken> for ApiError {

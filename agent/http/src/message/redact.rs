@@ -36,7 +36,6 @@ impl Request {
     }
 
     /// The URL for the log, without secrets, key names and session IDs.
-    #[doc(hidden)]
     pub fn url_for_log(&self) -> String {
         let private = find_key_or_session_in_path(&self.path);
         let path = match self.path.strip_suffix(private).filter(|_| !private.is_empty()) {
@@ -47,7 +46,6 @@ impl Request {
     }
 
     /// Prepares an error message for the log by hiding the secrets, key names and session IDs that it quotes.
-    #[doc(hidden)]
     pub fn error_for_log(&self, message: String) -> String {
         let message = self.without_secrets(message);
         let family = self.path.trim_start_matches("/v1/").split('/').next().unwrap_or_default();

@@ -155,7 +155,7 @@ impl Prober for SystemProber {
             let of_agent = self
                 .agent_tls
                 .as_ref()
-                .filter(|_| !spec.permit.withholds_certificate && !spec.without_agent_tls)
+                .filter(|_| !spec.permit.withholds_certificate)
                 .and_then(|tls| tls.health_check_connector());
             let connector = of_agent.as_deref().unwrap_or(&self.tls);
             match &spec.kind {

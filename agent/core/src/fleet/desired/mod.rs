@@ -25,9 +25,5 @@ pub use expansion::{ExpandedContents, ExpandedItem, ExpansionError, ExpansionErr
 pub use limits::{BundleError, ItemError, check_bundle, check_item};
 pub use revision::{Assignment, AssignmentTier, Revision, RevisionHeader};
 
-// Version 0.7 exposed this through `agent-api`.
-#[doc(hidden)]
-pub use self::AssignmentTier as Tier;
-
 /// The number of a revision. Revision 0 is empty, and is not stored.
 pub type RevisionId = u64;

@@ -25,7 +25,3 @@ pub use record::{
     put_member_batch_op,
 };
 pub use targets::TargetRevisions;
-
-// Version 0.7 exposed these through `agent-api`.
-#[doc(hidden)]
-pub use self::{CountOrPercent as Amount, StageScope as Scope};

@@ -83,7 +83,6 @@ impl State {
     }
 
     /// Returns the index of [`State::gateway_snapshot`].
-    #[doc(hidden)]
     #[must_use]
     pub fn gateway_index(&self, kind: Kind, name: &str) -> Index {
         match self.has_wildcard_service(kind, name) {

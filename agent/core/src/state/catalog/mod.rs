@@ -42,10 +42,6 @@ use super::write::WriteContext;
 use crate::history::CheckTransition;
 use crate::watch::Topic;
 
-// Version 0.7 exposed this through `agent-api`.
-#[doc(hidden)]
-pub use self::ServiceListeners as Listeners;
-
 /// The ID of the check that reports whether a node's agent is alive.
 pub const SERF_HEALTH: &str = "serfHealth";
 

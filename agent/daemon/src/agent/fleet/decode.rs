@@ -125,7 +125,6 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
         // decides what a check with that origin may do.
         origin: _,
         permit: _,
-        without_agent_tls: _,
         plugin_tls: _,
         name: _,
         notes: _,
