@@ -60,7 +60,7 @@ impl From<&serde_json::Error> for DecodeError {
     }
 }
 
-/// Decodes a JSON document in UTF-8 or UTF-16, with or without a byte order mark.
+/// Decodes a JSON document in UTF-8, or in UTF-16 with a byte order mark.
 ///
 /// # Errors
 /// The document is not valid text or JSON, or does not have the structure of `T`.

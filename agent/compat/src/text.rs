@@ -1,7 +1,7 @@
 //! Decodes the bytes of a file or request to a string.
 //!
-//! Accepts UTF-8 and UTF-16, with or without a byte order mark. Other encodings are rejected with the position of the
-//! error. Use this for HCL, JSON and expressions, never for KV values, which are opaque bytes.
+//! The text is UTF-8, unless a byte order mark says that it is UTF-16. Use this for HCL, JSON and expressions, never
+//! for KV values, which are opaque bytes.
 
 use std::borrow::Cow;
 
@@ -19,22 +19,15 @@ pub enum DecodeError {
         byte: u8,
     },
     /// An incomplete UTF-16 character.
-    #[error("line {line}, column {column}: incomplete UTF-16 character; save the text as UTF-8")]
-    NotUtf16 {
-        /// The line, starting at 1.
-        line: usize,
-        /// The column in characters, starting at 1.
-        column: usize,
-    },
-    /// UTF-32, which is unsupported because no tool writes configuration files in it.
-    #[error("UTF-32 text is not supported; save it as UTF-8")]
-    Utf32,
+    #[error("the text has an incomplete UTF-16 character; save the text as UTF-8")]
+    NotUtf16,
+    /// One of the first two characters is NUL, as in UTF-32, and in UTF-16 without a byte order mark. Such text would
+    /// otherwise pass as a template without any actions.
+    #[error("the text has NUL characters; save the text as UTF-8")]
+    Nul,
 }
 
 /// Decodes `bytes` and strips the byte order mark.
-///
-/// UTF-16 without a byte order mark is detected by the zero byte in its first character. This works because every
-/// supported format starts with an ASCII character and contains no NUL characters.
 ///
 /// If lines end in a bare carriage return, each carriage return is converted to a newline. Without this conversion, a
 /// comment in the text would continue past the end of its line.
@@ -43,16 +36,14 @@ pub enum DecodeError {
 /// The bytes are in another encoding, or are corrupt.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     let text = match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] | [1..=255, 0, 0, 0, ..] | [0, 0, 0, 1..=255, ..] => {
-            return Err(DecodeError::Utf32);
-        }
-        [0xff, 0xfe, rest @ ..] => decode_utf16_bytes(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => decode_utf16_bytes(rest, u16::from_be_bytes)?,
-        [1..=255, 0, ..] => decode_utf16_bytes(bytes, u16::from_le_bytes)?,
-        [0, 1..=255, ..] => decode_utf16_bytes(bytes, u16::from_be_bytes)?,
+        [0xff, 0xfe, rest @ ..] => String::from_utf16le(rest).map_err(|_| DecodeError::NotUtf16)?.into(),
+        [0xfe, 0xff, rest @ ..] => String::from_utf16be(rest).map_err(|_| DecodeError::NotUtf16)?.into(),
         [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
         _ => decode_utf8(bytes)?,
     };
+    if text.chars().take(2).any(|character| character == '\0') {
+        return Err(DecodeError::Nul);
+    }
     Ok(match text.contains('\r') && !text.contains('\n') {
         true => Cow::Owned(text.replace('\r', "\n")),
         false => text,
@@ -65,23 +56,6 @@ fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
         let (line, column) = position_after(&String::from_utf8_lossy(before));
         DecodeError::NotUtf8 { line, column, byte: wrong.first().copied().unwrap_or_default() }
     })
-}
-
-fn decode_utf16_bytes(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, DecodeError> {
-    let (pairs, odd) = bytes.as_chunks::<2>();
-    let mut text = String::with_capacity(pairs.len());
-    for character in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
-        match character {
-            Ok(character) => text.push(character),
-            Err(_) => return Err(incomplete_utf16_error(&text)),
-        }
-    }
-    if odd.is_empty() { Ok(Cow::Owned(text)) } else { Err(incomplete_utf16_error(&text)) }
-}
-
-fn incomplete_utf16_error(before: &str) -> DecodeError {
-    let (line, column) = position_after(before);
-    DecodeError::NotUtf16 { line, column }
 }
 
 /// Returns the line and column just after `text`, both starting at 1. A line ends in `\n`, `\r\n` or `\r`.
@@ -103,15 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn decodes_utf8_and_utf16_with_or_without_a_byte_order_mark() {
+    fn decodes_utf8_and_marked_utf16() {
         let marked = format!("\u{feff}{TEXT}");
         for bytes in [
             TEXT.as_bytes().to_vec(),
             marked.as_bytes().to_vec(),
             encode_as_utf16(&marked, u16::to_le_bytes),
             encode_as_utf16(&marked, u16::to_be_bytes),
-            encode_as_utf16(TEXT, u16::to_le_bytes),
-            encode_as_utf16(TEXT, u16::to_be_bytes),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(TEXT), "{bytes:x?}");
         }
@@ -132,10 +104,10 @@ mod tests {
 
     #[test]
     fn text_that_is_not_valid_utf8_or_utf16_is_rejected_with_a_remedy() {
-        let half_a_pair = encode_as_utf16("a\nbc", u16::to_le_bytes).into_iter().chain([0x3c, 0xd8]).collect();
-        let cut_short = encode_as_utf16("ab", u16::to_le_bytes).into_iter().chain(*b"c").collect();
+        let half_a_pair = encode_as_utf16("\u{feff}a\nbc", u16::to_le_bytes).into_iter().chain([0x3c, 0xd8]).collect();
+        let cut_short = encode_as_utf16("\u{feff}ab", u16::to_le_bytes).into_iter().chain(*b"c").collect();
         let utf32 = |text: &str| text.chars().flat_map(|letter| u32::from(letter).to_le_bytes()).collect();
-        let cases: [(Vec<u8>, &str); 7] = [
+        let cases: [(Vec<u8>, &str); 9] = [
             (
                 b"a = 1\nname = \"K\xfcche\"".to_vec(),
                 "line 2, column 10: byte 0xFC is not UTF-8; save the text as UTF-8",
@@ -145,10 +117,12 @@ mod tests {
                 "line 3, column 2: byte 0x80 is not UTF-8; save the text as UTF-8",
             ),
             (b"cut short: \xe2\x82".to_vec(), "line 1, column 12: byte 0xE2 is not UTF-8; save the text as UTF-8"),
-            (half_a_pair, "line 2, column 3: incomplete UTF-16 character; save the text as UTF-8"),
-            (cut_short, "line 1, column 3: incomplete UTF-16 character; save the text as UTF-8"),
-            (utf32("a = 1"), "UTF-32 text is not supported; save it as UTF-8"),
-            (utf32("\u{feff}a = 1"), "UTF-32 text is not supported; save it as UTF-8"),
+            (half_a_pair, "the text has an incomplete UTF-16 character; save the text as UTF-8"),
+            (cut_short, "the text has an incomplete UTF-16 character; save the text as UTF-8"),
+            (encode_as_utf16("a = 1", u16::to_le_bytes), "the text has NUL characters; save the text as UTF-8"),
+            (encode_as_utf16("a = 1", u16::to_be_bytes), "the text has NUL characters; save the text as UTF-8"),
+            (utf32("a = 1"), "the text has NUL characters; save the text as UTF-8"),
+            (utf32("\u{feff}a = 1"), "the text has NUL characters; save the text as UTF-8"),
         ];
         for (bytes, reason) in cases {
             assert_eq!(decode(&bytes).map_err(|error| error.to_string()), Err(reason.to_owned()), "{bytes:x?}");

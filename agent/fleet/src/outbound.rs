@@ -118,8 +118,10 @@ impl Destination<'_> {
         let state = self.fleet.context.store.snapshot();
         let is_secret =
             |text: &str| text != ANONYMOUS_SECRET && state.document_by_name(Collection::AclToken, text).value.is_some();
-        // Decode the body as the receiver's handlers do, which also accept UTF-16.
-        let body = || text::decode(&request.body).unwrap_or_else(|_| String::from_utf8_lossy(&request.body));
+        // Decode the body as the receiver's handlers do, which also accept UTF-16. Those of 0.11 accept it without a
+        // byte order mark, so ignore NUL bytes too.
+        let body =
+            || text::decode(&request.body).unwrap_or_else(|_| String::from_utf8_lossy(&request.body)).replace('\0', "");
         ["/v1/acl/", "/v1/query"].iter().any(|prefix| request.path.starts_with(prefix))
             && (is_secret(request.path_after_route()) || body().split('"').any(is_secret))
     }

@@ -72,7 +72,7 @@ fn decode_text_lossy(body: &[u8]) -> Result<(Cow<'_, str>, Option<DecodeError>),
             let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
             Ok((String::from_utf8_lossy(body), Some(error)))
         }
-        Err(error @ (DecodeError::NotUtf16 { .. } | DecodeError::Utf32)) => Err(error.to_string()),
+        Err(error @ (DecodeError::NotUtf16 | DecodeError::Nul)) => Err(error.to_string()),
     }
 }
 
@@ -108,7 +108,7 @@ mod tests {
         }
         assert_eq!(parse_first_json_value(b"\xef\xbb\xbf\"\xe9\""), Ok(Value::String("\u{fffd}".to_owned())));
         assert_eq!(parse_first_json_value(b"\xef\xbb\xbf"), Err("EOF".to_owned()));
-        assert!(parse_first_json_value(b"\xff\xfe\0\0{\0\0\0").unwrap_err().contains("UTF-32"));
+        assert!(parse_first_json_value(b"\xff\xfe\0\0{\0\0\0").unwrap_err().contains("save the text as UTF-8"));
     }
 
     #[test]

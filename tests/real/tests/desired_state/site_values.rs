@@ -137,7 +137,7 @@ fn fleet_plan_warns_about_crlf_or_a_bom_or_utf_16_in_changed_files() {
 
     lab.write("fleet/files/prices", "tea\r\ncake\r\n");
     lab.write("fleet/files/marked", "\u{feff}1");
-    lab.write("fleet/files/wide", "t\0e\0a\0");
+    std::fs::write(lab.0.path().join("fleet/files/wide"), b"\xff\xfet\0e\0a\0").expect("a file");
     lab.write("fleet/files/Thumbs.db", "a");
     lab.write("fleet/files/Desktop.ini", "a");
     let (succeeded, output) = run_fleet_plan(&lab, &hub, directory);

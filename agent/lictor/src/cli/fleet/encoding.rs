@@ -88,12 +88,10 @@ fn unusual_encoding_warning(content: &[u8]) -> Option<&'static str> {
     is_utf16(content).then_some("the value is UTF-16 text, which the sites receive unconverted: save the file as UTF-8")
 }
 
-/// Whether `content` is UTF-16 text. Text without a byte order mark can be distinguished from binary data only if most
-/// of its characters are ASCII.
+/// Whether `content` is UTF-16 text with a byte order mark.
 fn is_utf16(content: &[u8]) -> bool {
     let has_mark = matches!(content, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-    let is_mostly_ascii = content.iter().filter(|byte| **byte == 0).count() * 3 > content.len();
-    (has_mark || is_mostly_ascii) && text::decode(content).is_ok_and(|text| !text.contains(is_non_whitespace_control))
+    has_mark && text::decode(content).is_ok_and(|text| !text.contains(is_non_whitespace_control))
 }
 
 #[cfg(test)]
@@ -101,8 +99,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn utf16_is_recognized_with_or_without_a_byte_order_mark() {
-        for text in ["\u{feff}Zürich\r\n", "price = 1\n", "\u{feff}東京"] {
+    fn utf16_is_recognized_by_its_byte_order_mark() {
+        for text in ["\u{feff}Zürich\r\n", "\u{feff}東京"] {
             for unit in [u16::to_le_bytes, u16::to_be_bytes] {
                 assert!(is_utf16(&text.encode_utf16().flat_map(unit).collect::<Vec<_>>()), "{text}");
             }
