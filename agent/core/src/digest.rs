@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
@@ -49,15 +50,8 @@ impl Digest {
     pub fn parse(text: &str) -> Result<Digest, InvalidDigest> {
         let text = text.trim();
         let digits = text.strip_prefix(TEXT_PREFIX).unwrap_or(text).as_bytes();
-        let mut bytes = [0; 32];
-        let well_formed = digits.len() == 2 * bytes.len() && digits.iter().all(u8::is_ascii_hexdigit);
-        if !well_formed {
-            return Err(InvalidDigest { shown: text.chars().take(80).collect() });
-        }
-        for (byte, &[high, low]) in bytes.iter_mut().zip(digits.as_chunks().0) {
-            *byte = hex_digit_value(high) << 4 | hex_digit_value(low);
-        }
-        Ok(Digest(bytes))
+        let bytes = HEXLOWER_PERMISSIVE.decode(digits).ok().and_then(|bytes| bytes.try_into().ok());
+        bytes.map(Digest).ok_or_else(|| InvalidDigest { shown: text.chars().take(80).collect() })
     }
 
     /// The 32 bytes.
@@ -67,13 +61,8 @@ impl Digest {
 
     /// Returns the lowercase hex digits without the prefix, as used in file names.
     pub fn hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        HEXLOWER.encode(&self.0)
     }
-}
-
-/// The value of a hexadecimal digit; zero for anything else.
-fn hex_digit_value(digit: u8) -> u8 {
-    char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok()).unwrap_or(0)
 }
 
 impl fmt::Display for Digest {

@@ -25,19 +25,24 @@ pub fn add_file_name_to_error(path: &Path, error: &io::Error) -> io::Error {
 /// Replaces a file atomically. Only the file's owner can read the new file.
 pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
     // The file is private because services and checks are stored with their tokens.
-    write_and_rename(&path.with_extension("tmp"), path, bytes, durability)
+    write_and_rename(&path.with_extension("tmp"), path, bytes, 0o600, durability)
 }
 
 /// Atomically replaces a file that only its owner may read, and creates its directory if necessary.
 pub fn replace_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    write_and_rename(&path.with_added_extension("tmp"), path, bytes, Durability::Synced)
+    write_and_rename(&path.with_added_extension("tmp"), path, bytes, 0o600, Durability::Synced)
 }
 
-fn write_and_rename(beside: &Path, path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
+/// Like [`replace_secret`], but the umask decides who may read the file.
+pub fn replace_public(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    write_and_rename(&path.with_added_extension("tmp"), path, bytes, 0o666, Durability::Synced)
+}
+
+fn write_and_rename(beside: &Path, path: &Path, bytes: &[u8], mode: u32, durability: Durability) -> io::Result<()> {
     // A bare file name has an empty parent, so use the working directory in that case.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::create_dir_all(folder)?;
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(beside)?;
+    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(beside)?;
     file.write_all(bytes)?;
     if durability == Durability::Synced {
         file.sync_all()?;

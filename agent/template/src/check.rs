@@ -1,8 +1,7 @@
 //! Runs the command that accepts or rejects a new file, and tells why it has rejected one.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::Stdio;
@@ -16,7 +15,7 @@ use tokio::net::unix::pipe;
 use tokio::process::Child;
 
 use super::exec::Exec;
-use super::files::temporary_sibling_path;
+use super::files::{create_private_file, create_temporary_sibling};
 use super::prepare::read_template_text;
 use super::program::{self, expand_command};
 use super::retries::WriteError;
@@ -37,7 +36,7 @@ pub(crate) async fn check_file(template: &TemplateSettings, new: &Path, path: &P
     let Some(check) = &template.check else { return Ok(()) };
     let config = CheckConfig::write(&template.check_config, new, path).await?;
     let mut paths = vec![("src", new), ("dest", path)];
-    paths.extend(config.as_ref().map(|config| ("config", config.0.as_path())));
+    paths.extend(config.as_ref().map(|config| ("config", &*config.0)));
     let command = expand_command(check, &paths).map_err(WriteError::rejected)?;
     let (Err(mut error), mut printed) = run_with_output(&command, CHECK_TIMEOUT).await else { return Ok(()) };
 
@@ -113,7 +112,7 @@ fn start(line: &str) -> Result<(Child, pipe::Receiver), String> {
 }
 
 /// The temporary file with the text of `check_config`. It is removed on drop.
-struct CheckConfig(PathBuf);
+struct CheckConfig(tempfile::TempPath);
 
 impl CheckConfig {
     async fn write(text: &str, new: &Path, path: &Path) -> Result<Option<CheckConfig>, WriteError> {
@@ -124,22 +123,12 @@ impl CheckConfig {
         let absolute = std::path::absolute(new).map_err(|error| WriteError::retried(format_io_error(&error)))?;
         let text = expand_command(text, &[("src", &absolute), ("dest", path)])
             .map_err(|reason| WriteError::rejected(format!("check_config: {reason}")))?;
-        let location = temporary_sibling_path(&absolute);
         run_blocking(move || {
             let failed = |error| format!("check_config: {}", format_io_error(&error));
-            let mut file =
-                OpenOptions::new().write(true).create_new(true).mode(0o600).open(&location).map_err(failed)?;
-            let config = CheckConfig(location);
-            file.write_all(text.as_bytes()).map_err(failed)?;
-            Ok(Some(config))
+            let mut file = create_temporary_sibling(&absolute, create_private_file).map_err(failed)?;
+            file.as_file_mut().write_all(text.as_bytes()).map_err(failed)?;
+            Ok(Some(CheckConfig(file.into_temp_path())))
         })
         .await
-    }
-}
-
-impl Drop for CheckConfig {
-    fn drop(&mut self) {
-        // A leftover hidden file does no harm.
-        let _ = fs::remove_file(&self.0);
     }
 }

@@ -4,13 +4,13 @@ use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use agent_compat::go::format_io_error;
 use agent_render::FileToWrite;
 use agent_render::secrecy::is_secret_content;
 use agent_runtime::unit_sandbox::explain_failed_write;
 use agent_runtime::{accounts, bounded_file};
+use tempfile::NamedTempFile;
 
 use super::file_transaction::ReplacedFile;
 
@@ -104,13 +104,9 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
             false => return Err(format!("{shown}: the parent directory does not exist and create_dest_dirs is false")),
         }
     }
-    let staged = StagedFile {
-        target: target.clone(),
-        beside: temporary_sibling_path(&path),
-        path: path.clone(),
-        replaces: before.is_some(),
-    };
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&staged.beside).map_err(said)?;
+    let (mut file, beside) =
+        create_temporary_sibling(&path, create_private_file).and_then(|file| Ok(file.keep()?)).map_err(said)?;
+    let staged = StagedFile { target: target.clone(), beside, path, replaces: before.is_some() };
     file.write_all(text).map_err(said)?;
     let owner = user.or(before.as_ref().map(MetadataExt::uid));
     let owning_group = group.or(before.as_ref().map(MetadataExt::gid));
@@ -192,12 +188,18 @@ pub fn parent_directory(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Returns a unique temporary path in the same directory as `path`.
-pub fn temporary_sibling_path(path: &Path) -> PathBuf {
-    static NEXT_SUFFIX: AtomicU64 = AtomicU64::new(0);
-    let count = NEXT_SUFFIX.fetch_add(1, Ordering::Relaxed);
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    path.with_file_name(format!(".{name}.{}.{count}", std::process::id()))
+/// Calls `create` with an unused path in the same directory as `path`. The new file is removed on drop.
+pub fn create_temporary_sibling<T>(
+    path: &Path,
+    create: impl FnMut(&Path) -> io::Result<T>,
+) -> io::Result<NamedTempFile<T>> {
+    let prefix = format!(".{}.", path.file_name().unwrap_or_default().to_string_lossy());
+    tempfile::Builder::new().prefix(&prefix).make_in(parent_directory(path), create)
+}
+
+/// Creates a file that only its owner can read. Fails if the path exists.
+pub fn create_private_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
 }
 
 /// Returns the path at which the previous version of a file is kept.
@@ -209,10 +211,14 @@ pub fn backup_path(path: &Path) -> PathBuf {
 
 /// Keeps the current file as `.bak`. Any previous backup is replaced atomically.
 fn back_up(path: &Path) -> io::Result<()> {
-    let beside = temporary_sibling_path(path);
-    // Linux lets a user link another's file only if that user can write it.
-    fs::hard_link(path, &beside).or_else(|_| fs::copy(path, &beside).and_then(|_| File::open(&beside)?.sync_all()))?;
-    fs::rename(&beside, backup_path(path))
+    let backup = create_temporary_sibling(path, |beside| match fs::hard_link(path, beside) {
+        // Linux lets a user link another's file only if that user can write it.
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+            fs::copy(path, beside).and_then(|_| File::open(beside)?.sync_all())
+        }
+        linked => linked,
+    })?;
+    Ok(backup.persist(backup_path(path))?)
 }
 
 /// Returns the target and contents of an additional file that a template writes. Rejects paths that escape the sandbox,

@@ -316,7 +316,7 @@ fn engine_fingerprint(engine: &Engine) -> String {
     let mut hash = Sha256(digest::Context::new(&digest::SHA256));
     engine.precompile_compatibility_hash().hash(&mut hash);
     let hash = hash.0.finish();
-    hash.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+    data_encoding::HEXLOWER.encode(&hash.as_ref()[..8])
 }
 
 /// Returns a placeholder, because a build without the compiler has only copies of precompiled code.

@@ -98,18 +98,7 @@ fn clip_for_message(text: &str) -> String {
 
 /// Checks the SemVer 2.0.0 grammar: three numbers without leading zeros, then optional pre-release and build parts.
 fn is_semver(text: &str) -> bool {
-    let word = |w: &str| !w.is_empty() && w.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-    let number = |n: &str| {
-        !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()) && (n.len() == 1 || !n.starts_with('0')) && n.len() < 20
-    };
-    let (rest, build) = text.split_once('+').map_or((text, None), |(rest, build)| (rest, Some(build)));
-    let (core, pre) = rest.split_once('-').map_or((rest, None), |(core, pre)| (core, Some(pre)));
-    let all_digits = |w: &str| w.bytes().all(|b| b.is_ascii_digit());
-    text.len() <= 128
-        && core.split('.').count() == 3
-        && core.split('.').all(number)
-        && pre.is_none_or(|pre| pre.split('.').all(|w| word(w) && (!all_digits(w) || number(w))))
-        && build.is_none_or(|build| build.split('.').all(word))
+    text.len() <= 128 && semver::Version::parse(text).is_ok()
 }
 
 #[cfg(test)]

@@ -115,7 +115,7 @@ impl LabeledTextBuilder {
     /// Appends the hash and indexes.
     pub fn append_hash_and_indexes(&mut self, record: &Value) {
         let hash = STANDARD.decode(json_field_text(record, "Hash")).unwrap_or_default();
-        self.append_row_if_nonempty("Hash", &hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+        self.append_row_if_nonempty("Hash", &data_encoding::HEXLOWER.encode(&hash));
         self.append_row("Create Index", &json_field_text(record, "CreateIndex"));
         self.append_row("Modify Index", &json_field_text(record, "ModifyIndex"));
     }

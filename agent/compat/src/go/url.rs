@@ -3,14 +3,26 @@
 //! A plus sign is literal in a path and means a space in a query. The escaping must match Go's, because clients compare
 //! escaped strings, and error messages contain them.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 use crate::sort::CompactSort;
+
+const ESCAPED_IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED_IN_QUERY
+    .remove(b'$')
+    .remove(b'&')
+    .remove(b'+')
+    .remove(b',')
+    .remove(b'/')
+    .remove(b':')
+    .remove(b';')
+    .remove(b'=')
+    .remove(b'@');
 
 /// Escapes a path like Go's `URL.EscapedPath`. Slashes are not escaped.
 #[must_use]
 pub fn escape_path(path: &str) -> String {
-    let mut escaped = String::with_capacity(path.len());
-    escape(path, b"-_.~$&+,/:;=@", &mut escaped);
-    escaped
+    utf8_percent_encode(path, ESCAPED_IN_PATH).to_string()
 }
 
 /// Unescapes a path. Returns `None` if an escape is malformed or the result is not UTF-8.
@@ -39,9 +51,7 @@ pub fn encode_query(parameters: &[(String, String)]) -> String {
 /// Escapes a query component (`QueryEscape`). Spaces become plus signs.
 #[must_use]
 pub fn escape_query(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    escape(text, b"-_.~", &mut escaped);
-    escaped.replace("%20", "+")
+    utf8_percent_encode(text, ESCAPED_IN_QUERY).to_string().replace("%20", "+")
 }
 
 /// Parses query parameters in order. A semicolon is also a separator, as in the version of Go that Consul 1.8 was built
@@ -64,16 +74,6 @@ pub fn parse_query(text: &str) -> Option<Vec<(String, String)>> {
 fn unescape_parameter(text: &str) -> Option<String> {
     let bytes = unescape(text, true)?;
     Some(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
-}
-
-fn escape(text: &str, plain: &[u8], out: &mut String) {
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || plain.contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
 }
 
 fn unescape(text: &str, plus_is_space: bool) -> Option<Vec<u8>> {

@@ -125,7 +125,8 @@ impl PublicKey {
     }
 }
 
-/// Returns the contents of the first PEM block with this label.
+/// Returns the contents of the first PEM block with this label. The `pem` crate would reject a block that has an empty
+/// line, which a stored auth method may contain.
 fn decode_pem_block(pem: &str, label: &str) -> Option<Vec<u8>> {
     let (_, rest) = pem.split_once(&format!("-----BEGIN {label}-----"))?;
     let (body, _) = rest.split_once(&format!("-----END {label}-----"))?;

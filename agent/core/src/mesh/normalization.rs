@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
 
 use super::shape;
@@ -208,8 +209,8 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
 /// Percent-encodes the non-printable and non-ASCII bytes of `path`, as an ordinary client does in a request. The result
 /// can be compared with the normalized path of a request.
 pub(super) fn escape_as_request_path(path: &str) -> String {
-    let escape = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
-    normalize_escapes(path).bytes().map(escape).collect()
+    const NOT_GRAPHIC: &AsciiSet = &CONTROLS.add(b' ');
+    utf8_percent_encode(&normalize_escapes(path), NOT_GRAPHIC).to_string()
 }
 
 /// Decodes the two hexadecimal digits at the start of `text`, which follows a percent sign.

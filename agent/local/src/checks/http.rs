@@ -240,23 +240,7 @@ fn is_valid_http_token(text: &str) -> bool {
 /// Percent-decodes the `user:password` of a URL. Go rejects a `%` that does not start an escape; this function keeps
 /// such a `%`, because passwords may contain a literal `%`.
 fn percent_decode_credentials(text: &str) -> Vec<u8> {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        let hex = after.get(..2).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
-        let hex = hex.and_then(|digits| std::str::from_utf8(digits).ok());
-        match hex.and_then(|digits| u8::from_str_radix(digits, 16).ok()).filter(|_| byte == b'%') {
-            Some(escaped) => {
-                decoded.push(escaped);
-                rest = &after[2..];
-            }
-            None => {
-                decoded.push(byte);
-                rest = after;
-            }
-        }
-    }
-    decoded
+    percent_encoding::percent_decode_str(text).collect()
 }
 
 fn is_redirect(code: u16) -> bool {

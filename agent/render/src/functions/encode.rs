@@ -82,7 +82,7 @@ pub const FUNCTIONS: &[Function] = &[
 
 /// Encodes bytes as a hexadecimal string.
 pub fn encode_hex(bytes: &[u8]) -> Value {
-    Value::from(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    Value::from(data_encoding::HEXLOWER.encode(bytes))
 }
 
 /// Parses `text` with `read`. Returns `empty` for an empty string, because a template sees empty strings until its data

@@ -1,6 +1,7 @@
 //! Go's `fmt.Sprintf`: text with verbs such as `%-8s` and `%.2f`.
 
 use agent_compat::go::{self, Notation, format_float};
+use data_encoding::{HEXLOWER, HEXUPPER};
 
 use super::memory::text_bytes_max;
 use super::print::{print_key, print_nested, print_space_separated};
@@ -257,10 +258,7 @@ fn format_string_verb(bytes: &[u8], verb: char, layout: &VerbOptions) -> Option<
         None => bytes.to_vec(),
         Some(length) => String::from_utf8_lossy(bytes).chars().take(length).collect::<String>().into_bytes(),
     };
-    let hexadecimal = |upper: bool| {
-        let digits: String = short(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
-        Some(if upper { digits.to_uppercase() } else { digits }.into_bytes())
-    };
+    let hexadecimal = |upper: bool| Some(if upper { HEXUPPER } else { HEXLOWER }.encode(&short(bytes)).into_bytes());
     match verb {
         'v' if layout.sharp => Some(go::quote(&String::from_utf8_lossy(bytes)).into_bytes()),
         's' | 'v' => Some(short(bytes)),

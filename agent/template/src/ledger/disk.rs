@@ -96,9 +96,7 @@ fn restore_file(path: &Path, bytes: &[u8], attributes: FileAttributes) -> Result
 fn restore_symlink(path: &Path, target: &Path) -> io::Result<()> {
     let directory = path.parent().unwrap_or(path);
     fs::create_dir_all(directory)?;
-    let beside = files::temporary_sibling_path(path);
-    symlink(target, &beside)?;
-    fs::rename(&beside, path)?;
+    files::create_temporary_sibling(path, |beside| symlink(target, beside))?.persist(path)?;
     File::open(directory)?.sync_all()
 }
 

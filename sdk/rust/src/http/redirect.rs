@@ -51,8 +51,8 @@ pub(crate) fn split(url: &str) -> (&str, &str, &str) {
 
 /// Percent-encodes spaces and other bytes that are not printable ASCII, which some servers send unescaped.
 fn escape(location: &[u8]) -> String {
-    let escape = |byte: &u8| if byte.is_ascii_graphic() { char::from(*byte).into() } else { format!("%{byte:02X}") };
-    location.iter().map(escape).collect()
+    const NOT_GRAPHIC: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b' ');
+    percent_encoding::percent_encode(location, NOT_GRAPHIC).to_string()
 }
 
 /// Resolves the `.` and `..` segments of a path, because the agent denies paths that contain such segments.

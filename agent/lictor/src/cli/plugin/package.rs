@@ -188,9 +188,8 @@ pub(super) fn load_component_description(component: &[u8]) -> Result<PluginDescr
 
 /// Replaces a file atomically, or deletes the file if `content` is `None`.
 fn replace_or_delete_file(path: &str, content: Option<&[u8]>) -> Result<(), Failure> {
-    let draft = format!("{path}.tmp");
     let result = match content {
-        Some(bytes) => std::fs::write(&draft, bytes).and_then(|()| std::fs::rename(&draft, path)),
+        Some(bytes) => agent_runtime::durable_file::replace_public(Path::new(path), bytes),
         None => agent_runtime::durable_file::remove(Path::new(path)),
     };
     result.map_err(|error| Failure::new(format!("could not write {path}: {}", go::format_io_error(&error))))

@@ -6,6 +6,7 @@
 
 use std::io;
 
+use percent_encoding::{AsciiSet, percent_encode};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 use crate::checks::dial::go_style_os_error;
@@ -143,14 +144,7 @@ fn parse_headers(bytes: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
 
 /// Percent-encodes the non-ASCII bytes of a URL, whatever their encoding.
 fn escape_non_ascii(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for byte in bytes {
-        match byte.is_ascii() {
-            true => text.push(char::from(*byte)),
-            false => text.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    text
+    percent_encode(bytes, &AsciiSet::EMPTY).to_string()
 }
 
 /// Reads the body that follows `head` into `tail`, up to a limit. An error stops the read and is not reported, because

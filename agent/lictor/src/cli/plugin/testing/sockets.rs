@@ -57,10 +57,9 @@ fn text_or_hex(fields: &Fields<'_>, key: &str) -> ParseResult<Vec<u8>> {
     if !text.is_empty() {
         return Err(format!("{key} and {key}_hex cannot be combined").into());
     }
-    let digits: Option<Vec<u32>> = hex.chars().filter(|c| !c.is_whitespace()).map(|c| c.to_digit(16)).collect();
-    let digits = digits.filter(|digits| digits.len().is_multiple_of(2));
-    let digits = digits.ok_or_else(|| format!("{key}_hex must consist of pairs of hexadecimal digits"))?;
-    Ok(digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect())
+    let digits: String = hex.split_whitespace().collect();
+    let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(digits.as_bytes());
+    bytes.map_err(|_| format!("{key}_hex must consist of pairs of hexadecimal digits").into())
 }
 
 /// The remaining requests that one mock peer expects, in order, each with its response.
