@@ -178,6 +178,13 @@ async fn store_node_key(
     }
 }
 
+/// Returns the CA that issued the certificate being renewed. This only looks at the certificate chain, and does not
+/// verify the signature.
+fn issuer_of(state: &State, renewed: &RenewalCredential) -> Option<AgentCa> {
+    let former = state.former_cas().into_iter().find(|former| renewed.certificate.ends_with(&former.certificate));
+    former.or_else(|| state.agent_ca())
+}
+
 /// Whether an `auto_encrypt` client has presented a gossip key that a revocation has replaced. Its token is then
 /// sufficient for the current keys, provided that a request without a token would have been denied.
 fn has_replaced_gossip_key(api: &ServerApi, request: &EnrollRequest) -> bool {

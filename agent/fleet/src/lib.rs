@@ -168,7 +168,7 @@ pub use connections::Connections;
 pub use delivery::{BundleCache, BundleReceiver};
 pub use records::Registry;
 pub use releases::ReleaseFiles;
-pub use reporting::{ReceivedNodeStatuses, supports_node_statuses};
+pub use reporting::ReceivedNodeStatuses;
 pub use reports::{RefreshError, Reports};
 pub use values::{ReceivedValues, RemoteWriteSettings, ValueOutbox};
 

@@ -1,6 +1,5 @@
 //! The site's side of reports: its leader collects the statuses of the nodes, and sends a report to each hub.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
@@ -11,12 +10,8 @@ use agent_cluster::gossip::{GossipHandle, Roster};
 use agent_cluster::wan::exchange::{read_message_up_to, split_message, write_message};
 use agent_core::acl::enforcement::bootstrap_disabled_at_index;
 use agent_core::acl::{DefaultPolicy, Permissions};
-use agent_core::fleet::release::{AssignedReleases, RELEASE_PROBLEM_NAME_PREFIX};
-use agent_core::fleet::report::{
-    NodeState, NodeStatusMessage, NodeStatuses, Problem, ProblemKind, Report, SharedFinding, SiteFacts, build,
-};
+use agent_core::fleet::report::{NodeState, NodeStatusMessage, NodeStatuses, Report, SharedFinding, SiteFacts, build};
 use agent_core::fleet::wire::SiteRequest;
-use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL};
 use agent_core::state::State;
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::{Check, Collection, Status as CheckStatus, fold_case};
@@ -68,34 +63,6 @@ impl Drop for StatusRequestGuard<'_> {
             table.record_status_request_end(self.node, statuses.context.env.now())
         });
         statuses.changed.send_replace(());
-    }
-}
-
-/// Whether an agent's version sends and receives node statuses.
-pub fn supports_node_statuses(member: &Member) -> bool {
-    member_feature_level(member) >= Some(ROLLOUTS_LEVEL)
-}
-
-fn member_feature_level(member: &Member) -> Option<Level> {
-    member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse().ok())
-}
-
-/// If the hub has assigned any release to this site, marks each node that runs version 0.7 as having a problem. That
-/// version ignores assigned releases, so such a node would otherwise report success.
-fn flag_nodes_that_ignore_releases(nodes: &mut BTreeMap<String, NodeState>, state: &State, roster: &Roster) {
-    let has_releases = LazyCell::new(|| state.assigned_releases() != AssignedReleases::default());
-    for member in
-        roster.members.iter().filter(|member| member_feature_level(member) < Some(SAFE_ROLLOUTS_LEVEL) && *has_releases)
-    {
-        if let Some(NodeState::Reported(status)) = nodes.get_mut(&*member.profile.name) {
-            status.problems.push(Problem {
-                kind: ProblemKind::Definition,
-                node: member.profile.name.to_string(),
-                service: String::new(),
-                name: format!("{RELEASE_PROBLEM_NAME_PREFIX}unsupported"),
-                detail: "lictor 0.7 cannot install releases: upgrade this node's package".to_owned(),
-            });
-        }
     }
 }
 
@@ -180,8 +147,7 @@ impl ReceivedNodeStatuses {
                 let state = match member.status {
                     Status::Leaving | Status::Left => return None,
                     Status::Failed => NodeState::Failed,
-                    Status::Alive if supports_node_statuses(member) => table.node_state(&member.profile.name, now),
-                    Status::Alive => NodeState::TooOld,
+                    Status::Alive => table.node_state(&member.profile.name, now),
                 };
                 Some((member.profile.name.to_string(), state))
             };
@@ -195,14 +161,12 @@ impl ReceivedNodeStatuses {
 
 impl Fleet {
     fn build_report(&self, hub: &str, roster: &Roster) -> Option<ReportSnapshot> {
-        let (mut nodes, has_timers) = self.statuses.node_states(roster)?;
+        let (nodes, has_timers) = self.statuses.node_states(roster)?;
         let state = self.context.store.snapshot();
-        flag_nodes_that_ignore_releases(&mut nodes, &state, roster);
         let policy = self.context.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
         // Check whether this hub provides the desired state, because one hub's revision numbers are meaningless to
         // another hub.
         let is_provider = self.receiver.managing_hub().as_deref() == Some(hub);
-        let definitions = LazyCell::new(|| state.node_definitions().definitions);
         let acl = &self.context.access.settings;
         let is_open = acl.enabled
             && acl.first_secret.0.is_empty()
@@ -216,7 +180,6 @@ impl Fleet {
                 .map_or(0, |applied| applied.revision),
             rejected: self.receiver.final_rejection(&state).filter(|_| is_provider),
             nodes: &nodes,
-            has_definitions: &|node| definitions.iter().any(|named| named.matches_node_name(node)),
             hub_policy: policy.as_ref(),
         };
         let mut report = build(&state, &facts);

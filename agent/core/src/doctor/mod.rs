@@ -89,6 +89,7 @@ pub struct Report {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ReportWithNotes {
+    /// The current findings.
     #[serde(flatten)]
     pub report: Report,
     /// Advice about ACL settings that may be intended.

@@ -68,7 +68,6 @@ pub(crate) fn restore_notice_about_sites(state: &State) -> Option<String> {
         ),
         None => format!(
             "Warning: the sites now return to the backup's revision {stable}, and a rollout in the backup continues.\n\
-             Delivery could not be put on hold, because some agents of the hub run a version before 0.8.\n\
              Run `lictor rollout status`, and apply the current directory with `lictor fleet apply`."
         ),
     })

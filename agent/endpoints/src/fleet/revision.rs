@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use agent_api::revision::{MissingBlob, RevisionRequest};
 use agent_compat::json::DecodeError;
@@ -26,7 +25,6 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
-use tokio::time::timeout;
 
 use super::access::UnprivilegedCaller;
 use super::blob::{reject_upload_at_site, run_blob_sweep, spawn_blocking_if_large};

@@ -6,7 +6,7 @@ use agent_api::revision::{BLOBS_MISSING, MissingBlob};
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::store::REVISIONS_MAX;
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision};
-use agent_core::level::ROLLOUTS_LEVEL;
+use agent_core::level::BASE_LEVEL;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
@@ -19,11 +19,7 @@ use crate::tests::{api_with_catalog_sync, send};
 async fn start_hub() -> Arc<Api> {
     let api = api_with_catalog_sync().await;
     let Api::Server(server) = &*api else { panic!("the API is a server's") };
-    server
-        .consensus
-        .write(agent_core::level::raise_level_command(&server.store.snapshot(), ROLLOUTS_LEVEL))
-        .await
-        .unwrap();
+    server.consensus.write(agent_core::level::raise_level_command(&server.store.snapshot(), BASE_LEVEL)).await.unwrap();
     api
 }
 

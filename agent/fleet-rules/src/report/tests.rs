@@ -41,17 +41,7 @@ fn silent_node(seconds: u64) -> NodeState {
 
 fn build_report(trial: &StateHarness, applied: u64, nodes: &[NodeState], hub_policy: Option<&Permissions>) -> Report {
     let nodes = (1..).zip(nodes).map(|(number, node)| (format!("n{number}"), node.clone())).collect();
-    build(
-        &trial.state,
-        &SiteFacts {
-            applied,
-            rejected: None,
-            nodes: &nodes,
-            has_definitions: &|_| applied > 0,
-            hub_policy,
-            open_to_bootstrap: None,
-        },
-    )
+    build(&trial.state, &SiteFacts { applied, rejected: None, nodes: &nodes, hub_policy, open_to_bootstrap: None })
 }
 
 fn problem(name: &str, detail: &str) -> Problem {
@@ -90,8 +80,6 @@ fn a_site_converges_only_when_every_live_node_has_finished_applying_the_revision
         (7, silent_node(60), false, 1),
         (0, silent_node(9), false, 0),
         (0, silent_node(600), true, 0),
-        (7, NodeState::TooOld, true, 1),
-        (0, NodeState::TooOld, true, 0),
         (7, NodeState::Failed, true, 1),
     ] {
         let report = build_report(&StateHarness::new(), applied, &[reported_node(applied, true), other.clone()], None);

@@ -63,20 +63,6 @@ fn management_token_count(host: &Host) -> Option<usize> {
 }
 
 impl World {
-    /// Repeats an anonymous request until the response status is one of `statuses`, and returns that response.
-    fn request_until_status(
-        &mut self,
-        method: &'static str,
-        path: &'static str,
-        statuses: &'static [u16],
-    ) -> Result<String, String> {
-        let asked = self.spawn_retrying_request(method, path, statuses);
-        match self.run_until(WAIT_TIMEOUT, |_| asked.is_finished()) {
-            true => Ok(self.people.block_on(asked).expect("clients do not panic")),
-            false => Err(format!("access: nobody answers {method} {path}")),
-        }
-    }
-
     fn spawn_retrying_request(
         &self,
         method: &'static str,

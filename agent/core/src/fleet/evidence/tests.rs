@@ -97,7 +97,6 @@ impl TestSite {
             applied: self.store.state.applied_revision(),
             rejected: None,
             nodes: &self.members,
-            has_definitions: &|_| true,
             hub_policy: None,
             open_to_bootstrap: None,
         };

@@ -31,9 +31,6 @@ pub struct SiteFacts<'a> {
     /// order, a status could say "my check results are in the catalog" although the snapshot is too old to contain
     /// them.
     pub nodes: &'a BTreeMap<String, NodeState>,
-    /// Returns whether any definition in the applied revision could select the named node. Only the node's name is
-    /// compared, not its metadata.
-    pub has_definitions: &'a dyn Fn(&str) -> bool,
     /// The site's `wan.hub_policy`. Services and problems that this policy hides from the hub are included in the
     /// report's counts, but not in its lists.
     pub hub_policy: Option<&'a Permissions>,
@@ -63,7 +60,7 @@ impl SiteFacts<'_> {
 
     fn is_converged(&self) -> bool {
         self.nodes.values().all(|node| match node {
-            NodeState::Failed | NodeState::TooOld => true,
+            NodeState::Failed => true,
             NodeState::Silent(silence) => self.applied == 0 && *silence >= Self::FIRST_NODE_STATUS_TIMEOUT,
             NodeState::Reported(status) => self.has_node_finished_applying(status),
         })
@@ -143,15 +140,12 @@ impl HealthFindings {
         let definition = |detail| node_problem(ProblemKind::Definition, name, detail);
         match node {
             NodeState::Failed => self.problems.push(failed_node_problem(name)),
-            NodeState::TooOld if (facts.has_definitions)(name) => {
-                self.problems.push(definition("the node cannot run definitions: upgrade it to lictor 0.7".to_owned()));
-            }
             NodeState::Silent(silence) if facts.applied > 0 && *silence >= SiteFacts::MISSING_NODE_STATUS_TIMEOUT => {
                 let detail = "the node does not report its status: see its log; with ACLs, set its acl.tokens.agent to \
                     a token from `lictor acl token create -node-identity=NODE:SITE`";
                 self.problems.push(definition(detail.to_owned()));
             }
-            NodeState::TooOld | NodeState::Silent(_) => {}
+            NodeState::Silent(_) => {}
             NodeState::Reported(status) => {
                 // A node cannot tell whether the catalog lacks a service that ACLs hide from it.
                 let is_listed = |it: &Problem| it.is_check_of_service() && state.checks.find(name, &it.name).is_some();

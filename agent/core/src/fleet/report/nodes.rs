@@ -120,8 +120,6 @@ impl NodeStatusMessage {
 pub enum NodeState {
     /// Gossip has marked the node as failed.
     Failed,
-    /// The agent is older than version 0.7, so it neither runs definitions nor sends a status.
-    TooOld,
     /// The leader has had no status from the node for this long.
     Silent(Duration),
     /// The node's current status.

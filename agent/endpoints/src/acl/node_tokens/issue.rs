@@ -10,8 +10,7 @@ use agent_core::acl::node_token::{self, HubGrants, NodeTokenRequest, NodeTokens,
 use agent_core::backoff::Backoff;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, State};
-use agent_raft::ReadError;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::NodeTokensQuery;
 use crate::ServerApi;

@@ -17,8 +17,6 @@ use agent_core::local::{DefinitionSource, LocalView};
 use agent_core::shortage::{CHECK_PREFIX, ResourceShortage};
 use agent_core::state::catalog::SERVICE_MAINTENANCE_PREFIX;
 use agent_core::state::tables::{Check, Status as CheckStatus};
-use agent_fleet::supports_node_statuses;
-use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
 use agent_local::plugin::PluginSlot;
 use bytes::Bytes;
@@ -175,7 +173,6 @@ fn build_node_status(api: &Api) -> NodeStatus {
 async fn keep_status_request_open(api: &Api, message: &NodeStatusMessage) {
     let mut failures = 0;
     loop {
-        until_servers_are_upgraded(api).await;
         match send_status_to_leader(api, message).await {
             Ok(()) => failures = 0,
             Err(error) => {
@@ -200,19 +197,6 @@ async fn keep_status_request_open(api: &Api, message: &NodeStatusMessage) {
             }
             Api::Client(_) => delay.await,
         }
-    }
-}
-
-/// Waits until every live server handles node statuses. A 0.6 server would log each request as an error.
-async fn until_servers_are_upgraded(api: &Api) {
-    let is_old_server = |member: &Member| {
-        member.status == Status::Alive
-            && member.profile.tags.get("role").is_some_and(|role| role == "consul")
-            && !supports_node_statuses(member)
-    };
-    let mut roster = api.gossip.roster();
-    while roster.members.iter().any(is_old_server) {
-        roster = api.gossip.wait_for_roster_change(roster.version).await;
     }
 }
 

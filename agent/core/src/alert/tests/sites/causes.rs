@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use super::*;
 use crate::fleet::report::{Problem, ProblemKind, ServiceHealth};
-use crate::level::{SAFE_ROLLOUTS_LEVEL, raise_level_command};
 
 const NO_TITLES: [&str; 0] = [];
 
@@ -28,23 +27,12 @@ fn report_with_problems(applied: u64, names: &[&str]) -> Report {
 }
 
 impl HubHarness {
-    /// Returns a hub in which a server still runs version 0.7.
-    fn with_version_0_7_server(sites: usize) -> HubHarness {
-        let world = NotifierHarness::for_hub_with_sites(sites);
-        HubHarness { world, sites: site_states(sites, |_| SiteCondition::Healthy) }
-    }
-
     fn new(sites: usize) -> HubHarness {
-        let mut hub = HubHarness::with_version_0_7_server(sites);
-        hub.finish_server_upgrade();
+        let world = NotifierHarness::for_hub_with_sites(sites);
+        let mut hub = HubHarness { world, sites: site_states(sites, |_| SiteCondition::Healthy) };
+        hub.world.run_until_idle();
         hub.wait_and_take_titles(3600);
         hub
-    }
-
-    fn finish_server_upgrade(&mut self) {
-        let command = raise_level_command(&self.world.trial.state, SAFE_ROLLOUTS_LEVEL);
-        self.world.trial.apply(command);
-        self.world.run_until_idle();
     }
 
     fn receive(&mut self, sites: Range<usize>, report: Report) {
@@ -165,13 +153,15 @@ fn failures_with_different_causes_are_merged_into_one_alert_if_many_sites_fail()
 }
 
 #[test]
-fn an_upgrade_from_0_7_raises_no_second_alert_for_a_problem_that_already_has_one() {
-    let mut hub = HubHarness::with_version_0_7_server(1);
-    hub.report_site_problems(0..1, &["printer"]);
+fn a_problem_that_an_alert_without_a_cause_covers_gets_no_second_alert() {
+    let mut hub = HubHarness::new(1);
+    let mut stored = StoredReport::new(None, Arc::new(report_with_problems(0, &["printer"])), 0, hub.world.wall_ms);
+    hub.sites[0].report = Some(stored.clone());
+    Arc::make_mut(&mut stored.report).problems.clear();
+    hub.world.notifier.set_sites(vec![SiteOverview { report: Some(stored), ..hub.sites[0].clone() }]);
+    hub.world.run_until_idle();
     assert_eq!(hub.wait_and_take_titles(3600), ["CRITICAL: site s0 is unhealthy"]);
     hub.report_site_problems(0..1, &["printer", "till"]);
-    assert_eq!(hub.wait_and_take_titles(3600), NO_TITLES);
-    hub.finish_server_upgrade();
     assert_eq!(hub.wait_and_take_titles(3600), ["CRITICAL: site s0 is unhealthy: till is failing"]);
     hub.report_site_problems(0..1, &["till"]);
     assert_eq!(

@@ -1,15 +1,12 @@
 //! Alerts about the traffic budget.
 
 use super::*;
-use crate::level::{SAFE_ROLLOUTS_LEVEL, raise_level_command};
 
 const BUDGET_BYTES: u64 = 50_000_000;
 
 /// Returns a hub with one site for each entry in `used`. Each entry is that site's traffic this month, in bytes.
 fn harness_with_site_traffic(used: &[u64]) -> NotifierHarness {
     let mut world = NotifierHarness::for_hub_with_sites(used.len());
-    let upgrade = raise_level_command(&world.trial.state, SAFE_ROLLOUTS_LEVEL);
-    world.trial.apply(upgrade);
     world.settings.sources.traffic_budget_bytes = Some(BUDGET_BYTES);
     world.notifier.configure(&world.settings);
     let mut sites = site_states(used.len(), |_| SiteCondition::Healthy);

@@ -231,13 +231,13 @@ impl ConfirmationStateMachine {
     }
 
     /// Whether the leader can stop waiting for `node` to run the applied revision. Normally that requires the node to
-    /// report that it has done so. The leader does not wait for a node that is down, is older than version 0.7, or has
-    /// been silent for too long.
+    /// report that it has done so. The leader does not wait for a node that is down, or has been silent
+    /// for too long.
     fn can_stop_waiting_for_node(&self, node: &NodeState) -> bool {
         match node {
             NodeState::Reported(status) => status.revision == self.revision && status.settled,
             NodeState::Silent(silence) => *silence >= SiteFacts::MISSING_NODE_STATUS_TIMEOUT,
-            NodeState::Failed | NodeState::TooOld => true,
+            NodeState::Failed => true,
         }
     }
 
