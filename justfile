@@ -56,8 +56,8 @@ area NAME *ARGS:
     set -euo pipefail
     case $1 in
     fleet) packages='package(agent-fleet*)'
-        modules='fleet|repair::|site_|desired_state|rollout|stranding|updates?::|release|dialing|(alert::tests|notify)::sites' ;;
-    mesh) packages='package(agent-proxy)' modules='(stalled_)?mesh|gateway|intention|last_known|power_cut::' ;;
+        modules='fleet|repair::|site_|desired_state|rollout|stranding|updates?::|release|dialing|notify::sites' ;;
+    mesh) packages='package(agent-proxy) or package(agent-mesh-rules)' modules='(stalled_)?mesh|gateway|intention|last_known|power_cut::' ;;
     plugins) packages='package(agent-wasm)' modules='plugin|sdk::|discovery::|notify::|measurements::' ;;
     *) echo "unknown area $1: use fleet, mesh or plugins" >&2; exit 2 ;;
     esac
@@ -178,10 +178,10 @@ plugins:
     cargo test --quiet --manifest-path plugins/Cargo.toml --target-dir "$plugins" --workspace
     cargo test --quiet --manifest-path plugins/Cargo.toml --target-dir "$plugins" -p lictor-plugin
 
-# Test only agent-core.
+# Test only the state machine and the rules.
 [group("parts of CI")]
 core *ARGS:
-    cargo nextest run -p features -p agent-core "$@"
+    cargo nextest run -p features -p agent-core -p 'agent-*-rules' -p agent-fleet-records "$@"
 
 # Run only the simulator tests. SEED=n runs one seed.
 [group("parts of CI")]
@@ -303,7 +303,7 @@ fuzz SECONDS="60":
 # Check that the rules' unit tests detect small changes to FILES, such as 'acl/rights.rs'. Needs cargo-mutants.
 [group("generated tests")]
 mutants FILES *ARGS:
-    env -u CARGO_TARGET_DIR cargo mutants -p agent-core -p agent-fleet-rules -f 'agent/*/src/{{FILES}}' {{ARGS}} \
+    env -u CARGO_TARGET_DIR cargo mutants -p agent-core -p 'agent-*-rules' -p agent-fleet-records -f 'agent/*/src/{{FILES}}' {{ARGS}} \
         -C --lib -C --config=profile.dev.opt-level=0
 
 # Run real clusters through short and long faults for MINUTES. CONTROL=consul tests Consul instead. Needs root.

@@ -1,6 +1,6 @@
 //! The body of `GET /v1/fleet/history`.
 
-use agent_core::fleet::history::{Event, EventSiteEntry};
+use agent_fleet_records::history::{Event, EventSiteEntry};
 use serde::{Deserialize, Serialize};
 
 use crate::rollout::RevisionId;

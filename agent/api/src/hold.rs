@@ -1,7 +1,7 @@
 //! The delivery hold: after a hub is restored from a backup, it temporarily stops delivering revisions to its sites.
 
-use agent_core::fleet::desired::RevisionId;
-pub use agent_core::fleet::rollout::ConfirmEffect;
+use agent_core::state::bundle::RevisionId;
+pub use agent_fleet_records::rollout::ConfirmEffect;
 use serde::{Deserialize, Serialize};
 
 use crate::site::{Labels, SiteStatus};

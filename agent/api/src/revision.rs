@@ -1,14 +1,15 @@
 //! The bodies of the endpoints that store and list fleet revisions.
 
-pub use agent_core::fleet::blob::BlobRef;
-pub use agent_core::fleet::desired::{Revision, RevisionHeader, RevisionId};
+pub use agent_core::state::blob::BlobRef;
+pub use agent_core::state::bundle::RevisionId;
+pub use agent_fleet_records::desired::{Revision, RevisionHeader};
 use serde::{Deserialize, Serialize};
 
 /// The HTTP status of a `PUT /v1/fleet/revision` response whose body is a list of [`MissingBlob`].
 pub const BLOBS_MISSING: u16 = 412;
 
 /// The maximum size of the content in one upload request, in bytes.
-pub const UPLOAD_BYTES_MAX: usize = 5 * agent_core::fleet::blob::CHUNK_BYTES;
+pub const UPLOAD_BYTES_MAX: usize = 5 * agent_core::state::blob::CHUNK_BYTES;
 
 /// The maximum number of blobs in one `PUT /v1/fleet/blobs`.
 pub const UPLOAD_BLOBS_MAX: usize = 256;

@@ -1,7 +1,7 @@
 //! The bodies of the rollout endpoints.
 
-pub use agent_core::fleet::desired::RevisionId;
-pub use agent_core::fleet::rollout::{Activity, Counts as StageCounts, Phase, PolicyText};
+pub use agent_core::state::bundle::RevisionId;
+pub use agent_fleet_records::rollout::{Activity, Counts as StageCounts, Phase, PolicyText};
 use serde::{Deserialize, Serialize};
 
 /// The body of `PUT /v1/fleet/rollout`. An empty string selects the default.

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use agent_compat::go::format_time;
-pub use agent_core::fleet::Labels;
-use agent_core::fleet::desired::RevisionId;
-pub use agent_core::fleet::policy::SitePolicy;
-pub use agent_core::fleet::report::{
-    CauseKind, Health, Problem, ProblemKind, RejectedRevision, RevertedRevision, ServiceHealth, SiteStatus,
-};
-pub use agent_core::fleet::traffic::format_megabytes;
-pub use agent_core::fleet::window::Window;
+pub use agent_core::labels::Labels;
+pub use agent_core::sites::policy::SitePolicy;
+use agent_core::state::bundle::RevisionId;
+pub use agent_fleet_records::report::{CauseKind, Health, RevertedRevision, ServiceHealth, SiteStatus};
+pub use agent_fleet_records::traffic::format_megabytes;
+pub use agent_fleet_records::window::Window;
+pub use agent_monitor_rules::node_status::problem::{Problem, ProblemKind, RejectedRevision};
 use serde::{Deserialize, Serialize};
 
 /// Formats Unix milliseconds as RFC 3339.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use agent_core::doctor::TemplateReadFailure;
+use agent_monitor_rules::doctor::TemplateReadFailure;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::watch;

@@ -1,13 +1,13 @@
 //! `doctor`: prints the problems that an agent finds with itself, its host and its servers.
 //!
-//! The agent runs the checks in [`agent_core::doctor`]. The exit codes follow the convention of monitoring plugins.
+//! The agent runs the checks in [`agent_monitor_rules::doctor`]. The exit codes follow the convention of monitoring plugins.
 
 use std::time::Duration;
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::doctor::findings::Finding;
-use agent_core::doctor::{Problem, Report, ReportWithNotes, Severity, SkippedCheck, all_check_names};
-use agent_core::mesh::rotation::timestamp;
+use agent_mesh_rules::rotation::timestamp;
+use agent_monitor_rules::doctor::findings::Finding;
+use agent_monitor_rules::doctor::{Problem, Report, ReportWithNotes, Severity, SkippedCheck, all_check_names};
 
 use super::client::Call;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};

@@ -3,7 +3,7 @@
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use agent_core::ca::invitation::looks_like_invitation;
-use agent_core::secret::HIDDEN;
+use agent_node_rules::secret::HIDDEN;
 
 use super::client::Call;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};

@@ -2,8 +2,8 @@
 
 use agent_compat::go::format_time;
 use agent_compat::goflag::FlagSpec;
-use agent_core::alert::status::{NotifierStatus, TestMessageResult};
-use agent_core::plugin::notification::Severity;
+use agent_monitor_rules::alert::status::{NotifierStatus, TestMessageResult};
+use agent_node_rules::plugin::notification::Severity;
 use serde::de::DeserializeOwned;
 
 use crate::client::Call;

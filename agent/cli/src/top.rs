@@ -1,7 +1,7 @@
 //! `top`: prints the busiest callers and data of an agent.
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::top::{TopReport, TopRow, Usage};
+use agent_monitor_rules::top::{TopReport, TopRow, Usage};
 
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};

@@ -1,10 +1,10 @@
 //! The interface through which anti-entropy accesses the catalog, on servers and on client agents.
 
 use agent_core::encoding::{self, DecodeError};
-use agent_core::local::SyncResult;
-use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::Index;
 use agent_core::state::{Command, Reply};
+use agent_node_rules::local::SyncResult;
+use agent_node_rules::local::anti_entropy::CatalogNodeRecords;
 use agent_raft::consensus::{ReadError, WriteError};
 use agent_runtime::env::BoxFuture;
 use serde::Serialize;

@@ -1,6 +1,6 @@
 //! Load shedding under `limits.memory`: rejects requests, ends blocking queries early and limits buffered bodies.
 //!
-//! The memory monitor sets the load shedding level, as defined by [`agent_core::pressure`]. Without a memory limit
+//! The memory monitor sets the load shedding level, as defined by [`agent_node_rules::pressure`]. Without a memory limit
 //! there is no overhead. Rejecting a request also closes its connection, because connections hold most of the
 //! reclaimable memory.
 
@@ -14,8 +14,8 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use agent_core::pressure::Level;
 use agent_http::message::{ApiError, Request, Response};
+use agent_node_rules::pressure::Level;
 use hyper::{Method, StatusCode};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 

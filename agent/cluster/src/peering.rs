@@ -1,4 +1,4 @@
-//! Peering operations: creates and redeems tokens, and accepts peers. The rules are in [`agent_core::peering`].
+//! Peering operations: creates and redeems tokens, and accepts peers. The rules are in [`agent_mesh_rules::peering`].
 //!
 //! Unlike Consul, lictor does not copy a peer's services into the catalog. It forwards each query, and caches the last
 //! response for outages. An idle peering costs only its connections, and a withdrawn export takes effect at once.
@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::peering::{
-    AdmissionError, PEERING_DISABLED_MESSAGE, Peer, PeerAdmission, PeerHandshake, PeerInfo, Token, put_peering_op,
-};
 use agent_core::state::State;
 use agent_core::state::document::DocumentBody;
 use agent_core::state::tables::Index;
 use agent_http::message::ApiError;
+use agent_mesh_rules::peering::{
+    AdmissionError, PEERING_DISABLED_MESSAGE, Peer, PeerAdmission, PeerAdmissionRules, PeerHandshake, PeerInfo,
+    PeeringRecords, Token, put_peering_op,
+};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;

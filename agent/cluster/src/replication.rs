@@ -1,7 +1,7 @@
 //! Replicates keys, plugins, ACLs and config entries from other datacenters. Runs only on the leader.
 //!
 //! Each source has its own task. The task watches the source with a blocking query, and writes the changes computed by
-//! `agent_core::replication`. The last replicated index is held only in memory, so a new leader starts by comparing all
+//! `agent_wan_rules::replication`. The last replicated index is held only in memory, so a new leader starts by comparing all
 //! local data with the source.
 
 mod plugins;
@@ -15,14 +15,10 @@ use agent_api::{Call, Rejection};
 use agent_compat::go::escape_path;
 use agent_core::acl::secondary_tokens::replication_secret;
 use agent_core::backoff::Backoff;
-use agent_core::plugin::signature::PublicKey;
-use agent_core::replication::keys::{KeyChanges, KeyReplicationRule};
-use agent_core::replication::outage;
-use agent_core::replication::records::{self, Direction, RecordChanges, ReplicaSummary, SkippedRecords};
+use agent_core::signature::PublicKey;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::state::{Command, Refusal, Reply};
 use agent_core::store::Store;
-use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::names;
@@ -30,6 +26,10 @@ use agent_http::message::{Request, Response};
 use agent_raft::ReadMode;
 use agent_runtime::env::Env;
 use agent_runtime::task::SpawnBoxed;
+use agent_wan_rules::replication::keys::{KeyChanges, KeyReplicationRule};
+use agent_wan_rules::replication::outage;
+use agent_wan_rules::replication::records::{self, Direction, RecordChanges, ReplicaSummary, SkippedRecords};
+use agent_wan_rules::target::RemoteTarget;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::HeaderMap;

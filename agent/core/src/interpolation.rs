@@ -23,7 +23,7 @@ pub enum InterpolationError {
 ///
 /// # Errors
 /// A variable is undefined or has no closing brace.
-pub(crate) fn interpolate_variables<'a>(
+pub fn interpolate_variables<'a>(
     template: &str,
     value: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<String, InterpolationError> {

@@ -9,8 +9,8 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::plugin::signature::{PublicKey, Signature};
+use agent_core::signature::{PublicKey, Signature};
+use agent_core::state::blob::BlobRef;
 use agent_core::state::bundle::BundleOp;
 use agent_core::state::command::{CatalogVerb, KvOp, KvWrite, Register, TxnOp};
 use agent_core::state::tables::{

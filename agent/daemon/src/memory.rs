@@ -1,6 +1,6 @@
 //! Monitors the process's memory against `limits.memory`, to shed load before the kernel kills the process.
 //!
-//! If a limit is set, memory is measured every second and after large inputs. [`agent_core::pressure`] decides what to
+//! If a limit is set, memory is measured every second and after large inputs. [`agent_node_rules::pressure`] decides what to
 //! shed; this module evicts caches and sets the load shedding level.
 
 use std::fs::File;
@@ -9,9 +9,9 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::pressure::{CommitBudget, Level, MemoryPressure, ResidentMemory};
-use agent_core::shortage::Resource;
 use agent_endpoints::Api;
+use agent_node_rules::pressure::{CommitBudget, Level, MemoryPressure, ResidentMemory};
+use agent_node_rules::shortage::Resource;
 use agent_runtime::host_memory;
 use tokio::time::{MissedTickBehavior, interval};
 

@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, Write};
 
-use agent_core::fleet::release::Encoding;
+use agent_fleet_records::release::Encoding;
 use lzma_rust2::filter::bcj::BcjWriter;
 use lzma_rust2::{Action, FilterConfig, Lzma2Options, Lzma2Stream, Lzma2Writer, Status};
 

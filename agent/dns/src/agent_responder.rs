@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use agent_cluster::acl::{AccessControl, TokenPermissions, TokenPurpose};
 use agent_core::acl::ResolvedToken;
-use agent_core::dns::name::{Question, parse};
-use agent_core::dns::{AnswerInputs, DnsConfig, Record};
-use agent_core::query::Query;
 use agent_core::state::State;
 use agent_core::store::Store;
+use agent_query_rules::dns::name::{Question, parse};
+use agent_query_rules::dns::{AnswerInputs, DnsConfig, Record};
+use agent_query_rules::prepared::Query;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Metrics, Timer};
 use arc_swap::ArcSwap;

@@ -21,15 +21,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::dns::trim::SizeLimit;
-use agent_core::dns::{
-    Answer, AnswerInputs, CacheableAnswer, DnsConfig, InstanceRecords, RecordData, ResponseCode, UncacheableAnswer,
-    try_build_cacheable_answer,
-};
 use agent_core::eviction::evict_neighbor;
 use agent_core::split_mix::SplitMix64;
 use agent_core::state::State;
 use agent_core::state::tables::{Index, ServiceName};
+use agent_query_rules::dns::trim::SizeLimit;
+use agent_query_rules::dns::{
+    Answer, AnswerInputs, CacheableAnswer, DnsConfig, InstanceRecords, RecordData, ResponseCode, UncacheableAnswer,
+    try_build_cacheable_answer,
+};
 
 use super::packet::{self, EncodeOptions, HEADER_BYTES, Request};
 use super::record_group::RecordGroup;
@@ -223,7 +223,7 @@ impl CachedAnswer {
     }
 
     /// Writes a response to `out`. `question` is the request up to the end of its question section. Returns `false` if
-    /// not even one record fits. Records are dropped as in [`agent_core::dns::trim::trim`].
+    /// not even one record fits. Records are dropped as in [`agent_query_rules::dns::trim::trim`].
     fn try_write_response(&mut self, question: &[u8], seed: u64, out: &mut Vec<u8>) -> bool {
         let most = self.answer_count.min(self.room.records_max());
         self.pick_random_instances(most, seed);

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, RecursorResponses};
-use agent_core::dns::{AnswerInputs, DnsConfig, MESSAGE_BYTES_MAX};
 use agent_core::state::State;
+use agent_query_rules::dns::{AnswerInputs, DnsConfig, MESSAGE_BYTES_MAX};
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
 use real::cases;

@@ -17,11 +17,10 @@ use std::time::Duration;
 
 use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, RecursorResponses};
 use agent_cluster::views::ViewContents;
-use agent_cluster::wan::FailoverError;
-use agent_cluster::wan::RemoteQueryResult;
-use agent_core::dns::DnsConfig;
-use agent_core::query::Query;
+use agent_cluster::wan::{FailoverError, RemoteQueryResult};
 use agent_core::state::State;
+use agent_query_rules::dns::DnsConfig;
+use agent_query_rules::prepared::Query;
 use agent_runtime::env::BoxFuture;
 use agent_runtime::silence;
 use arc_swap::ArcSwap;

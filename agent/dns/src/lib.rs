@@ -1,4 +1,4 @@
-//! The DNS server: sockets, packets, forwarding and recursion. `agent_core::dns` decides the content of answers.
+//! The DNS server: sockets, packets, forwarding and recursion. `agent_query_rules::dns` decides the content of answers.
 //!
 //! ```text
 //! udp, tcp, encrypted -+-> cache      encoded service answers, for UDP
@@ -50,8 +50,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use agent_cluster::acl::AccessControl;
-use agent_core::dns::DnsConfig;
 use agent_core::store::Store;
+use agent_query_rules::dns::DnsConfig;
 use agent_runtime::env::Env;
 use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Metrics;

@@ -11,10 +11,10 @@ use std::time::Duration;
 use agent_cluster::client::Servers;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
 use agent_cluster::views::{Upstream, ViewContents, ViewKey, ViewSource, Views};
-use agent_core::dns::name::{Question, parse};
-use agent_core::dns::{AnswerInputs, DnsConfig, QueryType};
-use agent_core::subscription::Subject;
-use agent_core::subscription::view::View as Instances;
+use agent_query_rules::dns::name::{Question, parse};
+use agent_query_rules::dns::{AnswerInputs, DnsConfig, QueryType};
+use agent_query_rules::subscription::Subject;
+use agent_query_rules::subscription::view::View as Instances;
 use agent_runtime::env::{BoxFuture, Env};
 
 use super::packet::decode;

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-pub use agent_core::dns::HEADER_BYTES;
-use agent_core::dns::{Answer, OwnerName, QueryType, Record, RecordData, ResponseCode};
+pub use agent_query_rules::dns::HEADER_BYTES;
+use agent_query_rules::dns::{Answer, OwnerName, QueryType, Record, RecordData, ResponseCode};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::dns::DnsConfig;
-use agent_core::dns::config::SoaConfig;
 use agent_core::encoding;
+use agent_query_rules::dns::DnsConfig;
+use agent_query_rules::dns::config::SoaConfig;
 use serde::{Deserialize, Serialize};
 
 /// The maximum size of a client agent's encoded DNS policy, in bytes. This is enough for about 1,000 per-service TTLs.

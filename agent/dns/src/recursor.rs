@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::dns::config::RecursorStrategy;
-use agent_core::dns::{DnsConfig, OwnerName, QueryType, Record, RecordData, Recursor};
+use agent_query_rules::dns::config::RecursorStrategy;
+use agent_query_rules::dns::{DnsConfig, OwnerName, QueryType, Record, RecordData, Recursor};
 use agent_runtime::dns_exchange::{is_truncated, query_tcp, query_udp};
 use agent_runtime::env::Env;
 use agent_runtime::faults::FaultKind;

@@ -1,6 +1,6 @@
 //! Resolves recursor names on demand, and excludes the agent's own addresses.
 //!
-//! [`agent_core::dns::recursor`] decides when to resolve a name again. Lookups run in the background, one at a time,
+//! [`agent_query_rules::dns::recursor`] decides when to resolve a name again. Lookups run in the background, one at a time,
 //! because each lookup occupies one of the few blocking threads and the system resolver can hang.
 
 use std::collections::BTreeMap;
@@ -9,8 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::dns::Recursor;
-use agent_core::dns::recursor::{ResolvedAddresses, reaches_listener};
+use agent_query_rules::dns::Recursor;
+use agent_query_rules::dns::recursor::{ResolvedAddresses, reaches_listener};
 use agent_runtime::env::Env;
 use agent_runtime::faults::FaultKind;
 use agent_runtime::task::{spawn, spawn_blocking};

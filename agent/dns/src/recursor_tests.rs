@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
-use agent_core::dns::{DnsConfig, Recursor};
+use agent_query_rules::dns::{DnsConfig, Recursor};
 use agent_runtime::env::{BoxFuture, DatagramSocket, ListenAddress, Listener, Network, Stream};
 use hickory_proto::op::{Message, MessageType};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME};

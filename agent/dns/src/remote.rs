@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use agent_cluster::acl::{AccessControl, TokenPurpose};
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
-use agent_cluster::wan::FailoverError;
-use agent_cluster::wan::{RemoteDnsQuery, RemoteError, RemoteQueryResult, Wan};
+use agent_cluster::wan::{FailoverError, RemoteDnsQuery, RemoteError, RemoteQueryResult, Wan};
 use agent_core::digest::Digest;
-use agent_core::query::Query;
+use agent_query_rules::prepared::Query;
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
 use hickory_proto::op::Message;

@@ -5,12 +5,12 @@
 //! module again with the result.
 
 use agent_cluster::wan::RemoteQueryResult;
-use agent_core::dns::name::{Question, parse};
-use agent_core::dns::trim::{self, SizeLimit, trim};
-use agent_core::dns::{
+use agent_query_rules::dns::name::{Question, parse};
+use agent_query_rules::dns::trim::{self, SizeLimit, trim};
+use agent_query_rules::dns::{
     self, Answer, AnswerDecision, AnswerInputs, DnsConfig, MESSAGE_BYTES_MAX, QueryType, ResponseCode,
 };
-use agent_core::query::Query;
+use agent_query_rules::prepared::Query;
 
 use super::packet::{self, EncodeOptions, PacketError, Request};
 

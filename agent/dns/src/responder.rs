@@ -9,10 +9,10 @@ use std::sync::Arc;
 use agent_cluster::acl::AccessControl;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsReply};
 use agent_cluster::wan::RemoteQueryResult;
-use agent_core::dns::name::{Question, parse};
-use agent_core::dns::{AnswerInputs, MESSAGE_BYTES_MAX};
-use agent_core::query::Query;
 use agent_core::store::Store;
+use agent_query_rules::dns::name::{Question, parse};
+use agent_query_rules::dns::{AnswerInputs, MESSAGE_BYTES_MAX};
+use agent_query_rules::prepared::Query;
 use agent_runtime::env::Env;
 use bytes::Bytes;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_compat::goflag;
-use agent_core::dns::{AnswerInputs, DnsConfig, Record, Recursor};
 use agent_core::state::{Proposal, State, apply};
 use agent_endpoints::catalog::body::decode_register;
+use agent_query_rules::dns::{AnswerInputs, DnsConfig, Record, Recursor};
 use agent_runtime::telemetry::NamingConfig;
 use real::cases;
 use real::cases::dns::{encode_question, format_reply};

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use agent_query_rules::dns::MESSAGE_BYTES_MAX;
 use agent_runtime::env::BoxFuture;
 use tokio::task::JoinSet;
 
@@ -10,7 +11,6 @@ use super::cache::Cache;
 use super::recursor::{Recursors, finish_pending_request, try_acquire_query_permit};
 use super::respond::{NextStep, Transport};
 use super::socket::Socket;
-use agent_core::dns::MESSAGE_BYTES_MAX;
 
 /// The maximum request size, in bytes. Real queries are far smaller; a longer request is treated as malformed.
 const REQUEST_BYTES_MAX: usize = 4096;

@@ -10,6 +10,7 @@ use agent_core::acl::node_token::DNS_TOKEN_ACCESSOR_ID;
 use agent_core::ca::revocation::{Enforcement, KeyRotations, RevocationError, is_known_agent};
 use agent_core::ca::rotation::{CaDependents, FormerCa};
 use agent_core::state::tables::Collection;
+use agent_fleet_records::former_ca::FormerCaDependents;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};

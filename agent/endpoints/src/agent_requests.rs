@@ -5,9 +5,6 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::enrollment;
-use crate::fleet::site::clients::handle_join_application;
-use crate::forwarding::decline_without_leader;
 use agent_cluster::catalog::{decode_with_index, encode_with_index};
 use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::load_shedding::{ResponseBudget, TunnelSlot};
@@ -18,23 +15,25 @@ use agent_cluster::rpc::{CatalogRequestHead, DnsHead, HttpHead, RpcHandlers};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::encoding;
-use agent_core::fleet::forward::ForwardRequest;
 use agent_core::forwarding::timeouts::DNS_CACHE_FALLBACK_DELAY;
 use agent_core::migration::IMPORT_PENDING_MESSAGE;
-use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
-use agent_core::wan::target::RemoteTarget;
 use agent_dns::{DnsResponder, RemoteLookup, remote_query};
+use agent_fleet_records::forward::ForwardRequest;
 use agent_http::message::{ApiError, Request, RequestOrigin, Response};
 use agent_local::sync::RaftCatalog;
+use agent_mesh_rules::peering::{PeerHandshake, PeerInfo};
 use agent_raft::{Consensus, Rpc, RpcRejection};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::{Counter, RequestId};
+use agent_wan_rules::target::RemoteTarget;
 use bytes::Bytes;
 
+use crate::fleet::site::clients::handle_join_application;
 use crate::fleet::site::forward::{at_hub, at_site};
 use crate::fleet::site::{diagnostics, node_status, node_values};
-use crate::{ServerApi, audit, respond_to_forwarded_request};
+use crate::forwarding::decline_without_leader;
+use crate::{ServerApi, audit, enrollment, respond_to_forwarded_request};
 
 /// A server's handlers for RPCs from other agents.
 pub struct ServerRpcHandlers {

@@ -24,6 +24,7 @@ use agent_core::ca::server_names::{ServerNames, remove_foreign_names};
 use agent_core::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::document::DocumentBody;
+use agent_fleet_records::hub::HubRecords;
 use agent_fleet_rules::history::{ChangeOrigin, add_history_events};
 use agent_gossip::Status;
 use agent_tls::issue::{CertificateNames, IssuanceError, ParseError, SigningCa};

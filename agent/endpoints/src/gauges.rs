@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 
 use agent_cluster::wan::LinkView;
-use agent_core::fleet::report::SiteOverview;
 use agent_core::leader::autopilot::Report;
 use agent_core::state::State;
 use agent_core::state::tables::UnixMs;
 use agent_fleet::Fleet;
+use agent_fleet_records::report::SiteOverview;
 use agent_gossip::{Counters, Stats};
 use agent_local::plugin::{PluginMetric, Plugins};
+use agent_mesh_rules::authority::MeshCaRecords;
 use agent_raft::consensus;
 use agent_runtime::telemetry::exposition::{Gauge, Labels};
 
@@ -210,7 +211,7 @@ pub(crate) fn template_gauges(api: &Api) -> Vec<Gauge> {
 /// Gauges for whether each resource has a shortage.
 pub(crate) fn shortage_gauges(api: &Api) -> impl Iterator<Item = Gauge> {
     let current = api.shortages.all();
-    agent_core::shortage::Resource::ALL.into_iter().map(move |resource| Gauge {
+    agent_node_rules::shortage::Resource::ALL.into_iter().map(move |resource| Gauge {
         labels: vec![("resource".into(), resource.name().to_owned())],
         ..unlabeled_gauge("agent.shortage", f64::from(current.iter().any(|shortage| shortage.resource == resource)))
     })

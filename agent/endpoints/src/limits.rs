@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_cluster::load_shedding::rate::RateLimiter;
 use agent_compat::cidr::Cidr;
 use agent_core::acl;
-use agent_core::plugin::signature::PublicKey;
+use agent_core::signature::PublicKey;
 
 use super::Ui;
 

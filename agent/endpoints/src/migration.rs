@@ -6,11 +6,10 @@ use std::time::Duration;
 use agent_cluster::client::ImportGate;
 use agent_compat::go::escape_path;
 use agent_core::leader::reconcile::command_to_remove_failed_agent;
-use agent_core::migration::progress;
 use agent_core::migration::{
     CLIENT_WAITS_MESSAGE, IMPORT_PARAMETER, IMPORT_PENDING_MESSAGE, ServersInUse, command_to_announce_import,
     command_to_await_import, command_to_finish_import, command_to_remove_unmigrated_node, import_status,
-    must_client_wait,
+    must_client_wait, progress,
 };
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, RequestOrigin, Response};

@@ -2,12 +2,12 @@
 
 use agent_cluster::notify::Notifiers;
 use agent_compat::sort::CompactSort;
-use agent_core::alert::queue::{OpenAlert, Queue};
-use agent_core::alert::status::TestMessageResult;
-use agent_core::plugin::notification::Notification;
 use agent_core::state::State;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_monitor_rules::alert::queue::{OpenAlert, Queue};
+use agent_monitor_rules::alert::status::TestMessageResult;
+use agent_node_rules::plugin::notification::Notification;
 use agent_runtime::telemetry::exposition::Gauge;
 use futures_util::future::join_all;
 use hyper::StatusCode;

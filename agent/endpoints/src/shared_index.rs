@@ -7,6 +7,7 @@ use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::watch::Topic;
 use agent_http::message::ApiError;
+use agent_mesh_rules::instances::MeshInstances;
 use tokio::time::Instant;
 
 use crate::ServerApi;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use agent_cluster::wan::{DialFailureView, LinkView};
 use agent_core::acl::secondary_tokens;
-use agent_core::encoding;
-use agent_core::fleet::{WanPoolExclusionReason, registry};
+use agent_core::sites::WanPoolExclusionReason;
 use agent_core::state::State;
-use agent_core::wan::records;
+use agent_core::{datacenters as records, encoding};
 use agent_dns::DnsResponder;
+use agent_fleet_records::registry;
 use agent_http::message::authorize::{Access, Resource, permission_denied_error};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;

@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use agent_core::acl::node_token::POLICY_TOKEN_FUNCTION_NAME;
 use agent_core::acl::{Access, Permissions, Resource};
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::plan::changed_assignments;
-use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision};
 use agent_core::state::State;
+use agent_core::state::blob::BlobRef;
 use agent_core::state::plugin::plugin_version_key;
+use agent_fleet_records::desired::plan::changed_assignments;
+use agent_fleet_records::desired::{Assignment, Item, ItemKind, Revision, RevisionRecords};
 
 /// A permission that a token needs to read or change an item of a revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -216,12 +216,12 @@ fn item_versions(assignment: Option<&Assignment>) -> BTreeSet<(ItemKind, &str, D
 mod tests {
     use agent_core::acl::DefaultPolicy;
     use agent_core::acl::rules::{RuleSyntax, parse};
-    use agent_core::fleet::Labels;
-    use agent_core::fleet::blob::ops_to_put_single_chunk_blob;
-    use agent_core::fleet::desired::{AssignmentTier, ExpandedItem};
+    use agent_core::labels::Labels;
     use agent_core::state::Command;
+    use agent_core::state::blob::ops_to_put_single_chunk_blob;
     use agent_core::state::tables::DocumentOp;
     use agent_core::state::test_harness::StateHarness;
+    use agent_fleet_records::desired::{AssignmentTier, ExpandedItem};
 
     use super::*;
 

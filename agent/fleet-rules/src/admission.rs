@@ -6,12 +6,19 @@
 
 use std::net::SocketAddr;
 
+use agent_core::ca::pinned::PinnedCa;
 use agent_core::digest::Digest;
-use agent_core::fleet::registry::{Device, PendingDevice, PreRestoreLabels, Site, load_or_new, save_site_op};
-use agent_core::fleet::wire::{Hello, Rejection, SiteInvitationCredential};
-use agent_core::fleet::{Labels, PinnedCa, invitation};
+use agent_core::labels::Labels;
 use agent_core::state::State;
 use agent_core::state::tables::{DocumentOp, UnixMs};
+use agent_fleet_records::hub::HubRecords;
+use agent_fleet_records::invitation::{self, SiteInvitationRecords};
+use agent_fleet_records::registry::{
+    Device, PendingDevice, PreRestoreLabels, Site, SiteRecords, load_or_new, save_site_op,
+};
+use agent_fleet_records::rollout::HoldRecord;
+use agent_fleet_records::ticket::Tickets;
+use agent_fleet_records::wire::{Hello, Rejection, SiteInvitationCredential};
 
 /// The maximum number of devices that may wait for approval under one site name.
 pub(super) const PENDING_DEVICES_MAX: usize = 4;

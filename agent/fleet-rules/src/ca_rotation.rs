@@ -4,11 +4,12 @@
 //! hub first identifies and admits the site's device by a former CA that the hub knows. The hub then pins the new CA
 //! and revokes the former one.
 
-use agent_core::fleet::PinnedCa;
-use agent_core::fleet::registry::{Site, save_site_op};
-use agent_core::fleet::wire::Hello;
+use agent_core::ca::pinned::PinnedCa;
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
+use agent_fleet_records::registry::{Site, SiteRecords, save_site_op};
+use agent_fleet_records::ticket::Tickets;
+use agent_fleet_records::wire::Hello;
 
 /// Returns a former CA by which the hub can recognize a device that has rotated its CA.
 ///

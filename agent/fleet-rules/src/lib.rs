@@ -1,7 +1,7 @@
 //! The decisions of a hub and its sites, as state machines without I/O, clock or runtime. `agent-fleet` drives them.
 //!
 //! Stored records, and whatever `agent-api`, the WAN transport or the rest of `agent-core` needs, are in
-//! [`agent_core::fleet`]. New rules go here, because an edit in this crate rebuilds neither Raft, TLS nor the sandbox.
+//! [`agent_fleet_records`]. New rules go here, because an edit in this crate rebuilds neither Raft, TLS nor the sandbox.
 
 pub mod access;
 pub mod admission;

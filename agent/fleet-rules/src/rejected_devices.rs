@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::clients::registry::{ClientStatus, SiteClient};
-use agent_core::fleet::registry::Device;
 use agent_core::state::State;
+use agent_fleet_records::clients::registry::{ClientStatus, SiteClient, SiteClientRecords};
+use agent_fleet_records::registry::{Device, SiteRecords};
 use serde::{Deserialize, Serialize};
 
 const DEVICES_MAX: usize = 1024;
@@ -103,7 +103,7 @@ impl RejectedDevices {
 
 #[cfg(test)]
 mod tests {
-    use agent_core::fleet::PinnedCa;
+    use agent_core::ca::pinned::PinnedCa;
 
     use super::*;
 

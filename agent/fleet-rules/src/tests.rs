@@ -2,17 +2,22 @@
 
 use agent_core::acl::{Access, Resource};
 use agent_core::ca::enrollment::trust_datacenter_ca_op;
+use agent_core::ca::pinned::PinnedCa;
 use agent_core::digest::Digest;
-use agent_core::fleet::invitation::{SiteInvitation, become_hub_op, cancel_invitation_op};
-use agent_core::fleet::policy::{CompiledPolicies, SitePolicy};
-use agent_core::fleet::registry::{
-    ObservedSiteStatus, SiteChangeError, approve_device_op, reject_device_op, relabel, remove_datacenter_ops,
-    store_site_status_if_changed,
-};
-use agent_core::fleet::wire::{AclRuleSet, Caller, Hello, Rejection, ServerInfo, SiteInvitationCredential, Welcome};
-use agent_core::fleet::*;
+use agent_core::labels::{LABEL_VALUE_BYTES_MAX, LABELS_MAX, Labels};
+use agent_core::sites::WanPoolExclusionReason;
+use agent_core::sites::caller::{AclRuleSet, Caller};
+use agent_core::sites::policy::{self, CompiledPolicies, SitePolicy};
 use agent_core::state::tables::{Collection, Document, DocumentOp};
 use agent_core::state::{Command, Proposal, Reply, State, apply};
+use agent_fleet_records::invitation::{SiteInvitation, become_hub_op, cancel_invitation_op};
+use agent_fleet_records::registry::{
+    ObservedSiteStatus, SiteChangeError, SiteRecords, approve_device_op, reject_device_op, relabel,
+    remove_datacenter_ops, store_site_status_if_changed,
+};
+use agent_fleet_records::ticket::Tickets;
+use agent_fleet_records::wire::{Hello, Rejection, ServerInfo, SiteInvitationCredential, Welcome};
+use agent_fleet_records::*;
 
 use crate::admission::{Applicant, Decision, PENDING_DEVICES_MAX, decide};
 use crate::ca_rotation;

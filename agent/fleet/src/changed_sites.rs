@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_cluster::wan::site_connections::ServerName;
-use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
+use agent_fleet_records::report::ReportRecords;
+use agent_fleet_records::rollout::TargetRevisions;
 
 use crate::connections::{Connections, SiteChangeSubscription};
 

@@ -14,13 +14,13 @@ use agent_core::ca::eligibility::EligibilityError;
 use agent_core::ca::node_keys::{expel_node_ops, readmit_node_ops};
 use agent_core::ca::revocation::request_key_rotation_op;
 use agent_core::digest::Digest;
-use agent_core::fleet::clients::application::{
+use agent_core::trailer;
+use agent_fleet_records::clients::application::{
     ApplicationOutcome, Base64, ClientRevocationAck, ClientRevocationReason, ClientRevocations, HubSignature,
     JoinApplication, RelayedApplication,
 };
-use agent_core::fleet::clients::registry;
-use agent_core::fleet::trailer;
-use agent_core::fleet::wire::SiteRequest;
+use agent_fleet_records::clients::registry::{self, SiteClientRecords};
+use agent_fleet_records::wire::SiteRequest;
 use agent_fleet_rules::clients::admission::{Decision, Rejection, decide};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;

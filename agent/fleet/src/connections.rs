@@ -6,9 +6,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_cluster::wan::site_connections::ServerName;
-use agent_core::fleet::report::{ConnectionDetails, SiteOverview};
-use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::tables::UnixMs;
+use agent_fleet_records::report::{ConnectionDetails, SiteOverview};
+use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::repair::route_name;
 use agent_runtime::env::Env;
 use agent_uplink::{Transport, Uplink};

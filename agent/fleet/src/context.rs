@@ -9,12 +9,13 @@ use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::load_shedding::ResponseBudget;
 use agent_cluster::wan::{ServerIdentity, Wan};
 use agent_core::ca::invitation::Invitation;
-use agent_core::fleet::hub::FleetMembership;
-use agent_core::fleet::invitation::became_hub_topic;
-use agent_core::fleet::wire::ServerInfo;
+use agent_core::sites::FleetMembership;
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
 use agent_core::store::Store;
+use agent_fleet_records::hub::HubRecords;
+use agent_fleet_records::invitation::became_hub_topic;
+use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::history::{self, ChangeOrigin};
 use agent_raft::Consensus;
 use agent_runtime::env::Env;
@@ -33,7 +34,7 @@ pub(crate) struct Context {
     pub settings: FleetSettings,
     /// The entries of `retry_join_wan`.
     pub configured: Vec<String>,
-    /// The instance ID that this server sends in its handshakes. See [`agent_core::fleet::wire::Hello::instance`].
+    /// The instance ID that this server sends in its handshakes. See [`agent_fleet_records::wire::Hello::instance`].
     pub instance: u64,
     pub store: Arc<Store>,
     pub consensus: Consensus,

@@ -1,4 +1,4 @@
-//! Carries the connections of `site forward` over a site connection. The rules are in [`agent_core::fleet::forward`].
+//! Carries the connections of `site forward` over a site connection. The rules are in [`agent_fleet_records::forward`].
 //!
 //! The hub sends [`SiteRequest::Forward`], and the site replies with success or a [`Refusal`]. The stream then carries
 //! the frames of `tunnel.rs`. Forwarded connections have their own quotas, so mesh traffic cannot lock out an operator
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read_message_up_to, split_message, write_message};
-use agent_core::fleet::forward::{CONNECTIONS_PER_SITE_MAX, ForwardPolicy, ForwardRequest, Refusal};
-use agent_core::fleet::wire::SiteRequest;
+use agent_fleet_records::forward::{CONNECTIONS_PER_SITE_MAX, ForwardPolicy, ForwardRequest, Refusal};
+use agent_fleet_records::wire::SiteRequest;
 use agent_fleet_rules::repair::route_name;
 use agent_runtime::env::Stream;
 use tokio::sync::watch;

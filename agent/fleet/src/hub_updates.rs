@@ -1,6 +1,6 @@
 //! Sends updates from the hub to a connected site. The hub announces its new servers. It also sends a new admission
 //! ticket when the site's labels change. The ticket is the hub's signed record of the site. The rules are in
-//! [`agent_core::fleet::hub`] and [`agent_core::fleet::ticket`].
+//! [`agent_fleet_records::hub`] and [`agent_fleet_records::ticket`].
 
 use std::convert::Infallible;
 use std::io;
@@ -10,10 +10,13 @@ use std::time::Duration;
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
 use agent_cluster::wan::site_connections::Links;
 use agent_core::backoff::{Backoff, with_jitter};
-use agent_core::fleet::wire::{HubUpdateAck, SiteRequest, UpdateFromHub};
-use agent_core::fleet::{Labels, PinnedCa, trailer};
-use agent_core::wan::pool::Status;
+use agent_core::ca::pinned::PinnedCa;
+use agent_core::labels::Labels;
+use agent_core::trailer;
+use agent_fleet_records::ticket::Tickets;
+use agent_fleet_records::wire::{HubUpdateAck, SiteRequest, UpdateFromHub};
 use agent_uplink::Uplink;
+use agent_wan_rules::pool::Status;
 use tokio::time::sleep;
 
 use crate::Fleet;

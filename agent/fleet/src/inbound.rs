@@ -14,12 +14,13 @@ use agent_cluster::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress}
 use agent_cluster::rpc::{HttpHead, RpcHandlers};
 use agent_cluster::wan::exchange::{read_exactly, split_message, write_message};
 use agent_cluster::wan::site_connections::{Links, until_closed};
-use agent_core::fleet::delivery::{BundleVersion, ChunkFetchReply, ChunkId};
-use agent_core::fleet::release::FILE_BYTES_MAX;
-use agent_core::fleet::release::transfer::{self, ReleaseRequest};
-use agent_core::fleet::trailer::{decode, encode};
-use agent_core::fleet::wire::{AclRuleSet, Operation, RemoteCall, SiteRequest};
+use agent_core::sites::caller::AclRuleSet;
 use agent_core::token_bucket::TokenBucket;
+use agent_core::trailer::{decode, encode};
+use agent_fleet_records::delivery::{BundleVersion, ChunkFetchReply, ChunkId};
+use agent_fleet_records::release::FILE_BYTES_MAX;
+use agent_fleet_records::release::transfer::{self, ReleaseRequest};
+use agent_fleet_records::wire::{Operation, RemoteCall, SiteRequest};
 use agent_fleet_rules::values::wire::ValueStreamRequest;
 use agent_http::message::{ApiError, Response};
 use agent_runtime::env::Stream;

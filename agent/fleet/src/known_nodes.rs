@@ -1,12 +1,13 @@
 //! The site leader's task that maintains the stored list of the site's nodes. The rules are in
-//! [`agent_core::fleet::evidence`].
+//! [`agent_fleet_records::evidence`].
 
 use std::time::Duration;
 
 use agent_cluster::leader::Leader;
-use agent_core::fleet::evidence::ops_to_update_known_nodes;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
+use agent_fleet_records::evidence::ops_to_update_known_nodes;
+use agent_fleet_records::hub::HubRecords;
 use tokio::time::sleep;
 
 use crate::Fleet;

@@ -1,5 +1,5 @@
 //! Site connections: a hub's connections to its sites, and a site's to its hubs. The rules are in
-//! [`agent_fleet_rules`], and the stored records in [`agent_core::fleet`].
+//! [`agent_fleet_rules`], and the stored records in [`agent_fleet_records`].
 //!
 //! ```text
 //! context.rs         what all parts share
@@ -147,9 +147,9 @@ use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::load_shedding::ResponseBudget;
 use agent_cluster::wan::Wan;
 use agent_core::acl::rules::Rule;
-use agent_core::fleet::PinnedCa;
-use agent_core::fleet::wire::ServerInfo;
+use agent_core::ca::pinned::PinnedCa;
 use agent_core::store::Store;
+use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::clients::relay_limit::RelayRateLimiter;
 use agent_fleet_rules::rejected_devices::RejectedDevices;
 use agent_raft::Consensus;

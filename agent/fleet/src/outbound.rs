@@ -14,13 +14,14 @@ use agent_cluster::wan::exchange::{read_message_up_to, split_message, write_mess
 use agent_compat::go::{encode_query, escape_path};
 use agent_compat::text;
 use agent_core::acl::record::ANONYMOUS_SECRET;
-use agent_core::fleet::wire::{Caller, Operation, RemoteCall, SiteRequest};
+use agent_core::sites::caller::Caller;
 use agent_core::state::tables::Collection;
-use agent_core::wan::target::DatacenterOfflineError;
+use agent_fleet_records::wire::{Operation, RemoteCall, SiteRequest};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
+use agent_wan_rules::target::DatacenterOfflineError;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use tokio::time::timeout;

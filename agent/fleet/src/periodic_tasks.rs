@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_cluster::leader::Leader;
-use agent_core::fleet::registry::{ObservedSiteStatus, store_site_status_if_changed};
+use agent_fleet_records::registry::{ObservedSiteStatus, store_site_status_if_changed};
 use tokio::time::sleep;
 
 use crate::Fleet;

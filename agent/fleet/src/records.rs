@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::policy::{self, CompiledPolicies};
-use agent_core::fleet::registry::{self, Site};
-use agent_core::fleet::rollout::TargetRevisions;
-use agent_core::fleet::wire::AclRuleSet;
+use agent_core::sites::caller::AclRuleSet;
+use agent_core::sites::policy::{self, CompiledPolicies};
 use agent_core::state::State;
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::{Document, Index};
+use agent_fleet_records::registry::{self, Site, SiteRecords};
+use agent_fleet_records::rollout::TargetRevisions;
 use parking_lot::Mutex;
 
 use crate::context::Context;

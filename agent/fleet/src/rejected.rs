@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_cluster::wan::exchange::{SiblingRequest, read_message_up_to};
-use agent_core::fleet::clients::application::JoinApplication;
-use agent_core::fleet::clients::registry::{ClientStatus, SiteClient};
-use agent_core::fleet::trailer;
-use agent_core::fleet::wire::Rejection;
+use agent_core::trailer;
+use agent_fleet_records::clients::application::JoinApplication;
+use agent_fleet_records::clients::registry::{ClientStatus, SiteClient};
+use agent_fleet_records::wire::Rejection;
 use agent_fleet_rules::admission::Applicant;
 use agent_fleet_rules::rejected_devices::{DeviceRole, RejectedDevice};
 use agent_runtime::silence;

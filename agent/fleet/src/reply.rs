@@ -7,7 +7,7 @@ use agent_cluster::load_shedding::ResponseBudget;
 use agent_cluster::rpc::forward::header_map;
 use agent_cluster::wan::exchange::{read_exactly, split_message, write_message, write_stream_head};
 use agent_cluster::wan::site_connections::{copy_to_body, read_body, until_closed};
-use agent_core::fleet::wire::{Operation, RemoteCall};
+use agent_fleet_records::wire::{Operation, RemoteCall};
 use agent_http::Chunks;
 use agent_http::message::Response;
 use agent_http::message::response::{Content, names};

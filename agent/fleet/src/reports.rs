@@ -13,14 +13,14 @@ use std::time::Duration;
 use agent_cluster::leader::Leader;
 use agent_cluster::wan::exchange::{SiblingRequest, read_exactly, read_message_up_to, split_message, write_message};
 use agent_cluster::wan::site_connections::ServerName;
-use agent_core::fleet::registry::Site;
-use agent_core::fleet::report::{
-    REPORT_BYTES_MAX, Report, ReportedLimitsCache, SavedReport, SiteOverview, StoredReport,
-};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp, Index, UnixMs};
 use agent_core::token_bucket::{Rate, TokenBucket};
 use agent_core::watch::Topic;
+use agent_fleet_records::registry::Site;
+use agent_fleet_records::report::{
+    REPORT_BYTES_MAX, Report, ReportRecords, ReportedLimitsCache, SavedReport, SiteOverview, StoredReport,
+};
 use agent_fleet_rules::batches::split_into_batches;
 use agent_fleet_rules::report::{RelabeledSites, ReportUpdate, SiteIndex};
 use agent_runtime::env::Stream;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::leader::Leader;
-use agent_core::fleet::report::{Report, SiteOverview};
-use agent_core::fleet::rollout::{Phase, Rollout};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::watch::Topic;
+use agent_fleet_records::report::{Report, SiteOverview};
+use agent_fleet_records::rollout::{Phase, Rollout, RolloutRecords};
 use agent_fleet_rules::rollout::{Controller, ReportRequest, SiteFacts, Sites};
 use agent_runtime::task::SpawnBoxed;
 use tokio::task::JoinSet;

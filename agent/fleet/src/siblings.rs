@@ -15,10 +15,10 @@ use agent_cluster::wan::exchange::{
     split_message, write_message,
 };
 use agent_cluster::wan::site_connections::ServerName;
-use agent_core::fleet::report::ConnectionDetails;
-use agent_core::fleet::trailer;
-use agent_core::fleet::wire::{Operation, Rejection, RemoteCall, SiteRequest};
 use agent_core::forwarding::timeouts::SUPPORTED_ROUND_TRIP;
+use agent_core::trailer;
+use agent_fleet_records::report::ConnectionDetails;
+use agent_fleet_records::wire::{Operation, Rejection, RemoteCall, SiteRequest};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use agent_runtime::task::SpawnBoxed;

@@ -6,13 +6,14 @@ use std::sync::{Arc, Weak};
 
 use agent_api::site::{DeviceView, ReportDetails, ServiceHealth, SiteDetails, SiteWithHealth, timestamp};
 use agent_cluster::wan::LinkView;
-use agent_core::fleet::registry::{Device, Site};
-use agent_core::fleet::report::{Problem, ProblemKind, SiteOverview, StoredReport};
-use agent_core::fleet::rollout::TargetRevisions;
-use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::tables::{Collection, Index, UnixMs};
-use agent_core::wan::Server;
-use agent_core::wan::pool::Status;
+use agent_fleet_records::registry::{Device, Site};
+use agent_fleet_records::report::{SiteOverview, StoredReport};
+use agent_fleet_records::rollout::TargetRevisions;
+use agent_fleet_records::wire::ServerInfo;
+use agent_monitor_rules::node_status::problem::{Problem, ProblemKind};
+use agent_wan_rules::Server;
+use agent_wan_rules::pool::Status;
 use parking_lot::Mutex;
 
 use crate::Fleet;

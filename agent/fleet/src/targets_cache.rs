@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::state::State;
 use agent_core::state::tables::Index;
+use agent_fleet_records::rollout::TargetRevisions;
 use parking_lot::Mutex;
 
 /// The maximum number of entries in the cache.
@@ -40,10 +40,11 @@ impl TargetRevisionsCache {
 
 #[cfg(test)]
 mod tests {
-    use agent_core::fleet::desired::{Revision, RevisionId};
-    use agent_core::fleet::rollout::Policy;
+    use agent_core::state::bundle::RevisionId;
     use agent_core::state::tables::DocumentOp;
     use agent_core::state::{Command, Proposal, Reply, apply};
+    use agent_fleet_records::desired::Revision;
+    use agent_fleet_records::rollout::Policy;
     use agent_fleet_rules::rollout::Sites;
     use agent_fleet_rules::rollout::operations::{StartRequest, start};
 

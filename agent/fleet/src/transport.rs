@@ -12,10 +12,11 @@ use agent_cluster::wan::site_connections::{
 };
 use agent_cluster::wan::{DialFailureView, RemoteError};
 use agent_core::ca::invitation::Invitation;
-use agent_core::fleet::is_valid_name;
-use agent_core::fleet::report::{SharedFinding, SiteOverview};
+use agent_core::labels::is_valid_name;
 use agent_core::state::tables::{Check, DocumentOp};
+use agent_fleet_records::report::SiteOverview;
 use agent_http::message::{Request, Response};
+use agent_monitor_rules::node_status::SharedFinding;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::WanTls;
 use agent_uplink::{Dialer, TrafficClass, Uplink};

@@ -15,7 +15,7 @@
 use std::collections::VecDeque;
 use std::io::{self, Read};
 
-use agent_core::fleet::trailer;
+use agent_core::trailer;
 use agent_runtime::env::Stream;
 use agent_runtime::task::spawn;
 use agent_uplink::TUNNEL_WINDOW_MIN;

@@ -1,18 +1,18 @@
-//! The hub's view of its maintenance windows. The rules are in [`agent_core::fleet::window`].
+//! The hub's view of its maintenance windows. The rules are in [`agent_fleet_records::window`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::rollout::WindowWaitView;
 use agent_api::site::{SiteWindowView, timestamp};
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::registry::Site;
-use agent_core::fleet::report::SiteOverview;
-use agent_core::fleet::rollout::{Phase, Rollout, TargetRevisions};
-use agent_core::fleet::window::{
+use agent_core::state::bundle::RevisionId;
+use agent_core::state::tables::Index;
+use agent_fleet_records::registry::Site;
+use agent_fleet_records::report::SiteOverview;
+use agent_fleet_records::rollout::{Phase, Rollout, TargetRevisions};
+use agent_fleet_records::window::{
     self, RestartPermission, SitesAwaitingWindow, WindowCalendar, WindowState, WindowStatus,
 };
-use agent_core::state::tables::Index;
 use agent_fleet_rules::release::RestartRules;
 use parking_lot::Mutex;
 use tokio::sync::watch;

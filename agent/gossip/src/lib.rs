@@ -30,7 +30,7 @@
 //!
 //! # Why not the foca crate
 //!
-//! The WAN pool (`agent_core::wan`) uses foca, and sends each message on its own stream. LAN gossip uses datagrams. At
+//! The WAN pool (`agent_wan_rules`) uses foca, and sends each message on its own stream. LAN gossip uses datagrams. At
 //! 20% packet loss, foca marked a live member as failed within a minute in 56 of 200 three-member pools; this
 //! implementation did so in none. foca's suspicions do not name the accuser, so foca cannot count independent
 //! confirmations. Its probes have no nacks, so a member cannot detect its own slowness. foca also scans the whole

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use agent_compat::go::encode_query;
-use agent_core::container::Container;
+use agent_node_rules::container::Container;
 use agent_runtime::env::Stream;
 use agent_runtime::task::spawn;
 use bytes::{Buf, Bytes};

@@ -1,6 +1,6 @@
 //! Registers the services of running containers, as Registrator does.
 //!
-//! Watches the container engine's events; [`agent_core::container`] derives the services. The services are persisted
+//! Watches the container engine's events; [`agent_node_rules::container`] derives the services. The services are persisted
 //! like API registrations, so they survive an agent restart. Services of containers that stopped while the agent was
 //! down are removed once the engine responds. A service that is deregistered while its container runs is registered
 //! again.
@@ -12,11 +12,11 @@ use std::time::Duration;
 use agent_api::definition::{Defaults, decode_meta, decode_service};
 use agent_cluster::acl::Secret;
 use agent_core::backoff::Backoff;
-use agent_core::container::{Container, RegistrationRules, shorten_container_id};
-use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::{self, ExternalServiceSource, Input, LocalView, Refusal};
-use agent_core::origin::Origin;
 use agent_core::state::tables::{ServiceId, Status};
+use agent_node_rules::container::{Container, RegistrationRules, shorten_container_id};
+use agent_node_rules::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use agent_node_rules::local::{self, ExternalServiceSource, Input, LocalView, Refusal};
+use agent_node_rules::origin::Origin;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 

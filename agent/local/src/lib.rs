@@ -1,7 +1,7 @@
 //! An agent's own services, health checks and plugins.
 //!
 //! The agent is the source of truth for its services and checks; the catalog holds a copy. The rules are in the
-//! [`agent_core::local`] state machine, and [`sync`] is its event loop. Handlers use a [`sync::LocalHandle`]. A
+//! [`agent_node_rules::local`] state machine, and [`sync`] is its event loop. Handlers use a [`sync::LocalHandle`]. A
 //! registration is acknowledged once [`persist`] has written it, whether or not a server is reachable.
 //!
 //! # Health checks

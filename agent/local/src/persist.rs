@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use agent_core::health::spec::{CheckSpec, ServiceSpec};
-use agent_core::local::damaged_checks::{damaged_file_of, file_name};
-use agent_core::local::{PersistedRecord, PersistedState, SyncToken, TtlCheckUpdate};
 use agent_core::state::tables::{CheckId, UnixMs};
+use agent_node_rules::health::spec::{CheckSpec, ServiceSpec};
+use agent_node_rules::local::damaged_checks::{damaged_file_of, file_name};
+use agent_node_rules::local::{PersistedRecord, PersistedState, SyncToken, TtlCheckUpdate};
 use agent_raft::disk::open::has_log;
 use agent_runtime::durable_file::{
     Durability, add_file_name_to_error, checksum, read_bounded, remove, remove_durably, replace,
@@ -356,9 +356,10 @@ fn quarantine_file(path: &Path, error: &io::Error) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use agent_core::health::spec::CheckKind;
     use agent_core::state::tables::{Service, Status};
+    use agent_node_rules::health::spec::CheckKind;
+
+    use super::*;
 
     fn service(id: &str) -> ServiceSpec {
         let service = Service { id: id.into(), name: "web".into(), ..Service::default() };
@@ -395,8 +396,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(directory.path());
         let token = SyncToken::Default { fallback: Some("secret") }.encode();
-        let check =
-            CheckSpec { token: token.clone(), ..CheckSpec::new("web", agent_core::health::spec::CheckKind::Fixed) };
+        let check = CheckSpec {
+            token: token.clone(),
+            ..CheckSpec::new("web", agent_node_rules::health::spec::CheckKind::Fixed)
+        };
         let service = ServiceSpec { token, ..service("web") };
 
         persist.store(&PersistedRecord::Service(Box::new(service.clone())), 0).unwrap();

@@ -15,9 +15,11 @@ use std::sync::Arc;
 
 use agent_cluster::catalog::Catalog;
 use agent_core::digest::Digest;
-use agent_core::local::{Definitions, Input, LocalState, LocalView, LogLine, LogSeverity, Output, Refusal, Settings};
 use agent_core::state::tables::Status;
 use agent_http::message::ApiError;
+use agent_node_rules::local::{
+    Definitions, Input, LocalState, LocalView, LogLine, LogSeverity, Output, Refusal, Settings,
+};
 use agent_runtime::faults::FaultKind;
 use agent_runtime::task::{SpawnBoxed, spawn};
 use arc_swap::ArcSwap;
@@ -27,9 +29,10 @@ use tokio::task::{JoinHandle, JoinSet};
 
 pub use catalog::RaftCatalog;
 
+use agent_runtime::env::Env;
+
 use crate::checks::Prober;
 use crate::persist::RecordStore;
-use agent_runtime::env::Env;
 use node_watchers::NodeWatchers;
 use running_probes::RunningProbes;
 use writer::{RecordChange, StateWriter};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use agent_api::{BlockingQuery, Rejection};
-use agent_core::mesh::Kind;
-use agent_core::mesh::proxy_policy::ProxySettings;
-use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
+use agent_mesh_rules::Kind;
+use agent_mesh_rules::proxy_policy::ProxySettings;
+use agent_mesh_rules::routing::{ExposedPath, InboundSettings, UpstreamSettings};
 use agent_runtime::env::Env;
 use agent_runtime::task::SpawnBoxed;
 use hyper::http::request::Parts;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use agent_api::definition::Proxy;
-use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
-use agent_core::origin::{DefinitionAuthor, Denial, Origin, OriginPolicy, PrivilegedAction};
+use agent_mesh_rules::routing::{ExposedPath, InboundSettings, UpstreamSettings};
+use agent_node_rules::origin::{DefinitionAuthor, Denial, Origin, OriginPolicy, PrivilegedAction};
 use agent_runtime::dial::join_host_port;
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::mesh::routing::{ExposedPath, InboundSettings};
+use agent_mesh_rules::routing::{ExposedPath, InboundSettings};
 use agent_runtime::dial::join_host_port;
 use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use agent_core::mesh::Kind;
-use agent_core::mesh::authority::SpiffeId;
-use agent_core::mesh::chain::Destination;
-use agent_core::mesh::proxy_policy::ProxySettings;
+use agent_mesh_rules::Kind;
+use agent_mesh_rules::authority::SpiffeId;
+use agent_mesh_rules::chain::Destination;
+use agent_mesh_rules::proxy_policy::ProxySettings;
 use agent_runtime::env::Clock;
 use agent_runtime::task::SpawnBoxed;
 use agent_tls::mesh::{MeshTls, unverified_leaf_names};

@@ -8,7 +8,7 @@
 //!
 //! [`run`] and [`run_sidecar`] serve one [`ProxySpec`]. They read everything else from a [`ProxySource`]: an agent
 //! passes its sidecars an in-process source, and `connect proxy` uses [`HttpSource`]. While the source fails, a proxy
-//! uses its cached data. The rules are in `agent_core::mesh`; this crate performs the I/O.
+//! uses its cached data. The rules are in `agent_mesh_rules`; this crate performs the I/O.
 //!
 //! - **Outbound.** For each request or TCP connection, the discovery chain selects a destination and its failover
 //!   destinations. The proxy tries the instances of these destinations, and verifies that an instance's certificate
@@ -48,9 +48,9 @@ mod upstream;
 
 use std::time::Duration;
 
-use agent_core::wan::target::RemoteTarget;
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
+use agent_wan_rules::target::RemoteTarget;
 use hyper::header::HeaderName;
 use tokio::io::copy_bidirectional_with_sizes;
 

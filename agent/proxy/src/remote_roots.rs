@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_api::Error;
 use agent_core::eviction::insert_bounded;
-use agent_core::mesh::authority::SpiffeId;
+use agent_mesh_rules::authority::SpiffeId;
 use agent_tls::mesh::MeshRoots;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::mesh::routing::{ExposedPath, Protocol};
+use agent_mesh_rules::routing::{ExposedPath, Protocol};
 use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_runtime::task::SpawnBoxed;
 use hyper::{Request, Response, StatusCode};

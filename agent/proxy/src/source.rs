@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use agent_api::{BlockingQuery, Error};
-use agent_core::mesh::Kind;
-use agent_core::mesh::authorization::Connection;
-use agent_core::mesh::chain::{Chain, Destination};
-use agent_core::mesh::inbound::InboundPolicy;
-use agent_core::mesh::intention::Decision;
-use agent_core::mesh::proxy_policy::ProxySettings;
-use agent_core::wan::target::{DatacenterOfflineError, NoRouteError, RemoteTarget};
+use agent_mesh_rules::Kind;
+use agent_mesh_rules::authorization::Connection;
+use agent_mesh_rules::chain::{Chain, Destination};
+use agent_mesh_rules::inbound::InboundPolicy;
+use agent_mesh_rules::intention::Decision;
+use agent_mesh_rules::proxy_policy::ProxySettings;
 use agent_runtime::env::{BoxFuture, Stream};
+use agent_wan_rules::target::{DatacenterOfflineError, NoRouteError, RemoteTarget};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 

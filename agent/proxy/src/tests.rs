@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_api::{Call, Client, Error, RawResponse, Transport};
-use agent_core::mesh::access::ConnectionAccess;
-use agent_core::mesh::authority::SpiffeId;
+use agent_mesh_rules::access::ConnectionAccess;
+use agent_mesh_rules::authority::SpiffeId;
 use agent_runtime::env::{BoxFuture, Env, SystemClock};
 use agent_tls::issue::{self, CertificateNames, Validity};
 use parking_lot::Mutex;

@@ -1,6 +1,6 @@
 //! Decides whether the leader accepts a write while disk space or memory is short, and reports disk shortages.
 //!
-//! The disk space rules are in [`agent_core::disk_space`]. A rejected write never reaches the log. The task that
+//! The disk space rules are in [`agent_node_rules::disk_space`]. A rejected write never reaches the log. The task that
 //! monitors the disk sleeps until a write finds that disk space is short. The task then rechecks the disk every second,
 //! and resumes suspended writes once the disk accepts them.
 

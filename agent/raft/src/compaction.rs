@@ -3,14 +3,14 @@
 //! A snapshot is due when the log exceeds both 4 MB and the size of the last snapshot. This bounds disk usage and write
 //! amplification to a small multiple of the state. A server that replays a long log at startup also requests a
 //! snapshot, which speeds up the next startup and frees space. On a small or nearly full disk, snapshots come earlier;
-//! see [`agent_core::disk_space`].
+//! see [`agent_node_rules::disk_space`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use agent_core::disk_space::DiskUsage;
 use agent_core::state::growth::StateGrowth;
+use agent_node_rules::disk_space::DiskUsage;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;

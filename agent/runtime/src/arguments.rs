@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 
-use agent_core::secret::find_secret_arguments;
+use agent_node_rules::secret::find_secret_arguments;
 use rustix::process::{DumpableBehavior, dumpable_behavior, set_dumpable_behavior};
 
 /// The position of `arg_start` in `/proc/self/stat`, counted from the field after the process's name. See

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use agent_core::doctor::rates::CpuTimes;
+use agent_monitor_rules::doctor::rates::CpuTimes;
 
 /// Sums the scheduler's statistics of all threads. The kernel answers from memory, so this does not block.
 pub(crate) fn read() -> CpuTimes {

@@ -1,6 +1,6 @@
 //! Records which plugin or template is running, so that the next start knows which one crashed the process.
 //!
-//! The rules are in [`agent_core::crash_guard`]. The guard's record file is written at startup and at exit. While the
+//! The rules are in [`agent_node_rules::crash_guard`]. The guard's record file is written at startup and at exit. While the
 //! agent runs, the file is written only during the probation period that follows a crash. The file is never synced,
 //! because the page cache outlives the process. It is overwritten in place, which works on a full disk. A crash
 //! concerns the whole process, so the guard is global. This module's functions do nothing unless [`start`] was called.
@@ -12,8 +12,8 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use agent_core::crash_guard::{CrashRecord, CrashSeries, CrashSuspect};
 use agent_core::digest::Digest;
+use agent_node_rules::crash_guard::{CrashRecord, CrashSeries, CrashSuspect};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;

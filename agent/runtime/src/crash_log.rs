@@ -1,7 +1,7 @@
 //! Keeps the process's recent log in memory, and saves the last lines to a file so that the next process can report a
 //! crash.
 //!
-//! The rules are in [`agent_core::fleet::diagnostics`]. A crash concerns the whole process, so this module's state is
+//! The rules are in [`agent_monitor_rules::diagnostics`]. A crash concerns the whole process, so this module's state is
 //! global.
 //!
 //! The file is used only after [`start`] has been called. There are no periodic writes: the file is written only when
@@ -16,11 +16,11 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::diagnostics::NodeDiagnostics;
-use agent_core::fleet::diagnostics::crashes::{
+use agent_monitor_rules::diagnostics::NodeDiagnostics;
+use agent_monitor_rules::diagnostics::crashes::{
     BYTES_PER_CRASH_RECORD, CRASH_FILE_BYTES, CrashFileEntry, CrashHistory, HostTimestamp,
 };
-use agent_core::fleet::diagnostics::recent_log::{LineOrigin, RecentLog};
+use agent_monitor_rules::diagnostics::recent_log::{LineOrigin, RecentLog};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 

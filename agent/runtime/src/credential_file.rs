@@ -1,10 +1,9 @@
 //! Reads a file that holds one password, token or key.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use agent_core::secret::Secret;
+use agent_node_rules::secret::Secret;
 
 use crate::{bounded_file, isolated};
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use agent_core::dns::{HEADER_BYTES, MESSAGE_BYTES_MAX};
+use agent_query_rules::dns::{HEADER_BYTES, MESSAGE_BYTES_MAX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 

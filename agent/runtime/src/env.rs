@@ -4,20 +4,19 @@
 //! so a whole agent runs on virtual time with a seeded network. Monotonic time
 //! needs no trait: loops use tokio's clock, which the simulator pauses.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use agent_core::Instant;
-use agent_core::doctor::rates::CpuTimes;
 use agent_core::state::tables::UnixMs;
 pub use agent_http::Stream;
+use agent_monitor_rules::doctor::rates::CpuTimes;
 use rand::Rng;
 use rustix::net::sockopt;
 

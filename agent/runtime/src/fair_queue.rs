@@ -26,7 +26,7 @@ const SLOW_JOB_THRESHOLD: Duration = Duration::from_secs(1);
 const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum number of jobs whose last run is recorded.
-const TRACKED_JOBS_MAX: usize = agent_core::local::CHECKS_MAX;
+const TRACKED_JOBS_MAX: usize = agent_node_rules::local::CHECKS_MAX;
 
 /// A queue in which jobs wait for a share of a bounded resource. The resource is counted in units, such as threads or
 /// KiB of memory.

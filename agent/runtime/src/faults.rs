@@ -1,11 +1,11 @@
-//! The agent's table of recurring failures. The rules are in [`agent_core::doctor::faults`].
+//! The agent's table of recurring failures. The rules are in [`agent_monitor_rules::doctor::faults`].
 
 use std::fmt::Display;
 
 use agent_core::Instant;
-pub use agent_core::doctor::faults::FaultKind;
-use agent_core::doctor::faults::{Fault, FaultCounts};
 use agent_core::peer_version::{OutdatedPeer, check_peer_version};
+pub use agent_monitor_rules::doctor::faults::FaultKind;
+use agent_monitor_rules::doctor::faults::{Fault, FaultCounts};
 use parking_lot::Mutex;
 
 /// Counts the failures of all subsystems.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use agent_core::pressure::HostMemory;
+use agent_node_rules::pressure::HostMemory;
 use rustix::process::{Resource, getrlimit};
 
 /// Reads the memory size and limits of this process's host. Blocks.

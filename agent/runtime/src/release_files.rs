@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::transfer::{BlobHasher, CHUNK_BYTES, FetchError};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::release::transfer::{BlobHasher, CHUNK_BYTES, FetchError};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::watch;

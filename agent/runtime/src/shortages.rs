@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::shortage::{Resource, ResourceShortage};
+use agent_node_rules::shortage::{Resource, ResourceShortage};
 use tokio::sync::watch;
 
 /// A description of each current shortage, by resource.

@@ -8,8 +8,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use agent_compat::go::{format_io_error, quote};
-use agent_core::secret::command_without_credentials;
-use agent_core::secret::free_text::hide_rendered_values;
+use agent_node_rules::secret::command_without_credentials;
+use agent_node_rules::secret::free_text::hide_rendered_values;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::process::Child;

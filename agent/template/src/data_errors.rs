@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::template_state::DataError;
-use agent_core::doctor::TemplateReadFailure;
+use agent_monitor_rules::doctor::TemplateReadFailure;
 use agent_render::Dependency;
 use tokio::time::Instant;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use agent_api::health::CheckStatus;
 use agent_api::{Client, Lock};
 use agent_compat::go::quote;
-use agent_core::secret::command_without_credentials;
+use agent_node_rules::secret::command_without_credentials;
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use parking_lot::Mutex;

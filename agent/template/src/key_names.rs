@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use agent_core::secret::HIDDEN;
-use agent_core::secret::free_text::hide_quotations;
+use agent_node_rules::secret::HIDDEN;
+use agent_node_rules::secret::free_text::hide_quotations;
 use agent_render::Dependency;
 
 /// The words in the text of a runner's templates.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::fleet::report::FILE_RESTORED_NOTICE;
-use agent_core::secret::arguments_without_credentials;
+use agent_monitor_rules::node_status::problem::FILE_RESTORED_NOTICE;
+use agent_node_rules::secret::arguments_without_credentials;
 use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Level;

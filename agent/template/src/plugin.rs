@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use agent_api::Client;
 use agent_api::template_state::TemplateStates;
-use agent_core::plugin::render::{DataDependency, File, RenderRequest};
+use agent_node_rules::plugin::render::{DataDependency, File, RenderRequest};
 use agent_render::Dependency;
 use agent_render::dependency::InstanceSelector;
 use agent_render::secrecy::is_secret_name;

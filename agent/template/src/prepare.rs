@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use agent_compat::go::format_io_error;
 use agent_compat::text;
-use agent_core::plugin::render::RenderRequest;
+use agent_node_rules::plugin::render::RenderRequest;
 use agent_render::{Dialect, ForEach, Renderer, Template, TemplateError, TemplateSpec};
 use agent_runtime::unit_sandbox::explain_failed_read;
 

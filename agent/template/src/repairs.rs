@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::fleet::report::FILE_RESTORED_NOTICE;
+use agent_monitor_rules::node_status::problem::FILE_RESTORED_NOTICE;
 use agent_runtime::task::spawn_blocking;
 use tokio::time::Instant;
 

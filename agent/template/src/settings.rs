@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_compat::{duration, go, hcl, text};
-use agent_core::secret::Secret;
+use agent_node_rules::secret::Secret;
 use agent_render::{DebounceSettings, Delimiters, RenderOptions};
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
@@ -16,12 +16,13 @@ pub use super::consul::ConsulSettings;
 use super::consul::parse_consul_block;
 use super::directory::files_below;
 pub use super::exec::Exec;
+use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
+
 use super::exec::{parse_exec_block, take_signal_setting};
 use super::ineffective;
 use super::input_file::read_input_file;
 use super::staging::split_base_directory;
 use super::vault::VaultSettings;
-use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
 
 /// The default name for log files and the syslog tag.
 const DEFAULT_LOG_NAME: &str = "consul-template";

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use agent_compat::go::format_io_error;
 use agent_core::digest::Digest;
-use agent_core::plugin::render::File;
+use agent_node_rules::plugin::render::File;
 use agent_render::{FileToWrite, RenderOutput};
 use agent_runtime::unit_sandbox::explain_failed_write;
 use bytes::Bytes;

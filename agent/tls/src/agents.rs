@@ -14,8 +14,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use agent_core::ca::identity::{Principal, SubjectAltName, is_client_or_mesh_certificate};
-use agent_core::health::spec::TlsOptions;
 use agent_core::state::tables::UnixMs;
+use agent_node_rules::health::spec::TlsOptions;
 use agent_runtime::env::{Clock, Network, Stream, SystemClock};
 use agent_runtime::task::spawn_blocking;
 use rustls::pki_types::CertificateDer;

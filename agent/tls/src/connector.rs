@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use agent_core::health::spec::TlsOptions;
+use agent_node_rules::health::spec::TlsOptions;
 use agent_runtime::env::Stream;
 use rustls::ClientConfig;
 use rustls::client::Resumption;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use agent_core::health::spec::TlsOptions;
+use agent_node_rules::health::spec::TlsOptions;
 use agent_runtime::dial::connect_to_host;
 use agent_runtime::env::{Env, Stream};
 use agent_runtime::task::SpawnBoxed;

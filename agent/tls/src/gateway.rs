@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::mesh::proxy_policy::TlsParameters;
+use agent_mesh_rules::proxy_policy::TlsParameters;
 use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::mesh::proxy_policy::{TlsParameters, TlsPolicy};
 use agent_core::state::tables::UnixMs;
+use agent_mesh_rules::proxy_policy::{TlsParameters, TlsPolicy};
 use agent_runtime::env::Clock;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::health::spec::TlsOptions;
 use agent_core::state::tables::UnixMs;
+use agent_node_rules::health::spec::TlsOptions;
 use agent_runtime::env::{Clock, Stream};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::WebPkiSupportedAlgorithms;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::health::spec::TlsOptions;
+use agent_node_rules::health::spec::TlsOptions;
 use agent_runtime::env::Stream;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, version};

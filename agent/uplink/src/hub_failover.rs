@@ -6,9 +6,9 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use agent_core::fleet::failover::{Action, Failover};
-use agent_core::fleet::wire::UPLINK_TEST_CLOSE_REASON;
+use agent_fleet_records::wire::UPLINK_TEST_CLOSE_REASON;
 use agent_runtime::silence;
+use agent_wan_rules::failover::{Action, Failover};
 use tokio::time::{sleep, timeout};
 
 use crate::Uplink;

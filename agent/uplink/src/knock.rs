@@ -7,7 +7,7 @@ use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use agent_core::wan::dialing::{KNOCK_TIMEOUT, Knock};
+use agent_wan_rules::dialing::{KNOCK_TIMEOUT, Knock};
 use tokio::time::{sleep, timeout};
 
 use crate::Dialer;

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
-use agent_core::wan::dialing::Knock;
 use agent_runtime::env::{Env, Stream};
 use agent_tls::WanTls;
 use agent_tls::test_files::Files;
+use agent_wan_rules::dialing::Knock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinHandle;

@@ -4,9 +4,9 @@
 
 use std::pin::Pin;
 
-pub use crate::bindings::catalog::{Entry, Failure as CatalogFailure, Health, Instance, Node};
+pub use agent_node_rules::plugin::render::DataDependency;
 
-pub use agent_core::plugin::render::DataDependency;
+pub use crate::bindings::catalog::{Entry, Failure as CatalogFailure, Health, Instance, Node};
 
 /// The pending result of a catalog query.
 pub type CatalogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFailure>> + Send + 'a>>;

@@ -5,8 +5,8 @@ pub(crate) mod queries;
 
 use std::sync::{Arc, OnceLock};
 
-use agent_core::health::perfdata::{self, PerfDataValue};
-use agent_core::health::status_label;
+use agent_node_rules::health::perfdata::{self, PerfDataValue};
+use agent_node_rules::health::status_label;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::Value;

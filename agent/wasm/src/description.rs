@@ -1,9 +1,10 @@
 //! A plugin's self-description, validated against the rules of `wit/about.wit`.
 
+use agent_node_rules::plugin::Schema;
+
 use crate::LoadError;
 use crate::bindings::exports::lictor::plugin::about;
 use crate::bindings::exports::lictor::plugin::wanted_grants::Want;
-use agent_core::plugin::Schema;
 
 /// The maximum length, in characters, of a plugin's summary and of each entry in its `RequestedGrants`.
 const SUMMARY_CHARS_MAX: usize = 1024;

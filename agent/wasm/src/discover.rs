@@ -1,7 +1,7 @@
 //! Converts and bounds the result of a discoverer.
 
-use agent_core::plugin::discovery::DiscoveredService;
-use agent_core::plugin::notification::RetryTiming;
+use agent_node_rules::plugin::discovery::DiscoveredService;
+use agent_node_rules::plugin::notification::RetryTiming;
 
 use crate::bindings::exports::lictor::plugin::discoverer::Service;
 use crate::{FailureKind, results};

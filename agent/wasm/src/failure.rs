@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use agent_core::plugin::notification::RetryTiming;
+use agent_node_rules::plugin::notification::RetryTiming;
 use parking_lot::Mutex;
 
 use crate::limits::MEMORY_BYTES_MAX;

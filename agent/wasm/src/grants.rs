@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::path::{Component, PathBuf};
 use std::sync::Arc;
 
-use agent_core::plugin::tls::PluginTls;
+use agent_node_rules::plugin::tls::PluginTls;
 
 pub use network::{GrantedHosts, NetworkGrant, parse_multicast_grant};
 pub(crate) use network::{canonical_host, is_special_purpose_address, may_resolve_to};

@@ -4,7 +4,7 @@ use crate::bindings::exports::lictor::plugin::check;
 use crate::{Metric, MetricKind};
 
 /// The maximum number of metrics per check.
-const METRICS_MAX: usize = agent_core::plugin::history::SERIES_MAX;
+const METRICS_MAX: usize = agent_node_rules::plugin::history::SERIES_MAX;
 /// The maximum size of a metric name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 /// The maximum number of labels per metric.

@@ -1,6 +1,6 @@
 //! Converts notifications and open alerts to the types of `wit/notify.wit`.
 
-use agent_core::plugin::notification::{AffectedCheck, Event, Notification, RepeatedAlert, Severity};
+use agent_node_rules::plugin::notification::{AffectedCheck, Event, Notification, RepeatedAlert, Severity};
 
 use crate::bindings::exports::lictor::plugin::notifier as wit;
 use crate::bindings::exports::lictor::plugin::repeater::OpenAlert;

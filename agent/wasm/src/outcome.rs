@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use agent_core::plugin::render::{File, RenderRequest};
+pub use agent_node_rules::plugin::render::{File, RenderRequest};
 
 /// The result and resource usage of a run.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,6 +1,6 @@
 //! The kinds of code that this build can load.
 
-use agent_core::plugin::release::{EngineVersion, Platform};
+use agent_node_rules::plugin::release::{EngineVersion, Platform};
 
 use crate::{LoadError, checksum, compiled, engine, precompiled};
 

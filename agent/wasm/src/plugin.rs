@@ -1,8 +1,18 @@
 //! A loaded plugin: its description and entry points.
 
-use crate::bindings::exports::lictor::plugin::check;
-use crate::bindings::exports::lictor::plugin::renderer;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::digest::Digest;
+use agent_node_rules::plugin::discovery::DiscoveredService;
+use agent_node_rules::plugin::notification::{Notification, RepeatedAlert};
+use bytes::Bytes;
+use wasmtime::Engine;
+
 use crate::bindings::exports::lictor::plugin::validator::Problem;
+use crate::bindings::exports::lictor::plugin::{check, renderer};
 use crate::capability::lasting_state::CheckState;
 use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
@@ -18,15 +28,6 @@ use crate::run_log::sanitize_line;
 use crate::{
     CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
 };
-use agent_core::digest::Digest;
-use agent_core::plugin::discovery::DiscoveredService;
-use agent_core::plugin::notification::{Notification, RepeatedAlert};
-use bytes::Bytes;
-use std::collections::BTreeSet;
-use std::fmt;
-use std::sync::Arc;
-use std::time::Duration;
-use wasmtime::Engine;
 
 /// The WIT worlds defined in `wit/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

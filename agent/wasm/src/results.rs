@@ -1,6 +1,6 @@
 //! Validates guest results against the rules of `wit/`, and truncates, drops or rejects invalid parts.
 
-use agent_core::plugin::notification::RetryTiming;
+use agent_node_rules::plugin::notification::RetryTiming;
 
 use crate::bindings::exports::lictor::plugin::{check, renderer};
 use crate::failure::format_size;

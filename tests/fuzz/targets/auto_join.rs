@@ -1,8 +1,8 @@
 //! Fuzzes the parsing of join entries, pod lists and mDNS responses.
 #![no_main]
 
-use agent_core::auto_join::{Provider, pods};
 use agent_dns::mdns::Browser;
+use agent_node_rules::auto_join::{Provider, pods};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -2,9 +2,11 @@
 //! it must fit into its file.
 #![no_main]
 
-use agent_core::fleet::diagnostics::NodeDiagnostics;
-use agent_core::fleet::diagnostics::crashes::{BYTES_PER_CRASH_RECORD, CRASH_FILE_BYTES, CrashHistory, HostTimestamp};
-use agent_core::fleet::trailer::{decode, encode};
+use agent_core::trailer::{decode, encode};
+use agent_monitor_rules::diagnostics::NodeDiagnostics;
+use agent_monitor_rules::diagnostics::crashes::{
+    BYTES_PER_CRASH_RECORD, CRASH_FILE_BYTES, CrashHistory, HostTimestamp,
+};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use agent_core::dns::{AnswerInputs, DnsConfig};
 use agent_core::state::command::Register;
 use agent_core::state::tables::{Node, Service};
 use agent_core::state::{Command, Proposal, State, apply};
 use agent_dns::respond::{NextStep, Transport, respond, respond_or_defer_to_servers};
+use agent_query_rules::dns::{AnswerInputs, DnsConfig};
 use libfuzzer_sys::fuzz_target;
 
 static STATE: LazyLock<State> = LazyLock::new(|| {

@@ -1,9 +1,9 @@
 //! Fuzzes HCL configuration, config entries and request paths. Each input must be parsed or rejected with a message.
 #![no_main]
 
-use agent_core::mesh::access::ServiceIntentions;
-use agent_core::mesh::normalization::RequestNormalizer;
-use agent_core::mesh::{Entry, Kind, check_entry, report};
+use agent_mesh_rules::access::ServiceIntentions;
+use agent_mesh_rules::normalization::RequestNormalizer;
+use agent_mesh_rules::{Entry, Kind, check_entry, report};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {

@@ -2,8 +2,8 @@
 //! are split, and normalizing a path a second time must not change it.
 #![no_main]
 
-use agent_core::mesh::normalization::{RequestNormalizer, has_dot_segment};
-use agent_core::mesh::routing::FramingScanner;
+use agent_mesh_rules::normalization::{RequestNormalizer, has_dot_segment};
+use agent_mesh_rules::routing::FramingScanner;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -2,7 +2,7 @@
 //! printable labels.
 #![no_main]
 
-use agent_core::health::perfdata::{PerfDataValue, parse};
+use agent_node_rules::health::perfdata::{PerfDataValue, parse};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

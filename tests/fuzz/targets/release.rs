@@ -1,9 +1,9 @@
 //! Parses any bytes as a plugin release, a saved plugin state, an OCI reference and an authentication challenge.
 #![no_main]
 
-use agent_core::plugin::oci::{AuthChallenge, Reference};
-use agent_core::plugin::release::{Manifest, Release};
-use agent_core::plugin::saved_state::SavedPluginState;
+use agent_node_rules::plugin::oci::{AuthChallenge, Reference};
+use agent_node_rules::plugin::release::{Manifest, Release};
+use agent_node_rules::plugin::saved_state::SavedPluginState;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -2,7 +2,7 @@
 //! depend on how the bytes are split. Every line of the repaired head must be unambiguous to any parser.
 #![no_main]
 
-use agent_core::mesh::routing::ResponseHeadRepairer;
+use agent_mesh_rules::routing::ResponseHeadRepairer;
 use libfuzzer_sys::fuzz_target;
 
 /// The limit on the size of a head. It is low, so that some inputs exceed it.

@@ -5,7 +5,8 @@
 use agent_cluster::rpc::frame::{self, FrameError, ReplyHead, RequestHead};
 use agent_cluster::rpc::wire::{self, FrameKind, PartialMessage};
 use agent_core::acl::{Access, Resource};
-use agent_core::fleet::wire::{AclRuleSet, Hello, SiteRequest};
+use agent_core::sites::caller::AclRuleSet;
+use agent_fleet_records::wire::{Hello, SiteRequest};
 use agent_raft::{Rpc, wire as raft};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;

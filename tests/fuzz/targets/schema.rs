@@ -2,7 +2,7 @@
 //! rejected with a message.
 #![no_main]
 
-use agent_core::plugin::Schema;
+use agent_node_rules::plugin::Schema;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|texts: (&str, &str)| {

@@ -3,8 +3,8 @@
 //! target also signs each valid manifest itself, to reach the checks that follow signature verification.
 #![no_main]
 
-use agent_core::fleet::release::{AssignedReleases, ReleaseKey, SignedRelease};
-use agent_core::plugin::signature::SigningKey;
+use agent_core::signature::SigningKey;
+use agent_fleet_records::release::{AssignedReleases, ReleaseKey, SignedRelease};
 use agent_fleet_rules::release::{NodeProperties, ReleaseRecord, SupportedDataFormats};
 use libfuzzer_sys::fuzz_target;
 

@@ -3,7 +3,7 @@
 #![no_main]
 
 use agent_compat::text::decode;
-use agent_core::fleet::forward::Target;
+use agent_fleet_records::forward::Target;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

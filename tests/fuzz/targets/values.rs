@@ -3,7 +3,7 @@
 //! Every line of the metrics output must be labeled with the name of the site that sent the batches.
 #![no_main]
 
-use agent_core::fleet::Labels;
+use agent_core::labels::Labels;
 use agent_fleet_rules::values::ReceivedBatch;
 use agent_fleet_rules::values::exposition::Exposition;
 use agent_fleet_rules::values::recent::{RecentValues, memory_limit_per_site_bytes};

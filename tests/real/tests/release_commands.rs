@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{Encoding, ReleaseFile, ReleaseKey, SignedRelease};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::release::{Encoding, ReleaseFile, ReleaseKey, SignedRelease};
 use real::Binary;
 use real::releases::{Publisher, own_platform};
 use real::tools::expect_success;

@@ -7,9 +7,9 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{Encoding, Manifest, Package, ReleaseFile, SignedRelease};
-use agent_core::plugin::signature::SigningKey;
+use agent_core::signature::SigningKey;
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::release::{Encoding, Manifest, Package, ReleaseFile, SignedRelease};
 use real::address::unique_address;
 use real::agent::{Agent, write_config_file};
 use real::http::request;

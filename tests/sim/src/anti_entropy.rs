@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::split_mix::shuffle;
 use agent_core::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
 use agent_core::state::tables::{Check, Service};
+use agent_node_rules::local::anti_entropy::CatalogNodeRecords;
 use agent_runtime::env::Random;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use agent_core::ca::enrollment::{AgentCa, store_initial_ca_op};
 use agent_core::ca::node_keys::expel_node_ops;
+use agent_core::ca::pinned::PinnedCa;
 use agent_core::digest::Digest;
-use agent_core::fleet::PinnedCa;
-use agent_core::fleet::registry::{load_or_new, save_site_op};
-use agent_core::fleet::wire::{Hello, Rejection, ServerInfo};
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, Proposal, Reply, State, apply};
+use agent_fleet_records::registry::{SiteRecords, load_or_new, save_site_op};
+use agent_fleet_records::wire::{Hello, Rejection, ServerInfo};
 use agent_fleet_rules::admission::{Applicant, decide};
 use agent_fleet_rules::repair::{
     ClusterOrigin, LogCondition, RepairAction, RepairOrder, RepairPermission, ServerCondition, SiteIdentity,

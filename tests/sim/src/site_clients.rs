@@ -11,6 +11,7 @@ use std::time::Duration;
 use agent_cluster::ca::reenrollment::Reenrollment;
 use agent_cluster::ca::site_client::{JoinError, JoinRequest, SiteJoinOutcome, join};
 use agent_core::ca::invitation::Invitation;
+use agent_fleet_records::former_ca::FormerCaDependents;
 use agent_runtime::env::{BoxFuture, Clock, Random};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;

@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::health::spec::{CheckOutcome, CheckSpec};
 use agent_core::state::tables::Status;
 use agent_daemon::agent::{Agent, AgentDependencies, Settings};
 use agent_local::checks::Prober;
+use agent_node_rules::health::spec::{CheckOutcome, CheckSpec};
 use agent_runtime::env::{BoxFuture, Env};
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::release::ReleasePart;
+use agent_fleet_records::release::ReleasePart;
 use sim::seeds::{Seeds, expect_simulation_failure};
 use sim::update::{Episode, Fault, InjectedBug, Plan, ReleaseChange, RolloutEnding, run};
 

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::health::extra_checks;
-use agent_core::health::spec::{CheckKind, CheckSpec, TlsOptions};
-use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
+use agent_node_rules::health::extra_checks;
+use agent_node_rules::health::spec::{CheckKind, CheckSpec, TlsOptions};
+use agent_node_rules::plugin::tls::PluginTls;
 use serde_json::{Map, Value};
 
 use super::duration::milliseconds;

@@ -1,4 +1,4 @@
-//! Decodes service and check definitions into [`agent_core::health::spec`].
+//! Decodes service and check definitions into [`agent_node_rules::health::spec`].
 //!
 //! HTTP bodies, `service` and `check` blocks, and the files of `services register` all use this module. It applies
 //! defaults and minimums, and validates fields. It has no access to the agent's state, so it does not check whether a
@@ -16,7 +16,8 @@ mod warnings;
 
 use agent_http::message::ApiError;
 
-pub use agent_core::health::service_fields::{decode_meta, tag_own_address};
+pub use agent_node_rules::health::service_fields::{decode_meta, tag_own_address};
+
 pub use check::{decode_check, decode_checks, is_check_field};
 pub use duration::{lacks_unit, milliseconds};
 pub use fields::Fields;

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use agent_core::Instant;
-use agent_core::health::spec::ServiceSpec;
-use agent_core::local::{DefinitionSource as Storage, Definitions, Input, LocalState, LocalView, Settings};
-use agent_core::origin::{
+use agent_core::state::tables::{Node, Status};
+use agent_node_rules::health::spec::ServiceSpec;
+use agent_node_rules::local::{DefinitionSource as Storage, Definitions, Input, LocalState, LocalView, Settings};
+use agent_node_rules::origin::{
     AllowedUsers, ApiAccessLevel, CheckRunPermissions, Origin, OriginPolicy, PluginUsagePolicy, SecretFile,
 };
-use agent_core::state::tables::{Node, Status};
 use serde_json::{Value, json};
 
 use super::{Defaults, check, decode_services, proxy, service};

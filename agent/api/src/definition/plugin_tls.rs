@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::plugin::tls::{ClientCertificate, PluginTls, ServerTrust, parse_fingerprint};
+use agent_node_rules::plugin::tls::{ClientCertificate, PluginTls, ServerTrust, parse_fingerprint};
 
 use super::{DecodeError, Fields, validation_error};
 

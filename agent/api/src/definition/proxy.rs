@@ -3,7 +3,7 @@
 //! A proxy is stored as JSON text with canonical field names, so code that reads it need not handle the client's
 //! spelling.
 
-use agent_core::mesh::unsupported::check_envoy_extensions;
+use agent_mesh_rules::unsupported::check_envoy_extensions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use agent_compat::go::error_list;
-use agent_core::health::service_fields::{decode_meta, tag_own_address};
-use agent_core::health::spec::{CheckSpec, ServiceSpec};
-use agent_core::origin::Origin;
 use agent_core::state::catalog::ServiceListeners;
 use agent_core::state::tables::{Service, ServiceAddress, Weights};
+use agent_node_rules::health::service_fields::{decode_meta, tag_own_address};
+use agent_node_rules::health::spec::{CheckSpec, ServiceSpec};
+use agent_node_rules::origin::Origin;
 use serde_json::Value;
 
 use super::check::{DecodedCheck, RawCheck, parse_nested_check};

@@ -1,7 +1,7 @@
 //! The `sidecar_service` block. Fields that it omits are derived from the parent service.
 
-use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::sidecar::{PROXY_SERVICE_KIND, SIDECAR_ID_SUFFIX};
+use agent_node_rules::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use agent_node_rules::local::sidecar::{PROXY_SERVICE_KIND, SIDECAR_ID_SUFFIX};
 use serde_json::Value;
 
 use super::service::{RawService, assign_default_check_names};
@@ -98,7 +98,8 @@ fn decode_sidecar(
     if checks.is_empty() {
         let host = if own.address.is_empty() { DEFAULT_LOCAL_SERVICE_ADDRESS } else { &own.address };
         let address = format!("{host}:{}", own.port);
-        let listens = CheckKind::Tcp { address, use_tls: false, tls: agent_core::health::spec::TlsOptions::default() };
+        let listens =
+            CheckKind::Tcp { address, use_tls: false, tls: agent_node_rules::health::spec::TlsOptions::default() };
         let alias = CheckKind::Alias { node: String::new(), service: parent.id.clone() };
         let listening = CheckSpec {
             name: "Connect Sidecar Listening".to_owned(),

@@ -1,11 +1,10 @@
 //! Tests that request bodies get the same responses as in Consul 1.8.7.
 
-use agent_core::health::spec::{CheckKind, TlsOptions};
 use agent_core::state::tables::{ServiceAddress, Status, Weights};
+use agent_node_rules::health::spec::{CheckKind, TlsOptions};
 use serde_json::{Value, json};
 
-use super::{Defaults, Source, decode_check, decode_service, warnings_of};
-use super::{Proxy, decode_services};
+use super::{Defaults, Proxy, Source, decode_check, decode_service, decode_services, warnings_of};
 
 fn error_text_for_service(body: Value) -> String {
     decode_service(&body, &Defaults::http()).map_or_else(|e| e.http_text(), |_| "accepted".to_owned())

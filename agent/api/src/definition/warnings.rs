@@ -1,7 +1,7 @@
 //! Warnings about accepted definitions: ignored fields, unsupported checks, durations without a unit, URLs without
 //! a scheme, and secrets in fields that cannot use them.
 
-use agent_core::mesh::{gateway, report};
+use agent_mesh_rules::{gateway, report};
 use serde_json::Value;
 
 use super::duration::{CHECK_DURATION_FIELDS, lacks_unit, parse_nanoseconds};

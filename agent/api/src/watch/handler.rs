@@ -10,7 +10,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use agent_compat::{duration, go};
-use agent_core::health::spec::{CheckKind, CheckSpec, TlsOptions};
+use agent_node_rules::health::spec::{CheckKind, CheckSpec, TlsOptions};
 use agent_runtime::process_group::ProcessGroup;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
@@ -87,7 +87,7 @@ impl Handler {
         match self {
             Handler::Script(script) => script.args.join(" "),
             // Log only the URL's origin, because the path of a webhook URL is a secret.
-            Handler::Http(target) => agent_core::secret::url_origin(&target.url),
+            Handler::Http(target) => agent_node_rules::secret::url_origin(&target.url),
         }
     }
 }

@@ -3,8 +3,8 @@
 use agent_compat::duration;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_core::doctor::Report;
-use agent_core::fleet::diagnostics::{Crash, NodeDiagnostics};
+use agent_monitor_rules::diagnostics::{Crash, NodeDiagnostics};
+use agent_monitor_rules::doctor::Report;
 
 use crate::client::Call;
 use crate::command::{Command, Failure, Invocation};

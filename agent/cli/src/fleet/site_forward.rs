@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent_api::Error;
 use agent_compat::goflag::FlagSpec;
-use agent_core::fleet::forward::{CONNECTION_TIME_LIMIT_DEFAULT, Target, UPGRADE_PROTOCOL, parse_time_limit};
+use agent_fleet_records::forward::{CONNECTION_TIME_LIMIT_DEFAULT, Target, UPGRADE_PROTOCOL, parse_time_limit};
 use agent_runtime::env::Stream;
 use agent_runtime::task::spawn;
 use futures_util::StreamExt;

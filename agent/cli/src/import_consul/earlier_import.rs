@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use agent_api::Rejection;
 use agent_compat::go::escape_path;
 use agent_core::consul_snapshot::ConsulState;
-use agent_core::mesh::Kind;
 use agent_core::migration::progress::EarlierImport;
+use agent_mesh_rules::Kind;
 use serde_json::Value;
 
 use super::saved_at_ms;

@@ -14,7 +14,7 @@ use agent_core::acl::record::{MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
 use agent_core::consul_snapshot::{ConsulState, MeshCa};
 use agent_core::migration::IMPORT_PARAMETER;
 use agent_core::migration::progress::{ImportPart, ImportPlan};
-use agent_core::replication::records::is_local_kind;
+use agent_wan_rules::replication::records::is_local_kind;
 use serde_json::{Value, json};
 
 use super::Destination;

@@ -4,9 +4,9 @@ use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use agent_compat::hcl;
-use agent_core::mesh::entry::{Entry, field_order};
 use agent_http::message::json;
 use agent_http::message::response::names::WARNING;
+use agent_mesh_rules::entry::{Entry, field_order};
 use serde_json::Value;
 
 use super::read_text_file;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_core::origin::{OriginPolicy, PortRanges};
+use agent_node_rules::origin::{OriginPolicy, PortRanges};
 use agent_proxy::{HttpSource, InboundListener, ProxyDependencies, ProxySpec, Upstream};
 use agent_runtime::env::{Env, SystemClock};
 use agent_runtime::telemetry::{Level, LogOptions, LogStream};

@@ -11,10 +11,10 @@ use agent_core::acl::ResolvedToken;
 use agent_core::acl::node_token::has_permissions_from_hub;
 use agent_core::acl::record::Record;
 use agent_core::acl::resolve::{TokenResolutionContext, resolve};
-use agent_core::fleet::wire::{AclRuleSet, Caller};
-use agent_core::replication::records::is_local_token;
+use agent_core::sites::caller::{AclRuleSet, Caller};
 use agent_core::state::tables::{Collection, Index, UnixMs};
 use agent_core::store::Store;
+use agent_wan_rules::replication::records::is_local_token;
 use parking_lot::MutexGuard;
 
 use super::{AccessControl, TokenPermissions, UnknownToken};

@@ -22,10 +22,10 @@ use agent_core::acl::rules::{Grant, ResourceKind, Rule};
 use agent_core::acl::token_cache::TokenCache;
 use agent_core::acl::{DefaultPolicy as ByDefault, ResolvedToken};
 use agent_core::digest::Digest;
-use agent_core::local::SyncToken;
 use agent_core::state::Command;
 use agent_core::state::command::Register;
 use agent_core::store::Store;
+use agent_node_rules::local::SyncToken;
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn_blocking;
 use arc_swap::ArcSwap;
@@ -36,8 +36,9 @@ use cache::ResolvedTokens;
 use node_tokens::NodeTokenState;
 
 pub use agent_core::acl::token_cache::{DownPolicy, TokenLookupOutcome};
-pub use agent_core::secret::Secret;
 pub use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
+pub use agent_node_rules::secret::Secret;
+
 pub use delegation::{is_delegated_token, is_site_request_token};
 pub use node_tokens::NodeTokenRequestParams;
 pub use remote::PrimaryDatacenterClient;

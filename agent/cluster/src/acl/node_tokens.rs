@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::acl::node_token::{HubGrants, NodeTokenRequest, NodeTokens};
-use agent_core::fleet::Labels;
+use agent_core::acl::node_token::{NodeTokenRequest, NodeTokens};
+use agent_core::labels::Labels;
 use agent_core::state::tables::Index;
+use agent_fleet_records::node_tokens::HubGrants;
 use agent_runtime::durable_file;
 use agent_runtime::task::spawn_blocking;
 use arc_swap::ArcSwap;

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use agent_core::digest::Digest;
-use agent_core::secret::Secret;
+use agent_node_rules::secret::Secret;
 use agent_runtime::mirrored;
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Map, Value};

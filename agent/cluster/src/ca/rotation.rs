@@ -12,6 +12,7 @@ use agent_core::leader::reconcile::GossipPresence;
 use agent_core::state::State;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::{DocumentOp, UnixMs};
+use agent_fleet_records::former_ca::FormerCaDependents;
 use agent_http::message::ApiError;
 use agent_raft::{Change, ChangeError};
 use agent_tls::AgentTls;
@@ -179,7 +180,9 @@ impl CaOperations<'_> {
         is_connected: &(dyn Fn(&str) -> bool + Sync),
     ) -> Result<(), CaOperationError> {
         let remove = |state: &State| {
-            rotation::remove_former_ca(state, fingerprint, self.server.env.clock.wall_ms(), is_connected)
+            rotation::remove_former_ca(state, fingerprint, &|former| {
+                state.dependents_of_former_ca(former, self.server.env.clock.wall_ms(), is_connected)
+            })
         };
         self.server.read(remove)?;
         self.write_with_retries(remove).await

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use agent_core::forwarding::timeouts::BACKGROUND_RESPONSE_SILENCE;
 use agent_core::forwarding::{Attempt, Policy};
-use agent_core::local::SyncResult;
-use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::Index;
 use agent_core::state::{Command, Refusal, Reply};
+use agent_node_rules::local::SyncResult;
+use agent_node_rules::local::anti_entropy::CatalogNodeRecords;
 use agent_raft::consensus::{ReadError, WriteError};
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use agent_core::auto_join::provider_name;
+use agent_node_rules::auto_join::provider_name;
 use agent_runtime::env::Network;
 
 /// The timeout of a name lookup.
@@ -62,8 +62,9 @@ async fn look_up(network: &dyn Network, host: &str, default_port: u16) -> Result
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use agent_runtime::env::Env;
+
+    use super::*;
 
     #[test]
     fn ip_addresses_are_parsed_without_a_dns_lookup() {

@@ -1,8 +1,8 @@
 //! Counts the gossip events that become findings if they recur.
 
-use agent_core::doctor::JoinRejection;
 use agent_gossip::admission::PUBLIC_ADDRESS_REFUSED;
 use agent_gossip::{Diagnostic, Event};
+use agent_monitor_rules::doctor::JoinRejection;
 use agent_runtime::faults::{FaultKind, Faults};
 
 use super::consul_peer::CONSUL_PEER_MESSAGE;

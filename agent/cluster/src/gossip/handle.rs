@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use agent_compat::go::error_list;
-use agent_core::doctor::JoinRejection;
 use agent_gossip::{Gossip, Input, Key, KeyOperation, KeyOperationReport, Member, Tags, UserEventContent};
 use agent_http::message::ApiError;
+use agent_monitor_rules::doctor::JoinRejection;
 use agent_runtime::env::Network;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -32,8 +32,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_core::local::LocalView;
 use agent_gossip::{Gossip, KeyRing};
+use agent_node_rules::local::LocalView;
 use agent_runtime::env::{DatagramSocket, Env, ListenAddress, Listener};
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use rand::SeedableRng;

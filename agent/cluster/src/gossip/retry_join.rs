@@ -6,10 +6,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use agent_core::auto_join::{Provider, provider_name};
 use agent_core::backoff::Backoff;
 use agent_core::leader::reconcile::GossipPresence;
 use agent_gossip::{Member, Status};
+use agent_node_rules::auto_join::{Provider, provider_name};
 use agent_runtime::env::BoxFuture;
 
 use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
@@ -185,14 +185,14 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::sync::{Arc, Mutex};
 
-    use agent_core::local::LocalView;
     use agent_gossip::{MemberProfile, NodeId, Tags};
+    use agent_node_rules::local::LocalView;
+    use agent_runtime::env::{DatagramSocket, Env, ListenAddress, Listener, Network, Stream};
     use tokio::sync::watch;
     use tokio::task::JoinSet;
 
     use super::*;
     use crate::gossip::{Deps, MemberIdentity, PoolSettings, bind, start};
-    use agent_runtime::env::{DatagramSocket, Env, ListenAddress, Listener, Network, Stream};
 
     fn test_member(number: u8, is_server: bool, status: Status) -> Member {
         let role = if is_server { "consul" } else { "node" };

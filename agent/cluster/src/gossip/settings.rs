@@ -9,12 +9,13 @@ use agent_compat::cidr::Cidr;
 use agent_core::API_VERSION;
 use agent_core::acl::server_credential::CREDENTIAL_TAG;
 use agent_core::ca::rotation::CA_GOSSIP_TAG;
-use agent_core::fleet::forward::NON_DEFAULT_AGENT_PORTS_TAG;
 use agent_core::leader::autopilot::CLUSTER_TAG;
 use agent_core::level::{LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
 use agent_core::peer_version::{VERSION_TAG, check_peer_version};
+use agent_fleet_records::forward::NON_DEFAULT_AGENT_PORTS_TAG;
+use agent_gossip as gossip;
 use agent_gossip::config::RECONNECT_TIMEOUT;
-use agent_gossip::{self as gossip, Key, KeyRing, NodeId, Tags, Timing};
+use agent_gossip::{Key, KeyRing, NodeId, Tags, Timing};
 
 use super::files::GossipFiles;
 

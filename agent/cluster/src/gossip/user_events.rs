@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use agent_compat::go;
-use agent_core::local::LocalView;
 use agent_gossip::user_event::RECENT_EVENTS_MAX;
 use agent_gossip::{UserEvent, UserEventContent};
+use agent_node_rules::local::LocalView;
 
 /// The latest user events that apply to this agent.
 #[derive(Clone, Debug, Default)]

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use agent_core::pressure::MemoryUse;
 use agent_core::state::snapshot::memory_estimate_of;
 use agent_core::store::Store;
+use agent_node_rules::pressure::MemoryUse;
 use agent_runtime::task::spawn_blocking;
 use parking_lot::Mutex;
 

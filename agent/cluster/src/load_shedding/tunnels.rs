@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use agent_core::pressure::Level;
 use agent_http::message::ApiError;
+use agent_node_rules::pressure::Level;
 use hyper::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 

@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use agent_core::mesh::authority::{MeshCaRecord, StoredCa, put_mesh_ca_op};
-use agent_core::mesh::ca_config;
-use agent_core::mesh::leaf::{LeafTemplate, SignedLeaf};
-use agent_core::mesh::rotation::{RootCertError, RootSource};
-use agent_core::mesh::{Entry, Kind, gateway};
 use agent_core::state::State;
 use agent_core::state::document::DocumentBody;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::watch::Topic;
 use agent_http::message::ApiError;
+use agent_mesh_rules::authority::{MeshCaRecord, MeshCaRecords, StoredCa, put_mesh_ca_op};
+use agent_mesh_rules::leaf::{LeafTemplate, SignedLeaf};
+use agent_mesh_rules::rotation::{RootCertError, RootSource};
+use agent_mesh_rules::{Entry, Kind, ca_config, gateway};
 use agent_tls::issue::{self, CertificateNames, Validity};
 use hyper::StatusCode;
 use serde_json::{Map, Value};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use agent_compat::go::format_time;
 use agent_compat::sort::CompactSort;
-use agent_core::mesh::{Entry, Kind, chain, check_entry, intention, report};
 use agent_core::state::tables::Index;
 use agent_http::message::ApiError;
+use agent_mesh_rules::{Entry, Kind, chain, check_entry, intention, report};
 use serde_json::Value;
 
 use crate::{Server, ServerError};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::mesh::leaf::{Leaf, LeafCache, SignedLeaf};
 use agent_core::state::tables::{Index, UnixMs};
 use agent_http::message::ApiError;
+use agent_mesh_rules::leaf::{Leaf, LeafCache, SignedLeaf};
 use agent_runtime::env::Env;
 use agent_tls::issue::CertificateKeyPair;
 use parking_lot::{Mutex, MutexGuard};

@@ -1,4 +1,4 @@
-//! Service mesh operations: the mesh CA, leaf certificates and config entries. The rules are in [`agent_core::mesh`].
+//! Service mesh operations: the mesh CA, leaf certificates and config entries. The rules are in [`agent_mesh_rules`].
 //!
 //! Each datacenter has its own mesh CA, which is created on first use. An agent generates the keys of its services and
 //! sends only the public keys to a server. Signing writes nothing to Raft.

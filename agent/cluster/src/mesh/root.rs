@@ -1,8 +1,8 @@
 //! Generates, verifies and cross-signs root certificates of the mesh CA.
 
-use agent_core::mesh::authority::{MeshCaRecord, Root};
-use agent_core::mesh::rotation::{RootCertError, RootSource, RootTemplate, check_validity};
 use agent_core::state::tables::UnixMs;
+use agent_mesh_rules::authority::{MeshCaRecord, Root};
+use agent_mesh_rules::rotation::{RootCertError, RootSource, RootTemplate, check_validity};
 use agent_tls::issue::mesh::{check_root, create_mesh_root, cross_sign_root};
 use agent_tls::issue::{CertificateWithKey, IssuanceError, Validity};
 use agent_tls::validity_of;

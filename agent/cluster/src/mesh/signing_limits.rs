@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use agent_core::Instant;
-use agent_core::mesh::ca_config::numeric_setting;
 use agent_core::token_bucket::{Rate, TokenBucket};
+use agent_mesh_rules::ca_config::numeric_setting;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 

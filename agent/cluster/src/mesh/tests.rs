@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use agent_core::mesh::authority::MeshCaRecord;
-use agent_core::mesh::leaf::SignedLeaf;
-use agent_core::mesh::rotation::RootCertError;
 use agent_http::message::ApiError;
+use agent_mesh_rules::authority::MeshCaRecord;
+use agent_mesh_rules::leaf::SignedLeaf;
+use agent_mesh_rules::rotation::RootCertError;
 use agent_tls::issue::{self, CertificateKeyPair, Validity};
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Runs the `notify` blocks of a server. The rules are in [`agent_core::alert`].
+//! Runs the `notify` blocks of a server. The rules are in [`agent_monitor_rules::alert`].
 //!
 //! Every server records the rules of its blocks in the replicated state. The leader runs one task for each block, so a
 //! failing notifier does not delay the others. The leader also deletes the state of blocks that no server declares.
@@ -10,11 +10,11 @@ mod supervisor;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::alert::repetition::RepeatAlertsResult;
-use agent_core::alert::settings::{NotifierDeclarations, NotifierSettings};
-use agent_core::alert::status::{DeliveryProgress, NotifierStatus, notifier_statuses};
-use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert};
 use agent_core::state::State;
+use agent_monitor_rules::alert::repetition::RepeatAlertsResult;
+use agent_monitor_rules::alert::settings::{NotifierDeclarations, NotifierSettings};
+use agent_monitor_rules::alert::status::{DeliveryProgress, NotifierStatus, notifier_statuses};
+use agent_node_rules::plugin::notification::{DeliveryError, Notification, RepeatedAlert};
 use agent_runtime::env::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use agent_core::alert::declared_notifiers::servers_declaring_each_notifier;
-use agent_core::alert::repetition::RepeatAlertsResult;
 use agent_core::encoding;
-use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert};
+use agent_monitor_rules::alert::declared_notifiers::servers_declaring_each_notifier;
+use agent_monitor_rules::alert::repetition::RepeatAlertsResult;
+use agent_node_rules::plugin::notification::{DeliveryError, Notification, RepeatedAlert};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;

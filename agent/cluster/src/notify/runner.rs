@@ -5,13 +5,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::alert::Notifier;
-use agent_core::alert::repetition::RepeatAlertsResult;
-use agent_core::alert::settings::NotifierSettings;
-use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
 use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
+use agent_fleet_records::alerts::FleetAlertSource;
+use agent_monitor_rules::alert::Notifier;
+use agent_monitor_rules::alert::repetition::RepeatAlertsResult;
+use agent_monitor_rules::alert::settings::NotifierSettings;
+use agent_node_rules::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
 use agent_raft::ReadMode;
 use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;
@@ -49,7 +50,7 @@ pub(super) async fn run(
     leader: Leader,
 ) {
     let settings = reloaded.borrow_and_update().clone();
-    let mut machine = Notifier::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
+    let mut machine = Notifier::<FleetAlertSource>::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
     let mut changed =
         deps.store.watch(&[Topic::Checks, Topic::documents(Collection::Alert), Topic::documents(Collection::Rollout)]);
     let (mut sites, mut records) = (deps.fleet.site_changes(), deps.store.watch(&[Topic::documents(Collection::Site)]));
@@ -64,7 +65,7 @@ pub(super) async fn run(
             next_findings = Some(Instant::now() + FINDINGS_SCAN_INTERVAL);
         }
         let next_sites = *sites_read_at.get_or_insert_with(|| {
-            machine.set_sites(if has_sites { deps.fleet.site_overviews() } else { Vec::new() });
+            machine.source_mut().set_sites(if has_sites { deps.fleet.site_overviews() } else { Vec::new() });
             Instant::now()
         }) + SITE_SCAN_INTERVAL_MIN;
         let (now, state) = (deps.env.now(), deps.store.snapshot());
@@ -140,7 +141,7 @@ async fn repeat_alerts(
 fn finish_delivery(
     deps: &Deps,
     name: &str,
-    machine: &mut Notifier,
+    machine: &mut Notifier<FleetAlertSource>,
     task: Result<Result<(), DeliveryError>, JoinError>,
 ) {
     let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED_MESSAGE)));
@@ -160,7 +161,7 @@ fn finish_delivery(
 fn finish_alert_repetition(
     deps: &Deps,
     name: &str,
-    machine: &mut Notifier,
+    machine: &mut Notifier<FleetAlertSource>,
     task: Result<RepeatAlertsResult, JoinError>,
 ) {
     let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED_MESSAGE)));

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::alert::declared_notifiers::{self, UnusedNotifierCleanup};
-use agent_core::alert::settings::NotifierDeclarations;
-use agent_core::fleet::report::{SharedFinding, SiteOverview};
+use agent_core::state::alerts::NOTIFIER_LIST_DOCUMENT_ID;
 use agent_core::state::tables::{Check, Collection, DocumentOp};
 use agent_core::store::{Store, Watch};
 use agent_core::watch::Topic;
+use agent_fleet_records::report::SiteOverview;
+use agent_monitor_rules::alert::declared_notifiers::{self, UnusedNotifierCleanup};
+use agent_monitor_rules::alert::settings::NotifierDeclarations;
+use agent_monitor_rules::node_status::SharedFinding;
 use agent_raft::Consensus;
 use agent_runtime::env::Env;
 use agent_runtime::task::SpawnBoxed;
@@ -96,7 +98,7 @@ pub async fn run(deps: Deps) {
 }
 
 fn watch_recorded_names(deps: &Deps) -> Watch {
-    deps.store.watch(&[Topic::document(Collection::Alert, declared_notifiers::NOTIFIER_LIST_DOCUMENT_ID)])
+    deps.store.watch(&[Topic::document(Collection::Alert, NOTIFIER_LIST_DOCUMENT_ID)])
 }
 
 fn has_alert_state(deps: &Deps) -> bool {

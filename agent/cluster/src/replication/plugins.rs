@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 
 use agent_api::Call;
 use agent_core::digest::Digest;
-use agent_core::plugin::release;
-use agent_core::plugin::signature::{self, Signature};
-use agent_core::replication::keys::KeyReplicationRule;
+use agent_core::signature::{self, Signature};
 use agent_core::state::plugin::{CHUNK_BYTES, RELEASE_FILE_BYTES_MAX, check_name};
 use agent_core::state::tables::{Collection, Document, DocumentOp, PluginVersion};
 use agent_core::state::{Command, Refusal, Reply};
+use agent_node_rules::plugin::release;
+use agent_wan_rules::replication::keys::KeyReplicationRule;
 use hyper::StatusCode;
 use serde::Deserialize;
 

@@ -6,11 +6,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::ca::identity::Principal;
-use agent_core::pressure::RpcConnectionLimits;
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, State};
 use agent_core::store::Store;
 use agent_http::message::Response;
+use agent_node_rules::pressure::RpcConnectionLimits;
 use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::{Change, Config, Consensus, RaftTiming, ReadMode, Rpc, RpcRejection, Server};
 use agent_runtime::env::{BoxFuture, Env, ListenAddress};

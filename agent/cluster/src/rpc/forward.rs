@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent_compat::go::escape_path;
-use agent_core::dns::MESSAGE_BYTES_MAX;
 use agent_core::forwarding::timeouts::RENEWAL_RACE_DELAY;
 use agent_core::forwarding::{Policy, Urgency};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::request::{Delivery, format_wait};
 use agent_http::message::response::{Chunks, Content, names};
 use agent_http::message::{ApiError, Request, RequestOrigin, Response};
+use agent_query_rules::dns::MESSAGE_BYTES_MAX;
 use agent_runtime::telemetry::RequestId;
 use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};

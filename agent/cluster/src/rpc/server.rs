@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use agent_core::acl::node_token;
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
-use agent_core::fleet::forward::ForwardRequest;
 use agent_core::forwarding::timeouts::IDLE_CONNECTION_INTERVAL;
-use agent_core::peering::{PeerHandshake, PeerInfo};
-use agent_core::pressure::RpcConnectionLimits;
+use agent_fleet_records::forward::ForwardRequest;
 use agent_gossip::admission::{is_public, public_address_refusal};
 use agent_http::message::{ApiError, Response};
+use agent_mesh_rules::peering::{PeerHandshake, PeerInfo};
+use agent_node_rules::pressure::RpcConnectionLimits;
 use agent_raft::{Rpc, RpcRejection};
 use agent_runtime::accept::{self, ConnectionSlot, ConnectionsPerAddress};
 use agent_runtime::env::{BoxFuture, Listener, Stream};

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_core::ca::identity::Principal;
-use agent_core::pressure::RpcConnectionLimits;
 use agent_http::message::Response;
 use agent_http::message::response::Content;
+use agent_node_rules::pressure::RpcConnectionLimits;
 use agent_raft::{Rpc, RpcRejection, Server, Transport, TransportError};
 use agent_runtime::env::{BoxFuture, Env, ListenAddress};
 use bytes::Bytes;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::encoding;
-use agent_core::fleet::forward::Target;
+use agent_fleet_records::forward::Target;
 use agent_runtime::accept::ConnectionSlot;
 use agent_runtime::env::Stream;
 use agent_runtime::silence;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
-use agent_core::mesh::{Entry, Kind};
+use agent_mesh_rules::{Entry, Kind};
 use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::network::NoPeersTransport;
 use agent_raft::{Config, RaftTiming};

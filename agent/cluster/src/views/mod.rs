@@ -2,7 +2,7 @@
 //!
 //! A client agent subscribes to data on its servers, and a server subscribes to data in other datacenters. Each view
 //! has one task, which polls the view's [`Upstream`]. A poll is a forwarded HTTP request, so it is authorized, routed
-//! and limited like any other request. The subscription rules are in [`agent_core::subscription`].
+//! and limited like any other request. The subscription rules are in [`agent_query_rules::subscription`].
 //!
 //! Views are limited in number and size. An unused view stops polling but keeps its contents, so that the agent can
 //! serve them during an outage. Keeping the contents also makes it cheap to subscribe again.
@@ -22,9 +22,9 @@ use std::time::Duration;
 use agent_core::Instant;
 use agent_core::digest::Digest;
 use agent_core::state::tables::{Index, UnixMs};
-use agent_core::subscription::Subject;
-use agent_core::subscription::status::{QueryAction, SubscriptionState, SubscriptionStatus, ViewQuery};
-use agent_core::subscription::view::View;
+use agent_query_rules::subscription::Subject;
+use agent_query_rules::subscription::status::{QueryAction, SubscriptionState, SubscriptionStatus, ViewQuery};
+use agent_query_rules::subscription::view::View;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics};
 use parking_lot::{Mutex, MutexGuard};

@@ -5,14 +5,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_core::backoff::{Backoff, with_jitter};
-use agent_core::subscription::cache_control::CACHE_TTL;
-use agent_core::subscription::status::SubscriptionState;
-use agent_core::subscription::view::{UpdateError, View};
-use agent_core::subscription::{PollRequest, Subject, UpdateBase};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::request::Delivery;
 use agent_http::message::response::{Content, names};
 use agent_http::message::{Request, Response};
+use agent_query_rules::subscription::cache_control::CACHE_TTL;
+use agent_query_rules::subscription::status::SubscriptionState;
+use agent_query_rules::subscription::view::{UpdateError, View};
+use agent_query_rules::subscription::{PollRequest, Subject, UpdateBase};
 use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Counter;
 use bytes::Bytes;

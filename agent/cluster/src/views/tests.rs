@@ -1,6 +1,6 @@
 //! The limits and the lifetime of views, on virtual time and without servers.
 
-use agent_core::subscription::cache_control::CACHE_TTL;
+use agent_query_rules::subscription::cache_control::CACHE_TTL;
 use agent_runtime::telemetry::NamingConfig;
 use tokio::time::sleep;
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::wan::target::RemoteTarget;
 use agent_http::message::{Request, Response};
 use agent_runtime::silence;
+use agent_wan_rules::target::RemoteTarget;
 
 use crate::client::Servers;
 use crate::load_shedding::ResponseBudget;

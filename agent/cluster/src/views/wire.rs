@@ -2,13 +2,13 @@
 
 use std::io::{Read, Write};
 
-use agent_core::subscription::Update;
+use agent_query_rules::subscription::Update;
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 
 /// The HTTP route that a subscriber polls for updates of a view. The request body is an
-/// [`agent_core::subscription::PollRequest`].
+/// [`agent_query_rules::subscription::PollRequest`].
 pub const VIEW_POLL_PATH: &str = "/v1/internal/view";
 
 /// The first byte of an uncompressed update. A compressed update starts with `DEFLATE_MARKER`.
@@ -68,7 +68,7 @@ pub(super) fn decode(message: &[u8], bytes_max: usize) -> Result<Update, DecodeE
 
 #[cfg(test)]
 mod tests {
-    use agent_core::subscription::{Cursor, UpdateBase};
+    use agent_query_rules::subscription::{Cursor, UpdateBase};
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use agent_compat::sort::CompactSort;
-use agent_core::wan::target::{NoRouteError, RemoteTarget};
 use agent_runtime::silence;
+use agent_wan_rules::target::{NoRouteError, RemoteTarget};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 

@@ -1,9 +1,9 @@
 //! Applies CA rotations and revocations to the open connections of the WAN pool and of peers.
 
 use agent_core::ca::enrollment::replace_datacenter_ca_ops;
-use agent_core::peering::put_peering_op;
+use agent_core::datacenters as records;
 use agent_core::state::State;
-use agent_core::wan::records;
+use agent_mesh_rules::peering::{PeeringRecords, put_peering_op};
 use agent_tls::sites::verify_ignoring_dates;
 use agent_uplink::Uplink;
 use base64::Engine;

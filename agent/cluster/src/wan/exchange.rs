@@ -8,10 +8,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_core::fleet::release::transfer::{ChunkLookupScope, ChunkRequest};
-use agent_core::fleet::report::ConnectionDetails;
-use agent_core::peering::PeerHandshake;
-use agent_core::wan::Server;
+use agent_fleet_records::release::transfer::{ChunkLookupScope, ChunkRequest};
+use agent_fleet_records::report::ConnectionDetails;
+use agent_mesh_rules::peering::PeerHandshake;
+use agent_wan_rules::Server;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -20,7 +20,7 @@ use crate::rpc::frame::{FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddr
 use crate::rpc::{DnsHead, HttpHead};
 
 /// The maximum number of servers in `RequestEnvelope::through`: one for each hop of a route.
-pub(crate) const ROUTE_HOPS_MAX: usize = agent_core::wan::directory::ROUTE_HOPS_MAX;
+pub(crate) const ROUTE_HOPS_MAX: usize = agent_wan_rules::directory::ROUTE_HOPS_MAX;
 
 /// The first message of a stream.
 #[derive(Debug, Serialize, Deserialize)]

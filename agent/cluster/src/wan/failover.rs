@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::acl::record::ANONYMOUS_SECRET;
-use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Check, Node, Service, ServiceAddress, Status, Weights};
-use agent_core::wan::target::RemoteTarget;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::peering::PeeringRecords;
+use agent_query_rules::prepared::Query;
+use agent_wan_rules::target::RemoteTarget;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::header::HeaderMap;

@@ -1,15 +1,15 @@
 //! Probes the NATs on the path of a dialed connection, and sends keepalives as often as they need. Sites, federated
-//! datacenters and peers share this code. The rules are in [`agent_core::fleet::keep_alive`].
+//! datacenters and peers share this code. The rules are in [`agent_wan_rules::keep_alive`].
 
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use agent_core::fleet::keep_alive::{KeepAliveTuner, NatProbe, NatProbeReply, NatProbeResult};
-use agent_core::fleet::trailer;
+use agent_core::trailer;
 use agent_runtime::env::{Env, Stream};
 use agent_uplink::{KEEP_ALIVE_RANGE, Transport, Uplink};
+use agent_wan_rules::keep_alive::{KeepAliveTuner, NatProbe, NatProbeReply, NatProbeResult};
 use serde::Serialize;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 

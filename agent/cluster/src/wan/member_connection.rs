@@ -4,9 +4,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::wan::Server;
 use agent_runtime::task::spawn;
 use agent_uplink::Uplink;
+use agent_wan_rules::Server;
 use tokio::time::{Instant, sleep};
 
 use super::ca_rotation::wait_until_certificate_rejected;

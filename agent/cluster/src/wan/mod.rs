@@ -33,7 +33,7 @@
 //! the dialing side sends a packet every second. These packets are needed after an address change, because a NAT blocks
 //! inbound packets until it has seen an outbound packet.
 //!
-//! The federation rules are in [`agent_core::wan`]. The WAN port stays closed, and this module uses almost no memory,
+//! The federation rules are in [`agent_wan_rules`]. The WAN port stays closed, and this module uses almost no memory,
 //! until federation or peering is configured.
 
 mod admission;
@@ -76,13 +76,13 @@ use std::time::Duration;
 use agent_compat::cidr::Cidr;
 use agent_core::ca::invitation::Invitation;
 use agent_core::store::Store;
-use agent_core::wan::Server;
-use agent_core::wan::cache::RemoteDatacenterCache;
-use agent_core::wan::pool::Status;
 use agent_raft::Consensus;
 use agent_runtime::env::{BoxFuture, Env};
 use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
+use agent_wan_rules::Server;
+use agent_wan_rules::cache::RemoteDatacenterCache;
+use agent_wan_rules::pool::Status;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -91,7 +91,8 @@ use crate::gossip::{GossipHandle, JoinError};
 use crate::leader::levels::FeatureLevels;
 use crate::rpc::RpcHandlers;
 
-pub use agent_core::wan::dialing::PORT;
+pub use agent_wan_rules::dialing::PORT;
+
 pub use body::UNSTREAMED_BODY_BYTES_MAX;
 pub use cache::RemoteDnsQuery;
 use cache::SharedRemoteCache;

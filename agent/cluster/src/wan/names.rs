@@ -1,7 +1,7 @@
 //! Prepared query failover and peer lookups for DNS.
 
-use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
+use agent_query_rules::prepared::Query;
 
 use super::Wan;
 use super::failover::{FailoverError, QueryClient, decode_health_instance};

@@ -10,11 +10,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use agent_core::fleet::keep_alive::KeepAliveTuner;
-use agent_core::fleet::trailer;
-use agent_core::wan::dialing::Knock;
+use agent_core::trailer;
 use agent_runtime::env::Stream;
 use agent_uplink::{Transport, Uplink};
+use agent_wan_rules::dialing::Knock;
+use agent_wan_rules::keep_alive::KeepAliveTuner;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;

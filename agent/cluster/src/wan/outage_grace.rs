@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use agent_core::wan::dialing::RemoteDatacenter;
-use agent_core::wan::topology::DatacenterLinks;
 use agent_runtime::silence;
+use agent_wan_rules::dialing::RemoteDatacenter;
+use agent_wan_rules::topology::DatacenterLinks;
 use tokio::time::Instant;
 
 use super::links::{Links, ServerName};

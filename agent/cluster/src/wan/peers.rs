@@ -15,11 +15,12 @@ use std::time::Duration;
 use agent_compat::go::{encode_query, escape_path};
 use agent_compat::sort::CompactSort;
 use agent_core::backoff::Backoff;
-use agent_core::peering::{DisconnectReason, PeerHandshake, PeerInfo, StoredPeering, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_http::message::Request;
+use agent_mesh_rules::authority::MeshCaRecords;
+use agent_mesh_rules::peering::{DisconnectReason, PeerHandshake, PeerInfo, PeeringRecords, StoredPeering, Token};
 use agent_runtime::env::Stream;
 use agent_runtime::task::SpawnBoxed;
 use agent_tls::WanTls;
@@ -36,8 +37,7 @@ use super::exchange::{RequestEnvelope, WanRequest, read_message_up_to, split_mes
 use super::links::{Links, ServerName, ServerPath};
 use super::serving::serve;
 use super::trust::verify_peer_server;
-use super::{PORT_DISABLED_ERROR, Wan};
-use super::{handshake, keep_alive};
+use super::{PORT_DISABLED_ERROR, Wan, handshake, keep_alive};
 use crate::rpc::frame::ReplyHead;
 
 /// The delay after a connection fails.

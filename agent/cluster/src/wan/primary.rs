@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use agent_core::acl::secondary_tokens::replication_secret;
 use agent_core::ca::invitation::Invitation;
-use agent_core::replication::records::{ACL_COLLECTIONS, changed_records_since};
 use agent_core::state::State;
-use agent_core::wan::pool::Status;
 use agent_uplink::{QuicEndpoint, reset_key};
+use agent_wan_rules::pool::Status;
+use agent_wan_rules::replication::records::{ACL_COLLECTIONS, changed_records_since};
 use tokio::time::timeout;
 
 use super::Wan;

@@ -1,14 +1,15 @@
-//! Writes the durable records of federated datacenters. The rules are in [`agent_core::wan::records`].
+//! Writes the durable records of federated datacenters. The rules are in [`agent_core::datacenters`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::ca::enrollment::trust_inviter_ca_ops;
+use agent_core::datacenters as records;
+use agent_core::datacenters::DatacenterRecord;
 use agent_core::state::State;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::DocumentOp;
-use agent_core::wan::pool::Status;
-use agent_core::wan::records::{self, DatacenterRecord};
+use agent_wan_rules::pool::Status;
 use tokio::time::{sleep, timeout};
 
 use super::Deps;

@@ -4,13 +4,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::fleet::trailer;
-use agent_core::wan::Input;
+use agent_core::trailer;
 use agent_http::message::Response;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::silence;
 use agent_runtime::telemetry::RequestId;
 use agent_uplink::{TrafficClass, Uplink, WAN_POOL_INITIAL_STREAM_LIMIT};
+use agent_wan_rules::Input;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

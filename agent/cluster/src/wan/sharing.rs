@@ -1,5 +1,5 @@
-//! Exchanges the records of federated datacenters. The rules are in [`agent_core::wan::sharing`] and
-//! [`agent_core::wan::publication`].
+//! Exchanges the records of federated datacenters. The rules are in [`agent_wan_rules::sharing`] and
+//! [`agent_wan_rules::publication`].
 //!
 //! Each end of a connection subscribes to the other's records. A subscription is never relayed, so the connection's
 //! certificate shows which datacenter has sent a record.
@@ -11,12 +11,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::datacenters as records;
+use agent_core::datacenters::DatacenterRecord;
 use agent_core::state::State;
-use agent_core::wan::publication::{Publication, RecordFingerprint, SharedRecords};
-use agent_core::wan::records::{self, DatacenterRecord};
-use agent_core::wan::sharing::{RECORDS_MAX, Recipient};
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
+use agent_wan_rules::publication::{Publication, RecordFingerprint, SharedRecords};
+use agent_wan_rules::sharing::{RECORDS_MAX, Recipient};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::wan::target::RemoteTarget;
+use agent_wan_rules::target::RemoteTarget;
 use tokio::time::{Instant, sleep};
 
 use super::Wan;

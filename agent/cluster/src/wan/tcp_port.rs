@@ -10,6 +10,7 @@ use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
+use agent_fleet_records::hub::HubRecords;
 use agent_uplink::QuicEndpoint;
 
 use super::WanSettings;

@@ -5,14 +5,14 @@
 //! service. A service ID or check ID grants no permissions. Anti-entropy and the catalog, transaction and agent
 //! endpoints all use this module to authorize writes.
 
+#[doc(hidden)]
+pub mod test_harness;
 #[cfg(test)]
 mod tests;
 
 use super::record::ANONYMOUS_ACCESSOR_ID;
 use super::rules::ResourceKind;
 use super::{Access, Permissions, ResolvedToken, Resource};
-use crate::health::spec::{CheckKind, CheckSpec};
-use crate::local::{Input, LocalView};
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVER_SERVICE, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::command::{CatalogVerb, KvOp, Register, TxnOp};
 use crate::state::tables::{Check, Node, Service, fold_case};
@@ -59,7 +59,8 @@ impl MissingPermission {
     }
 }
 
-type Decision = Result<(), MissingPermission>;
+/// Whether a write is allowed.
+pub type Decision = Result<(), MissingPermission>;
 
 /// Authorizes the writes of one sender, based on the sender's token and certificate.
 #[derive(Clone, Copy, Debug)]
@@ -126,58 +127,6 @@ impl<'a> WriteAuthorizer<'a> {
         ops.iter().map(decide).collect()
     }
 
-    /// Authorizes a change of the services and checks that are registered with the agent of `node`.
-    ///
-    /// # Errors
-    /// Returns the first permission that the sender lacks.
-    pub fn authorize_local_change(&self, view: &LocalView, node: &str, input: &Input) -> Decision {
-        let records = NodeRecordSource::Agent(view, node);
-        match input {
-            Input::AddService { spec, .. } => {
-                self.authorize_service_write(records, &spec.service)?;
-                spec.checks.iter().try_for_each(|check| self.authorize_local_check(records, check))
-            }
-            Input::AddCheck { spec, .. } => {
-                self.require_service_or_node_write(records, &spec.service_id)?;
-                self.authorize_local_check(records, spec)
-            }
-            Input::RemoveService { id } => {
-                self.authorize_existing_service(records, id)?;
-                // Removing a service also removes its sidecar. To remove the sidecar, the token needs write access to
-                // the sidecar's destination service or to the sidecar itself.
-                let Some(sidecar) = view.sidecar_of(id) else { return Ok(()) };
-                let destination = sidecar.proxy_destination().unwrap_or_default();
-                self.require_write_by_service_name(records, &destination)
-                    .or_else(|_| self.require_write_by_service_name(records, &sidecar.name))
-            }
-            Input::ServiceMaintenance { id, .. } => {
-                self.authorize_existing_service(records, id)?;
-                self.authorize_existing_check(records, &format!("{SERVICE_MAINTENANCE_PREFIX}{id}"))
-            }
-            Input::RemoveCheck { id } | Input::TtlUpdate { id, .. } => self.authorize_existing_check(records, id),
-            Input::NodeMaintenance { .. } => self.require_node_write(node),
-            Input::Restricted { input, .. } => self.authorize_local_change(view, node, input),
-            Input::Load { .. }
-            | Input::Discovered { .. }
-            | Input::Reload(_)
-            | Input::Hub(_)
-            | Input::Recheck(_)
-            | Input::ProbeDone { .. }
-            | Input::ProbeOverdue { .. }
-            | Input::AliasNode { .. }
-            | Input::AliasNodeUnreadable(_)
-            | Input::Adjust { .. }
-            | Input::Plugins(_)
-            | Input::Policy(_)
-            | Input::ClusterSize(_)
-            | Input::ServersChanged
-            | Input::RemoteView(_)
-            | Input::RemoteChanged(_)
-            | Input::SyncDone { .. }
-            | Input::Tick => self.require(Access::Write, Resource::Agent(node)),
-        }
-    }
-
     fn authorize_registration(&self, state: &State, register: &Register) -> Decision {
         let Register { node, skip_node_update, service, checks } = register;
         let known = state.nodes.get(&fold_case(&node.name));
@@ -240,7 +189,7 @@ impl<'a> WriteAuthorizer<'a> {
 
     /// Authorizes a service write. A proxy receives the traffic of its destination service, so registering a proxy also
     /// requires write access to the destination.
-    fn authorize_service_write(&self, records: NodeRecordSource<'_>, service: &Service) -> Decision {
+    pub fn authorize_service_write(&self, records: NodeRecordSource<'_>, service: &Service) -> Decision {
         self.require_write_by_service_name(records, &service.name)?;
         let id = id_or_name(&service.id, &service.name);
         self.authorize_existing_service(records, id)?;
@@ -250,18 +199,6 @@ impl<'a> WriteAuthorizer<'a> {
         service.proxy_destination().map_or(Ok(()), |name| self.require(Access::Write, Resource::Service(&name)))
     }
 
-    /// Authorizes a check on an agent. An alias check copies the status and output of its target, so the target must be
-    /// readable.
-    fn authorize_local_check(&self, records: NodeRecordSource<'_>, spec: &CheckSpec) -> Decision {
-        self.authorize_check_write(records, &spec.id, None)?;
-        let CheckKind::Alias { node, service } = &spec.kind else { return Ok(()) };
-        match records.find_service(service) {
-            _ if !node.is_empty() => self.require(Access::Read, Resource::Node(node)),
-            Some(target) => self.require(Access::Read, Resource::Service(&target.name)),
-            None => Ok(()),
-        }
-    }
-
     /// Authorizes a write to the check with the ID `id`.
     ///
     /// Some check IDs are reserved for built-in checks: `serfHealth` and the maintenance checks. To write such a check,
@@ -269,7 +206,7 @@ impl<'a> WriteAuthorizer<'a> {
     /// not exist yet.
     ///
     /// `included` is the ID of the service that the same request registers, if any. That service is already authorized.
-    fn authorize_check_write(&self, records: NodeRecordSource<'_>, id: &str, included: Option<&str>) -> Decision {
+    pub fn authorize_check_write(&self, records: NodeRecordSource<'_>, id: &str, included: Option<&str>) -> Decision {
         self.authorize_existing_check(records, id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
             Some(service_id) if included != Some(service_id) => self.require_service_or_node_write(records, service_id),
@@ -278,31 +215,35 @@ impl<'a> WriteAuthorizer<'a> {
         }
     }
 
-    fn authorize_existing_check(&self, records: NodeRecordSource<'_>, id: &str) -> Decision {
+    /// Requires write access to the owner of the check `id`, if that check exists.
+    pub fn authorize_existing_check(&self, records: NodeRecordSource<'_>, id: &str) -> Decision {
         records.find_check(id).map_or(Ok(()), |check| self.require_service_or_node_write(records, &check.service_id))
     }
 
-    fn authorize_existing_service(&self, records: NodeRecordSource<'_>, id: &str) -> Decision {
+    /// Requires write access to the service of the instance `id`, if that instance exists.
+    pub fn authorize_existing_service(&self, records: NodeRecordSource<'_>, id: &str) -> Decision {
         records.find_service(id).map_or(Ok(()), |service| self.require_write_by_service_name(records, &service.name))
     }
 
     /// Requires write access to the service that the instance `service_id` belongs to. If there is no such instance,
     /// requires write access to the node.
-    fn require_service_or_node_write(&self, records: NodeRecordSource<'_>, service_id: &str) -> Decision {
+    pub fn require_service_or_node_write(&self, records: NodeRecordSource<'_>, service_id: &str) -> Decision {
         self.require_write_by_service_name(
             records,
             records.find_service(service_id).map_or("", |service| &service.name),
         )
     }
 
-    fn require_write_by_service_name(&self, records: NodeRecordSource<'_>, name: &str) -> Decision {
+    /// Requires write access to a service, or to the node if `name` is empty.
+    pub fn require_write_by_service_name(&self, records: NodeRecordSource<'_>, name: &str) -> Decision {
         match name {
             "" => self.require_node_write(records.node_name()),
             name => self.require(Access::Write, Resource::Service(name)),
         }
     }
 
-    fn require_node_write(&self, name: &str) -> Decision {
+    /// Requires write access to a node, unless it is the sender's own.
+    pub fn require_node_write(&self, name: &str) -> Decision {
         match self.own_node {
             Some(own) if own.eq_ignore_ascii_case(name) => Ok(()),
             _ => self.require(Access::Write, Resource::Node(name)),
@@ -324,7 +265,8 @@ impl<'a> WriteAuthorizer<'a> {
         state.session(id).value.map_or(Ok(()), |session| self.require(Access::Write, Resource::Session(&session.node)))
     }
 
-    fn require(&self, access: Access, resource: Resource<'_>) -> Decision {
+    /// Requires one permission of the token.
+    pub fn require(&self, access: Access, resource: Resource<'_>) -> Decision {
         if self.rights.allows(access, resource) {
             return Ok(());
         }
@@ -332,12 +274,23 @@ impl<'a> WriteAuthorizer<'a> {
     }
 }
 
+/// The services and checks that are registered with an agent.
+pub trait AgentRecords {
+    /// The instance with this ID.
+    fn registered_service(&self, id: &str) -> Option<&Service>;
+
+    /// The check with this ID.
+    fn registered_check(&self, id: &str) -> Option<&Check>;
+}
+
 /// Where to look up a node's services and checks, as they are before a write: in the catalog or at the agent. The
 /// string is the node's name.
 #[derive(Clone, Copy)]
-enum NodeRecordSource<'a> {
+pub enum NodeRecordSource<'a> {
+    /// In the catalog.
     Catalog(&'a State, &'a str),
-    Agent(&'a LocalView, &'a str),
+    /// At the agent.
+    Agent(&'a dyn AgentRecords, &'a str),
 }
 
 impl<'a> NodeRecordSource<'a> {
@@ -346,12 +299,13 @@ impl<'a> NodeRecordSource<'a> {
         node
     }
 
-    fn find_service(self, id: &str) -> Option<&'a Service> {
+    /// The instance with this ID.
+    pub fn find_service(self, id: &str) -> Option<&'a Service> {
         match self {
             NodeRecordSource::Catalog(state, node) => {
                 state.services.get(&(fold_case(node), id.to_owned())).map(|found| &**found)
             }
-            NodeRecordSource::Agent(view, _) => view.services.get(id).map(|local| &local.service),
+            NodeRecordSource::Agent(agent, _) => agent.registered_service(id),
         }
     }
 
@@ -360,7 +314,7 @@ impl<'a> NodeRecordSource<'a> {
             NodeRecordSource::Catalog(state, node) => {
                 state.checks.get(&(fold_case(node), id.to_owned())).map(|found| &**found)
             }
-            NodeRecordSource::Agent(view, _) => view.checks.get(id).map(|local| &local.check),
+            NodeRecordSource::Agent(agent, _) => agent.registered_check(id),
         }
     }
 }

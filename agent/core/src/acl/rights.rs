@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn permissions_cross_a_site_connection_without_fleet_and_rollout_rules() {
-        use crate::fleet::wire::AclRuleSet;
+        use crate::sites::caller::AclRuleSet;
         let rights = parse_permissions(r#"fleet = "write" rollout = "write""#, DefaultPolicy::Deny);
         assert!(AclRuleSet::from(&rights).rules.is_empty());
         assert!(AclRuleSet::deny_by_default(rights.rules().collect()).rules.is_empty());

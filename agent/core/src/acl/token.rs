@@ -241,7 +241,8 @@ fn set_updatable_fields(mut token: Record, request: &TokenRequest) -> Result<Rec
     Ok(token)
 }
 
-pub(crate) fn timestamp_value(unix_ms: UnixMs) -> Value {
+/// Formats a time for a token's record.
+pub fn timestamp_value(unix_ms: UnixMs) -> Value {
     format_time(i64::try_from(unix_ms).unwrap_or(i64::MAX), "2006-01-02T15:04:05.999Z07:00").into()
 }
 

@@ -20,10 +20,12 @@ pub use datacenters::{
 pub use names::{AlternativeNames, NameError, check_node_name};
 
 use crate::digest::Digest;
-use crate::peering::PEER_PREFIX;
 use crate::state::State;
 use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
+
+/// The prefix of peering IDs in the `Authority` collection.
+pub const PEER_PREFIX: &str = "peer/";
 
 /// The document ID of the signing CA. The former CAs are in [`super::rotation`].
 pub const SIGNING_CA_DOCUMENT_ID: &str = "current";
@@ -33,7 +35,7 @@ pub const SIGNING_CA_DOCUMENT_ID: &str = "current";
 const DATACENTER_CA_ID_PREFIX: &str = "site/";
 
 /// How long an expired invitation is retained, so that an agent that still presents it gets an expiration error.
-pub(crate) const INVITATION_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
+pub const INVITATION_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// The CA's certificate and private key, both in PEM format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -204,7 +206,7 @@ impl State {
 
     /// Whether there are other datacenters or peers, or unexpired invitations for them.
     pub fn has_other_datacenters_or_peers(&self, now_ms: UnixMs) -> bool {
-        self.hubs().next().is_some() || self.expects_inbound_wan_connections(now_ms)
+        self.has_hub() || self.expects_inbound_wan_connections(now_ms)
     }
 
     /// Whether a remote cluster may dial this datacenter. If this datacenter is a site, its hub does not count as such
@@ -248,7 +250,7 @@ pub fn store_initial_ca_op(authority: AgentCa) -> DocumentOp {
 }
 
 /// Deletes the CA of another datacenter.
-pub(crate) fn delete_datacenter_ca_op(datacenter: &str) -> DocumentOp {
+pub fn delete_datacenter_ca_op(datacenter: &str) -> DocumentOp {
     DocumentOp::Delete {
         collection: Collection::Authority,
         id: format!("{DATACENTER_CA_ID_PREFIX}{datacenter}"),

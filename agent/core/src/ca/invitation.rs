@@ -92,7 +92,7 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), AddressError> {
 
 /// Lists the `current` addresses of a datacenter, and then its `earlier` ones while there is space, because their
 /// servers may return.
-pub(crate) fn merge_addresses(current: &[String], earlier: &[String]) -> Vec<String> {
+pub fn merge_addresses(current: &[String], earlier: &[String]) -> Vec<String> {
     let earlier = earlier.iter().filter(|address| !current.contains(address));
     current.iter().chain(earlier).take(ADDRESSES_MAX).cloned().collect()
 }
@@ -111,7 +111,7 @@ pub enum SiteEligibilityError {
     )]
     HubIsPrimary { hub: String },
     /// The datacenter's name is not a valid site name.
-    #[error("{}", crate::fleet::wire::Rejection::Malformed)]
+    #[error("{}", crate::sites::INVALID_SITE_NAME)]
     InvalidName,
 }
 
@@ -130,7 +130,7 @@ pub fn check_site_eligibility(
     if hub.eq_ignore_ascii_case(primary_datacenter) {
         return Err(SiteEligibilityError::HubIsPrimary { hub: hub.to_owned() });
     }
-    match crate::fleet::is_valid_name(&datacenter.to_ascii_lowercase()) {
+    match crate::labels::is_valid_name(&datacenter.to_ascii_lowercase()) {
         true => Ok(()),
         false => Err(SiteEligibilityError::InvalidName),
     }

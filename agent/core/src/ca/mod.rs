@@ -6,6 +6,7 @@ pub mod identity;
 pub mod invitation;
 pub mod invitation_options;
 pub mod node_keys;
+pub mod pinned;
 pub mod renewal;
 pub mod revocation;
 pub mod rotation;

@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use super::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID, VersionedRecord, lift_revocation_op, revoke_node_op};
 use super::rotation::put_document_op;
 use crate::digest::Digest;
-use crate::fleet::trailer::is_default;
 use crate::state::State;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
+use crate::trailer::is_default;
 use crate::watch::Topic;
 
 const ID_PREFIX: &str = "node/";

@@ -12,9 +12,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID, VersionedRecord, encode_content};
+use crate::ca::pinned::PinnedCa;
 use crate::digest::Digest;
-use crate::fleet::PinnedCa;
-use crate::fleet::registry::Site;
+use crate::sites::unexpired_invitation_ids;
 use crate::state::State;
 use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
@@ -151,27 +151,11 @@ impl State {
         Some(self.agent_ca()?.fingerprint())
     }
 
-    /// Returns the nodes, sites and invitations that still depend on a former CA. `is_connected` returns whether a site
-    /// is currently connected.
-    pub fn dependents_of_former_ca(
-        &self,
-        former: &FormerCa,
-        now_ms: UnixMs,
-        is_connected: &dyn Fn(&str) -> bool,
-    ) -> CaDependents {
-        // A site has missed the rotation if it went offline before the CA was replaced. But the hub sets
-        // `offline_since_ms` only after a site has been offline for some minutes. If an offline site lacks that time,
-        // assume that the site may have missed the rotation.
-        let may_have_missed_rotation = |site: Site| {
-            site.device.is_some() && site.offline_since_ms.is_none_or(|since_ms| since_ms <= former.replaced_ms)
-        };
-        let offline = self.site_documents().filter(|(name, _)| !is_connected(name));
-        let sites = offline.filter(|(_, site)| Site::decode(site).is_some_and(may_have_missed_rotation));
-        let ca = former.ca();
+    /// Returns the datacenter's own nodes and the invitations that still depend on a former CA. A hub must add its sites.
+    pub fn local_dependents_of_former_ca(&self, former: &FormerCa, now_ms: UnixMs) -> CaDependents {
         CaDependents {
-            nodes: [self.nodes_with_certificate_from(&ca), self.site_clients_with_pinned_ca(&ca.fingerprint())]
-                .concat(),
-            sites: sites.map(|(name, _)| name.to_owned()).collect(),
+            nodes: self.nodes_with_certificate_from(&former.ca()),
+            sites: Vec::new(),
             invitations: usable_invitations(self, now_ms).intersection(&former.invitations).cloned().collect(),
         }
     }
@@ -228,13 +212,12 @@ pub fn rotate(
 pub fn remove_former_ca(
     state: &State,
     fingerprint: &str,
-    now_ms: UnixMs,
-    is_connected: &dyn Fn(&str) -> bool,
+    dependents_of: &dyn Fn(&FormerCa) -> CaDependents,
 ) -> Result<Vec<DocumentOp>, RotationError> {
     let found = former_ca_documents(state).find(|(_, record)| record.content.known.ca().fingerprint() == fingerprint);
     let (id, VersionedRecord { content, index }) =
         found.ok_or_else(|| RotationError::Unknown(fingerprint.to_owned()))?;
-    if state.dependents_of_former_ca(&content.known, now_ms, is_connected) != CaDependents::default() {
+    if dependents_of(&content.known) != CaDependents::default() {
         return Err(RotationError::InUse);
     }
     let marker = Document::new(
@@ -252,8 +235,7 @@ pub fn remove_former_ca(
 /// because a site's replacement device presents it again.
 fn usable_invitations(state: &State, now_ms: UnixMs) -> BTreeSet<String> {
     let single = state.invitations().filter(|(_, stored)| stored.used_by.is_none() && stored.until_ms >= now_ms);
-    let sites = state.site_invitations().filter(|(_, stored)| stored.until_ms >= now_ms);
-    single.map(|(id, _)| id).chain(sites.map(|(id, _)| id)).map(str::to_owned).collect()
+    single.map(|(id, _)| id).chain(unexpired_invitation_ids(state, now_ms)).map(str::to_owned).collect()
 }
 
 /// Returns the former CAs with their document IDs.

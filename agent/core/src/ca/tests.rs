@@ -145,7 +145,11 @@ fn a_former_ca_cannot_be_removed_while_nodes_or_invitations_depend_on_it() {
     (1..=FORMER_CAS_MAX).for_each(|number| write(state, |state| rotate(state, ca(number), 10, 0).unwrap()));
     assert_eq!(check_can_rotate(state), Err(RotationError::TooMany));
 
-    let remove = |state: &State, number, now_ms| remove_former_ca(state, &ca(number).fingerprint(), now_ms, &|_| true);
+    let remove = |state: &State, number, now_ms| {
+        remove_former_ca(state, &ca(number).fingerprint(), &|former| {
+            state.local_dependents_of_former_ca(former, now_ms)
+        })
+    };
     write(state, |state| remove(state, 1, 20).unwrap());
     assert_eq!((check_can_rotate(state), remove(state, 0, 600)), (Ok(()), Err(RotationError::InUse)));
     write(state, |state| expel_node_ops(state, "web", false));

@@ -24,9 +24,9 @@ pub enum RecordKind {
     Login,
     /// Binding rules of a `kubernetes` auth method: [`crate::acl::login::Identity`].
     KubernetesLogin,
-    /// `/v1/connect/intentions`: [`crate::mesh::intention::Intention`].
+    /// `/v1/connect/intentions`: `agent_mesh_rules::intention::Intention`.
     Intentions,
-    /// `/v1/sites`: [`crate::fleet::report::SiteOverview`].
+    /// `/v1/sites`: `agent_fleet_records::report::SiteOverview`.
     Sites,
     /// The gossip members that `/v1/agent/members` lists, each as a [`super::JsonRow`].
     Members,

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::alert::checks::has_open_alert_while_unreachable;
+use agent_gossip as gossip;
+
 use crate::migration::IMPORTED_NODE_NOTES;
+use crate::state::alerts::has_open_alert_while_unreachable;
 use crate::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
 use crate::state::command::{Command, Register};
 use crate::state::tables::{Check, Node, Service, State, Status, fold_case};
-use agent_gossip as gossip;
 
 /// The output of [`SERF_HEALTH`] while the agent is alive. Clients depend on this exact text.
 pub(crate) const SERF_ALIVE_OUTPUT: &str = "Agent alive and reachable";

@@ -1,5 +1,4 @@
-//! Applies the desired state that a fleet hub sent, in one step. [`crate::fleet::applied::plan`] chooses the
-//! operations.
+//! Applies the desired state that a fleet hub sent, in one step. The fleet's rules choose the operations.
 //!
 //! Values and plugin files are read from blobs that earlier commands stored, so the command stays small.
 
@@ -9,9 +8,13 @@ use super::command::{KvOp, KvWrite, Refusal, Reply};
 use super::plugin::CHUNK_BYTES;
 use super::tables::{Collection, DocumentOp, PluginVersion};
 use super::write::WriteContext;
-use crate::fleet::applied::item_id;
-use crate::fleet::blob::BlobRef;
-use crate::fleet::desired::ItemKind;
+use crate::state::blob::BlobRef;
+
+/// The number of a revision. Revision 0 is empty, and is not stored.
+pub type RevisionId = u64;
+
+/// The prefix of the ID of the document that records a key of the applied bundle.
+pub const APPLIED_KEY_ID_PREFIX: &str = "item/1/";
 
 /// One operation of [`super::Command::ApplyBundle`]. Add new variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,8 +63,9 @@ impl WriteContext<'_> {
     }
 
     fn prune_keys_not_in_bundle(&mut self, prefix: &str) -> Result<(), Refusal> {
-        let is_extra =
-            |key: &String| self.state.document(Collection::Applied, &item_id(ItemKind::Key, key)).value.is_none();
+        let is_extra = |key: &String| {
+            self.state.document(Collection::Applied, &format!("{APPLIED_KEY_ID_PREFIX}{key}")).value.is_none()
+        };
         let extra: Vec<String> =
             self.state.kv.entries_with_prefix(prefix).map(|entry| entry.key.clone()).filter(is_extra).collect();
         extra.into_iter().try_for_each(|key| self.apply_kv_op(&KvOp::Delete { key }).map(drop))

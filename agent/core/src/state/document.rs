@@ -7,8 +7,7 @@
 //! because an expired document stays visible until the leader's [`crate::leader::document_timer`] deletes it.
 
 mod content;
-#[cfg(test)]
-pub(crate) mod decode_count;
+mod references;
 
 use std::fmt;
 use std::ops::Bound;
@@ -25,9 +24,11 @@ use super::command::{Refusal, Reply};
 use super::invariants::{InvariantViolation, check_create_and_modify_indexes, ensure};
 use super::tables::{Index, Record, State, UnixMs};
 use super::write::WriteContext;
-use crate::mesh::Kind;
-use crate::mesh::references::referenced_services;
 use crate::watch::Topic;
+use references::referenced_services;
+
+/// The field of a replicated record that names the record's source datacenter.
+pub const SOURCE_DATACENTER_FIELD: &str = "SourceDatacenter";
 
 /// The maximum number of operations per command.
 pub const OPS_MAX: usize = 64;
@@ -68,15 +69,15 @@ pub enum Collection {
     ConfigEntry,
     /// The mesh CA, including its previous roots.
     MeshAuthority,
-    /// The records of hubs and sites: see [`crate::fleet`].
+    /// The records of hubs and sites: see `agent_fleet_records`.
     Site,
-    /// The open alerts and queued messages of notifiers: see [`crate::alert`].
+    /// The open alerts and queued messages of notifiers: see `agent_monitor_rules::alert`.
     Alert,
-    /// A hub's revisions: see [`crate::fleet::desired`].
+    /// A hub's revisions: see `agent_fleet_records::desired`.
     Revision,
-    /// A hub's rollouts: see [`crate::fleet::rollout`].
+    /// A hub's rollouts: see `agent_fleet_records::rollout`.
     Rollout,
-    /// The content of revisions, at a hub or a site: see [`crate::fleet::blob`].
+    /// The content of revisions, at a hub or a site: see [`crate::state::blob`].
     Blob,
     /// The desired state that a site has applied.
     Applied,
@@ -140,7 +141,7 @@ impl Document {
     }
 
     /// Whether the body may have a string with this value. This is much faster than decoding it.
-    pub(crate) fn may_contain(&self, value: &str) -> bool {
+    pub fn may_contain(&self, value: &str) -> bool {
         self.text.contains(&serde_json::Value::from(value).to_string())
     }
 
@@ -386,8 +387,8 @@ impl State {
         found.map_while(move |((_, id), document)| Some((id.strip_prefix(prefix.as_ref())?, document)))
     }
 
-    /// Iterates over the config entries of one kind that [refer to](referenced_services) a service.
-    pub(crate) fn entries_referring_to(&self, kind: Kind, service: &str) -> impl Iterator<Item = &Arc<Document>> {
+    /// Iterates over the config entries of one kind that refer to a service.
+    pub fn entries_referring_to(&self, kind: &str, service: &str) -> impl Iterator<Item = &Arc<Document>> {
         let (service, prefix) = (service.to_lowercase(), format!("{kind}/"));
         let references = self.documents.references.range((service.clone(), prefix.clone())..);
         let found = references.take_while(move |((to, id), ())| *to == service && id.starts_with(&prefix));

@@ -21,8 +21,10 @@
 //! The state machine never reads a clock, configuration or randomness. Every input that servers must agree on is part
 //! of the [`command::Proposal`].
 
+pub mod alerts;
 pub mod apply;
 mod autopilot;
+pub mod blob;
 pub mod bundle;
 pub mod catalog;
 pub mod command;

@@ -25,7 +25,7 @@ use super::invariants::{InvariantViolation, check_create_and_modify_indexes, ens
 use super::tables::{Index, State};
 use super::write::WriteContext;
 use crate::digest::Digest;
-use crate::plugin::signature::Signature;
+use crate::signature::Signature;
 use crate::watch::Topic;
 
 /// The size of every chunk of a file except the last chunk, in bytes.
@@ -58,10 +58,10 @@ pub const VERSIONS_MAX: usize = 3;
 pub const NAME_BYTES_MAX: usize = 64;
 
 /// The maximum length of a version string, in bytes.
-pub(crate) const VERSION_BYTES_MAX: usize = 64;
+pub const VERSION_BYTES_MAX: usize = 64;
 
 /// The maximum length of a summary, in bytes.
-pub(crate) const SUMMARY_BYTES_MAX: usize = 1024;
+pub const SUMMARY_BYTES_MAX: usize = 1024;
 
 /// The prefix of the KV keys that select plugin versions.
 pub const KEY_PREFIX: &str = "lictor/plugins/";

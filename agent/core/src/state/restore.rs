@@ -4,6 +4,8 @@
 //! replaces all tables at once, at the same log index on every server. Every record counts as written at that index, so
 //! no index decreases and every blocking query returns. `merge` decides which parts of the running state survive.
 
+pub mod delivery_hold;
+pub mod issued_ids;
 mod merge;
 
 use std::collections::VecDeque;

@@ -17,7 +17,6 @@ use super::command::Refusal;
 use super::invariants::{InvariantViolation, check_create_and_modify_indexes, ensure};
 use super::tables::{CheckId, Collection, Index, NodeName, State, Status, fold_case};
 use super::write::WriteContext;
-use crate::query::query_ids_for_session;
 use crate::watch::Topic;
 
 /// A session ID: a UUID in text form.
@@ -237,3 +236,13 @@ pub(super) fn check_session_invariants(state: &State) -> Result<(), InvariantVio
 
 #[cfg(test)]
 mod tests;
+
+/// Returns the sorted IDs of the prepared queries that are bound to a session.
+pub fn query_ids_for_session(state: &State, session: &str) -> Vec<String> {
+    let is_bound = |text: &str| {
+        serde_json::from_str::<serde_json::Value>(text).is_ok_and(|query| query["Session"].as_str() == Some(session))
+    };
+    let queries = state.documents_with_id_prefix(Collection::Query, "");
+    let bound = queries.filter(|(_, query)| query.may_contain(session) && is_bound(&query.text));
+    bound.map(|(id, _)| id.to_owned()).collect()
+}

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use agent_core::container::RegistrationRules;
 use agent_dns::DnsServer;
 use agent_endpoints::Api;
 use agent_local::container_engine::Engine;
 use agent_local::containers::ContainerWatcher;
 use agent_local::sync::LocalHandle;
+use agent_node_rules::container::RegistrationRules;
 use agent_runtime::env::{BoxFuture, Listener, hostname};
 use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::collector::Collector;

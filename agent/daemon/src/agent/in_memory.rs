@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use agent_cluster::acl::TokenPurpose;
 use agent_cluster::wan::WanSettings;
-use agent_core::local::Definitions;
-use agent_core::secret::Secret;
 use agent_endpoints::in_process_api::InProcessApi;
 use agent_local::checks::SystemProber;
+use agent_node_rules::local::Definitions;
+use agent_node_rules::secret::Secret;
 use agent_runtime::env::{AcceptedStream, BoxFuture, DatagramSocket, Env, ListenAddress, Listener, Network, Stream};
 
 use super::disks::SystemDisks;

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::doctor::ConfigSummary;
-use agent_core::local::{DefinitionSource, Definitions, Input};
 use agent_endpoints::ReloadableSettings;
 use agent_local::sync::LocalStateError;
+use agent_monitor_rules::doctor::ConfigSummary;
+use agent_node_rules::local::{DefinitionSource, Definitions, Input};
 use agent_runtime::crash_log;
 use agent_runtime::task::spawn_blocking;
 

@@ -12,7 +12,6 @@ use agent_cluster::leader::{self, propose, servers};
 use agent_cluster::notify::{self, NotificationSender, Notifiers};
 use agent_cluster::wan::{self, Wan};
 use agent_cluster::{gossip, replication, rpc};
-use agent_core::pressure::RpcConnectionLimits;
 use agent_core::state::State;
 use agent_core::store::{StateReadiness, Store};
 use agent_dns::{DnsResponder, LeaderBackedResolver, WanDns};
@@ -20,11 +19,11 @@ use agent_endpoints::agent_requests::ServerRpcHandlers;
 use agent_endpoints::{AgentApi, ServerApi};
 use agent_fleet::{Fleet, FleetDeps};
 use agent_local::sync::RaftCatalog;
+use agent_node_rules::pressure::RpcConnectionLimits;
 use agent_raft::{Consensus, Server};
 use agent_runtime::env::{Env, ListenAddress, Listener};
 use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
-
 use rustix::process::{Resource, getrlimit};
 
 use super::acl::initialize_acls;

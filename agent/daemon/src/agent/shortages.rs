@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::shortage::Resource;
 use agent_endpoints::Api;
+use agent_node_rules::shortage::Resource;
 use agent_runtime::{exhaustion, resolver};
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::local::sidecar::{PROXY_SERVICE_KIND, SIDECAR_ID_SUFFIX};
-use agent_core::local::{LocalService, LocalView};
 use agent_endpoints::Api;
 use agent_endpoints::mesh::AgentProxySource;
+use agent_node_rules::local::sidecar::{PROXY_SERVICE_KIND, SIDECAR_ID_SUFFIX};
+use agent_node_rules::local::{LocalService, LocalView};
 use agent_proxy::{ProxySpec, run_sidecar};
 use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;

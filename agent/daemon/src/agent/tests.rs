@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use agent_core::local::Definitions;
 use agent_local::checks::SystemProber;
+use agent_node_rules::local::Definitions;
 use agent_runtime::env::Env;
 
 use super::*;

@@ -1,11 +1,11 @@
 //! Makes a gateway or a sidecar proxy fail while it serves no traffic because ACLs reject its token.
 //!
 //! The proxy gets a critical check. ACLs deny that update too, so the agent then removes the proxy from the catalog with
-//! the agent token: see `agent_core::local::denials`.
+//! the agent token: see `agent_node_rules::local::denials`.
 
-use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::local::{DefinitionSource, Input};
 use agent_local::sync::LocalHandle;
+use agent_node_rules::health::spec::{CheckKind, CheckSpec};
+use agent_node_rules::local::{DefinitionSource, Input};
 use tokio::sync::watch;
 
 /// Gives the service `id` a critical check while `is_denied` is true. Returns when the sender is dropped.

@@ -4,7 +4,7 @@
 
 use agent_compat::goflag::ParsedFlags;
 use agent_core::Instant;
-use agent_core::local::{Input, LocalState, Output, PersistedState};
+use agent_node_rules::local::{Input, LocalState, Output, PersistedState};
 use agent_tls::{AgentTls, AgentTlsSettings, ConfigError};
 
 use super::{AgentError, Settings, fleet};

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use agent_api::Response;
 use agent_api::watch::{Handler, Watch, WatchState};
-use agent_core::secret::{Redactor, command_without_credentials};
 use agent_core::state::tables::Status;
 use agent_endpoints::Api;
 use agent_endpoints::in_process_api::InProcessApi;
 use agent_local::checks::Prober;
+use agent_node_rules::secret::{Redactor, command_without_credentials};
 use agent_runtime::faults::{FaultKind, Faults};
 use agent_runtime::task::SpawnBoxed;
 use serde_json::Value;

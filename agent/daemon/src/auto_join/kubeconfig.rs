@@ -6,7 +6,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use agent_compat::{go, text};
-use agent_core::health::spec::TlsOptions;
+use agent_node_rules::health::spec::TlsOptions;
 use agent_render::data_formats::{json, yaml};
 use agent_tls::fetch::{Client, parse_url};
 use agent_tls::{OwnCertificate, TlsConnector, TrustedRoots};

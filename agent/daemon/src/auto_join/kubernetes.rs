@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::auto_join::{PodQuery, pods};
+use agent_node_rules::auto_join::{PodQuery, pods};
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn_blocking;
 use agent_tls::fetch::append_path;

@@ -1,10 +1,10 @@
-//! Queries the auto-join providers of `retry_join`. `agent_core::auto_join` parses their arguments.
+//! Queries the auto-join providers of `retry_join`. `agent_node_rules::auto_join` parses their arguments.
 
 mod kubeconfig;
 mod kubernetes;
 mod site_servers;
 
-use agent_core::auto_join::Provider;
+use agent_node_rules::auto_join::Provider;
 use agent_runtime::env::BoxFuture;
 
 pub use site_servers::{FindServersError, SiteServers, find_site_servers, server_mdns_attributes};

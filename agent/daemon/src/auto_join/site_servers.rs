@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use agent_core::auto_join::MdnsQuery;
-use agent_core::fleet::is_valid_name;
+use agent_core::labels::is_valid_name;
 use agent_dns::mdns::{self, Instance, SERVER_SERVICE_TYPE};
+use agent_node_rules::auto_join::MdnsQuery;
 
 /// How long responses are collected. The query is sent twice in this time.
 const MDNS_BROWSE_DURATION: Duration = Duration::from_secs(3);

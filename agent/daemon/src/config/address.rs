@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use agent_core::dns::Recursor;
+use agent_query_rules::dns::Recursor;
 use agent_runtime::env::ListenAddress;
 use agent_runtime::interfaces::Interface;
 use agent_runtime::sockaddr;

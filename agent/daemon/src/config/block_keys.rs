@@ -2,9 +2,9 @@
 //! unknown keys and to suggest corrections. Each block's decoder decides what is valid.
 
 use agent_api::definition::PLUGIN_TLS_KEYS;
-use agent_core::mesh::ca_config::CA_SETTING_NAMES;
 use agent_local::discovery::settings as discover;
 use agent_local::plugin::settings as plugin;
+use agent_mesh_rules::ca_config::CA_SETTING_NAMES;
 
 use super::{audit, notify, shared};
 

@@ -12,11 +12,11 @@ use agent_api::definition;
 use agent_compat::cidr::Cidr;
 use agent_compat::duration;
 use agent_compat::go::{error_list, uuid_error};
-use agent_core::dns::DnsConfig;
-use agent_core::dns::config::{RecursorStrategy, SoaConfig};
 use agent_core::state::tables::AutopilotConfig;
 use agent_local::persist::adoption::own_directory;
 use agent_local::plugin::{PluginDeclarations, settings, trust};
+use agent_query_rules::dns::DnsConfig;
+use agent_query_rules::dns::config::{RecursorStrategy, SoaConfig};
 use agent_runtime::env::hostname;
 use agent_runtime::interfaces::Interface;
 use agent_runtime::telemetry::{Level, SyslogOptions};
@@ -249,7 +249,7 @@ fn memory_limit(reader: &mut SettingsReader<'_>) -> Option<u64> {
     let limit =
         settings::parse_size_bytes(size, "limits.memory").map_err(|error| error.to_string()).and_then(|bytes| {
             match bytes {
-                agent_core::pressure::MEMORY_LIMIT_BYTES_MIN.. => Ok(bytes),
+                agent_node_rules::pressure::MEMORY_LIMIT_BYTES_MIN.. => Ok(bytes),
                 _ => Err(format!("limits.memory: {size} is too low; an agent needs at least 16MiB")),
             }
         });

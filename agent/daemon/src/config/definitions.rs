@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_api::definition::{self, Defaults};
-use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::Definitions;
 use agent_core::state::tables::fold_case;
+use agent_node_rules::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use agent_node_rules::local::Definitions;
 use serde_json::Value;
 
 use super::raw::ConfigDocument;

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, PathBuf};
 
 use agent_core::ca::invitation::Invitation;
-use agent_core::fleet::forward::TargetPattern;
-use agent_core::fleet::is_valid_name;
-use agent_core::fleet::release::ReleaseKey;
+use agent_core::labels::is_valid_name;
 use agent_core::state::plugin::check_name;
+use agent_fleet_records::forward::TargetPattern;
+use agent_fleet_records::release::ReleaseKey;
 use agent_local::plugin::settings::{Grants, parse_grants};
 use serde_json::{Map, Value};
 

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use agent_core::acl::rules::{RuleSyntax, parse};
 use agent_core::acl::{Access, Resource};
-use agent_core::fleet::applied::limits::HubPermissions;
-use agent_core::fleet::release::{KEY_PREFIX, ReleasePart};
+use agent_fleet_records::applied::limits::HubPermissions;
+use agent_fleet_records::release::{KEY_PREFIX, ReleasePart};
 
 use super::files::read_config_text;
 use super::raw::ConfigDocument;

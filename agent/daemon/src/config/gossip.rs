@@ -7,10 +7,10 @@ use agent_cluster::gossip::decode_key;
 use agent_compat::cidr::Cidr;
 use agent_compat::duration;
 use agent_compat::go::error_list;
-use agent_core::auto_join::{Provider, provider_name};
 use agent_core::ca::invitation::{self, Invitation};
 use agent_gossip::Timing;
 use agent_gossip::config::RECONNECT_TIMEOUT;
+use agent_node_rules::auto_join::{Provider, provider_name};
 use agent_runtime::interfaces::Interface;
 use agent_runtime::sockaddr;
 

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use agent_compat::goflag::ParsedFlags;
 use agent_compat::hcl;
-use agent_core::alert::settings::SensitivePluginConfig;
 use agent_local::persist::adoption::own_directory;
+use agent_monitor_rules::alert::settings::SensitivePluginConfig;
 use agent_runtime::interfaces;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -3,8 +3,8 @@
 
 use agent_cluster::acl::Secret;
 use agent_core::acl::DefaultPolicy;
-use agent_core::mesh::{Entry, ca_config, check_entry, unsupported};
 use agent_endpoints::MeshSettings;
+use agent_mesh_rules::{Entry, ca_config, check_entry, unsupported};
 use serde_json::{Map, Value};
 
 use super::ConfigError;

@@ -49,16 +49,15 @@ use std::path::{Path, PathBuf};
 
 use agent_compat::go::{error_list, json_error};
 use agent_compat::hcl;
-use agent_core::local::Definitions;
 use agent_local::persist::adoption::own_directory;
+use agent_node_rules::local::Definitions;
 use agent_runtime::env::ListenAddress;
 use agent_runtime::interfaces;
 use serde_json::Value;
 
 pub use block_keys::DEFINITION_FIELDS;
 pub use files::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
-pub use flags::agent_flags;
-pub use flags::flag_for;
+pub use flags::{agent_flags, flag_for};
 pub use fleet::FleetLimits;
 pub use fragment::check_config_fragment;
 pub use last_valid::ConnectionSettings;
@@ -76,9 +75,9 @@ pub const SETTING_DESCRIPTIONS: &str = include_str!("settings.txt");
 use agent_api::definition::{self, DecodeError, Defaults, Source};
 use agent_api::watch::Watch;
 use agent_compat::goflag::ParsedFlags;
-use interfaces::Interface;
 
 use crate::release::handover::Handover;
+use interfaces::Interface;
 use raw::ConfigDocument;
 use unknown_keys::SourceText;
 

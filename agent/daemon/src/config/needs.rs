@@ -8,9 +8,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use agent_api::watch::Handler;
-use agent_core::doctor::ConfiguredPath;
-use agent_core::health::spec::CheckKind;
 use agent_local::plugin::settings::{Grants, PluginOrigin};
+use agent_monitor_rules::doctor::ConfiguredPath;
+use agent_node_rules::health::spec::CheckKind;
 use agent_runtime::env::ListenAddress;
 use agent_runtime::telemetry::audit_sink::AuditOutput;
 use agent_runtime::unit_sandbox::TEMPORARY_DIRECTORIES;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use agent_api::definition::{DecodeError, Fields, PLUGIN_TLS_KEYS, Source, decode_plugin_tls};
 use agent_compat::duration;
-use agent_core::alert::settings::{
-    AlertPolicy, AlertSources, CheckFilter, NotifierDeclarations, NotifierSettings, SensitivePluginConfig,
-};
 use agent_core::state::plugin::check_name;
 use agent_local::plugin::PluginDeclarations;
+use agent_monitor_rules::alert::settings::{
+    AlertPolicy, AlertSources, CheckFilter, NotifierDeclarations, NotifierSettings, SensitivePluginConfig,
+};
 use serde_json::Value;
 
 use super::build::SettingsReader;

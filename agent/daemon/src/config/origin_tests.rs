@@ -2,8 +2,8 @@
 //!
 //! `agent/api/src/definition/origin_tests.rs` has the matching table of each definition's fields and their effects.
 
-use agent_core::fleet::desired::ItemKind;
 use agent_endpoints::routes;
+use agent_fleet_records::desired::ItemKind;
 
 use super::schema::{self, KeySupport, ValueKind};
 

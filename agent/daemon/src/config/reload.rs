@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use agent_cluster::acl::AgentTokens;
-use agent_core::alert::settings::NotifierDeclarations;
-use agent_core::dns::DnsConfig;
 use agent_local::discovery::DiscovererDeclarations;
 use agent_local::plugin::PluginDeclarations;
+use agent_monitor_rules::alert::settings::NotifierDeclarations;
+use agent_query_rules::dns::DnsConfig;
 use agent_runtime::telemetry::Level;
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
 

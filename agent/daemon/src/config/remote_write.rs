@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use agent_core::secret::Secret;
 use agent_fleet::RemoteWriteSettings;
+use agent_node_rules::secret::Secret;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use agent_core::fleet::PinnedCa;
+use agent_core::ca::pinned::PinnedCa;
 use agent_gossip::Key;
 use agent_runtime::interfaces::Interface;
 use agent_tls::Protocols;

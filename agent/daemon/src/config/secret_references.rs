@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
 use agent_compat::go::format_io_error;
-use agent_core::secret::reference::{TextOrReference, split_at_references};
+use agent_node_rules::secret::reference::{TextOrReference, split_at_references};
 use agent_runtime::credential_file;
 use agent_runtime::unit_sandbox::explain_failed_read;
 use serde_json::Value;

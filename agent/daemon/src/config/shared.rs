@@ -1,15 +1,15 @@
 //! Reads the `secret` blocks and `shared_ports`. These and other settings make up the
-//! [`agent_core::origin::OriginPolicy`].
+//! [`agent_node_rules::origin::OriginPolicy`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use agent_api::definition::{Fields, Source};
-use agent_core::fleet::is_valid_name;
-use agent_core::health::spec::CheckSpec;
-use agent_core::local::{Definitions, LocalView};
-use agent_core::origin::{AllowedUsers, Denial, Origin, OriginPolicy, PortRanges, SecretFile};
+use agent_core::labels::is_valid_name;
+use agent_node_rules::health::spec::CheckSpec;
+use agent_node_rules::local::{Definitions, LocalView};
+use agent_node_rules::origin::{AllowedUsers, Denial, Origin, OriginPolicy, PortRanges, SecretFile};
 use serde_json::Value;
 
 use super::build::SettingsReader;

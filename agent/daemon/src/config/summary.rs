@@ -1,6 +1,6 @@
 //! Extracts the parts of the configuration that `lictor doctor` checks.
 
-use agent_core::doctor::ConfigSummary;
+use agent_monitor_rules::doctor::ConfigSummary;
 use agent_runtime::env::ListenAddress;
 
 use super::Config;

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use agent_compat::hcl::outline::{self, Node, NodeContent};
 use agent_compat::spelling;
-use agent_core::mesh::{Kind, entry};
+use agent_mesh_rules::{Kind, entry};
 use serde_json::Value;
 
 use super::block_keys::{self, BlockKeys};

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use agent_cluster::acl::{AccessSettings, Secret};
 use agent_compat::cidr::Cidr;
-use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::ca::invitation::Invitation;
-use agent_core::dns::DnsConfig;
-use agent_core::plugin::signature::PublicKey;
-use agent_core::replication::keys::KeyReplicationRule;
+use agent_core::signature::PublicKey;
 use agent_core::state::tables::AutopilotConfig;
 use agent_dns::EncryptedDnsAddresses;
 use agent_gossip::{Key, Timing};
+use agent_monitor_rules::alert::settings::NotifierDeclarations;
+use agent_query_rules::dns::DnsConfig;
 use agent_runtime::env::ListenAddress;
+use agent_wan_rules::replication::keys::KeyReplicationRule;
 use serde_json::Value;
 
 use super::resources::ResourceLimits;
@@ -75,7 +75,7 @@ pub struct Config {
     /// The actions that a hub is allowed to trigger on this node.
     pub fleet: super::FleetLimits,
     /// The keys that may sign the releases that this node runs. An empty list disables updates.
-    pub release_keys: Vec<agent_core::fleet::release::ReleaseKey>,
+    pub release_keys: Vec<agent_fleet_records::release::ReleaseKey>,
     /// The secrets and local ports that this node shares with service and check definitions. They come from the
     /// `secret` blocks and `shared_ports`.
     pub shared: super::SharedResources,

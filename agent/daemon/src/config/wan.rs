@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use agent_compat::{duration, json};
 use agent_core::acl::rules::{RuleSyntax, parse, unknown_resource_warning, validate};
-use agent_core::auto_join::provider_name;
 use agent_core::ca::invitation::{self, Invitation, check_addresses, check_site_eligibility};
-use agent_core::fleet::PinnedCa;
-use agent_core::replication::keys::{KeyReplicationRule, validate_rules};
+use agent_core::ca::pinned::PinnedCa;
 use agent_fleet::FleetSettings;
+use agent_node_rules::auto_join::provider_name;
 use agent_runtime::interfaces::Interface;
 use agent_tls::proxy::ProxySettings;
+use agent_wan_rules::replication::keys::{KeyReplicationRule, validate_rules};
 
 use super::address;
 use super::build::SettingsReader;

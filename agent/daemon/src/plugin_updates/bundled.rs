@@ -8,8 +8,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use agent_core::plugin::release::{PORTABLE_TARGET, Platform};
-use agent_core::plugin::saved_state::FileProvenance;
+use agent_node_rules::plugin::release::{PORTABLE_TARGET, Platform};
+use agent_node_rules::plugin::saved_state::FileProvenance;
 
 use super::offered_version::{NO_COMPILER_MESSAGE, OfferedVersion};
 use crate::release::handover::Handover;

@@ -1,7 +1,7 @@
 //! Plugin updates: finds new versions, tests them alongside the active version, activates them and saves the outcome.
 //!
 //! `run_update_loop` is the loop of one plugin. It takes versions from a `source`, and keeps the last good version
-//! and the last rejection in the `store`. The rules are in [`agent_core::plugin`].
+//! and the last rejection in the `store`. The rules are in [`agent_node_rules::plugin`].
 
 pub mod bundled;
 pub mod offered_version;
@@ -15,11 +15,11 @@ pub mod validate;
 use std::path::Path;
 use std::sync::Arc;
 
-use agent_core::plugin::release::Platform;
 use agent_endpoints::Api;
 use agent_endpoints::plugin::fetch::PluginFetcher;
 use agent_endpoints::plugin::reporter;
 use agent_local::plugin::Plugins;
+use agent_node_rules::plugin::release::Platform;
 use agent_runtime::task::SpawnBoxed;
 use agent_wasm::PLATFORM;
 use tokio::sync::Notify;

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::plugin::saved_state::{FileProvenance, PluginArtifact, SavedVersion, TrustSettings};
 use agent_local::plugin::settings::PluginOrigin;
 use agent_local::plugin::trust::signature_error_message;
 use agent_local::plugin::{LoadFailure, LoadedPluginVersion, PluginSlot, PluginVersionFile};
+use agent_node_rules::plugin::saved_state::{FileProvenance, PluginArtifact, SavedVersion, TrustSettings};
 use agent_runtime::task::spawn_blocking;
 use agent_wasm::{COMPILED_BYTES_MAX, Host};
 use bytes::Bytes;

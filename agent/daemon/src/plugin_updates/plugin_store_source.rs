@@ -9,12 +9,12 @@ use std::time::Duration;
 use agent_api::BlockingQuery;
 use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
-use agent_core::plugin::release::{self, MANIFEST_BYTES_MAX, Manifest, Platform, VariantError};
-use agent_core::plugin::saved_state::{FileProvenance, PluginArtifact, SavedVersion};
-use agent_core::plugin::signature::SignatureError;
+use agent_core::signature::SignatureError;
 use agent_core::state::tables::PluginVersion;
 use agent_endpoints::plugin::fetch::{FetchError, PluginFetcher, PublishedPlugin};
 use agent_local::plugin::trust::{key_text, signature_error_message};
+use agent_node_rules::plugin::release::{self, MANIFEST_BYTES_MAX, Manifest, Platform, VariantError};
+use agent_node_rules::plugin::saved_state::{FileProvenance, PluginArtifact, SavedVersion};
 use agent_wasm::{FileKind, Host};
 
 use super::Deps;

@@ -5,9 +5,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use agent_core::plugin::saved_state::FileProvenance;
 use agent_local::plugin::PluginSlot;
 use agent_local::plugin::settings::PluginOrigin;
+use agent_node_rules::plugin::saved_state::FileProvenance;
 use agent_runtime::file_watch::FileWatch;
 
 use super::offered_version::{OfferedVersion, run_blocking_io};

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::plugin::saved_state::SavedPluginState;
 use agent_local::plugin::settings::PluginOrigin;
+use agent_node_rules::plugin::saved_state::SavedPluginState;
 use agent_runtime::durable_file::{add_file_name_to_error, replace_secret};
 use agent_runtime::mirrored;
 use bytes::Bytes;

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use agent_core::alert::settings::NotifierSettings;
-use agent_core::health::spec::CheckSpec;
-use agent_core::plugin::notification::Notification;
-use agent_core::plugin::rollout;
 use agent_endpoints::Api;
 use agent_local::discovery::Discoverer;
 use agent_local::plugin::settings::aliased_plugin;
 use agent_local::plugin::{CheckRunParameters, LoadedPluginVersion, PluginSlot, Plugins};
+use agent_monitor_rules::alert::settings::NotifierSettings;
+use agent_node_rules::health::spec::CheckSpec;
+use agent_node_rules::plugin::notification::Notification;
+use agent_node_rules::plugin::rollout;
 use agent_wasm::WitWorld;
 
 use super::Deps;

@@ -8,11 +8,11 @@ mod start;
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::local;
-use agent_core::plugin::release::OUTDATED_CODE;
-use agent_core::plugin::rollout::{Rollout, RolloutAction, RolloutEvent};
-use agent_core::plugin::saved_state::{FileProvenance, SavedPluginState, VersionRejection};
 use agent_local::plugin::{LoadFailure, PluginSlot};
+use agent_node_rules::local;
+use agent_node_rules::plugin::release::OUTDATED_CODE;
+use agent_node_rules::plugin::rollout::{Rollout, RolloutAction, RolloutEvent};
+use agent_node_rules::plugin::saved_state::{FileProvenance, SavedPluginState, VersionRejection};
 use agent_runtime::task::SpawnBoxed;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};

@@ -9,14 +9,14 @@ use std::io;
 use std::path::Path;
 
 use agent_core::digest::Digest;
-use agent_core::local::Definitions;
-use agent_core::plugin::release::{OUTDATED_CODE, Platform};
-use agent_core::plugin::saved_state::{FileProvenance, SavedVersion, TrustSettings};
 use agent_endpoints::plugin::fetch::PublishedPlugin;
 use agent_endpoints::plugin::files::PluginDiskCache;
 use agent_local::plugin::settings::PluginOrigin;
 use agent_local::plugin::trust::signature_error_message;
 use agent_local::plugin::{CheckRunParameters, PluginDeclarations};
+use agent_node_rules::local::Definitions;
+use agent_node_rules::plugin::release::{OUTDATED_CODE, Platform};
+use agent_node_rules::plugin::saved_state::{FileProvenance, SavedVersion, TrustSettings};
 
 use super::bundled;
 use super::offered_version::{NO_COMPILER_MESSAGE, OfferedVersion};

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::acl::{Access, Resource};
-use agent_core::fleet::applied::confirmation::ConfirmationTimeout;
-use agent_core::fleet::applied::limits::HubPermissions;
-use agent_core::fleet::release::ReleasePart;
 use agent_fleet::repair::RepairLink;
+use agent_fleet_records::applied::confirmation::ConfirmationTimeout;
+use agent_fleet_records::applied::limits::HubPermissions;
+use agent_fleet_records::release::ReleasePart;
 use agent_fleet_rules::release::{ConnectionTestResponse, ReleaseAssignment, RestartLockResult, UpdateAction, Updater};
 use agent_fleet_rules::repair::OfferedReleases;
 use agent_runtime::env::Env;

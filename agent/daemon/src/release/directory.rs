@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{ReleasePart, ReleaseRef};
+use agent_fleet_records::release::{ReleasePart, ReleaseRef};
 use agent_fleet_rules::release::ReleaseRecord;
 use agent_runtime::durable_file;
 use serde::{Deserialize, Serialize};

@@ -12,7 +12,7 @@ use std::process::ExitStatus;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use agent_core::fleet::release::ReleasePart;
+use agent_fleet_records::release::ReleasePart;
 use agent_fleet_rules::release::LaunchParameters;
 use agent_runtime::notify::ServiceManager;
 use rustix::process::{Signal, set_parent_process_death_signal};

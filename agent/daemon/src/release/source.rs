@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
+use agent_core::state::blob::BlobRef;
 use agent_endpoints::Api;
 use agent_endpoints::fleet::release::{DownloadError, download};
 use agent_fleet::repair::RepairLink;

@@ -14,8 +14,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use agent_compat::duration::format_ms;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{Package, ReleaseFile, ReleasePart, SelectedReleases};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::release::{Package, ReleaseFile, ReleasePart, SelectedReleases};
 use agent_fleet_rules::release::{AcceptedReleases, LaunchParameters, StagingError};
 use agent_runtime::disk_space::available_bytes;
 use agent_runtime::durable_file;

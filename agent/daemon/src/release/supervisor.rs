@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use agent_compat::duration::format_ms;
 use agent_compat::goflag::ParsedFlags;
-use agent_core::fleet::release::ReleasePart;
+use agent_fleet_records::release::ReleasePart;
 use agent_fleet_rules::release::{AgentExit, LaunchMode, ReleaseRecord, Supervisor, UpdateFailureCause};
 use agent_runtime::notify::{ServiceManager, ServiceState};
 use agent_runtime::process_group::ProcessGroup;

@@ -9,11 +9,11 @@ use std::time::Duration;
 use agent_cluster::gossip::{MemberIdentity, roster};
 use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
-use agent_core::fleet::release::SelectedReleases;
 use agent_core::leader::reconcile::GossipPresence;
 use agent_core::level::Level;
 use agent_endpoints::fleet::release::contact_hub;
 use agent_endpoints::{Api, ServerApi};
+use agent_fleet_records::release::SelectedReleases;
 use agent_fleet_rules::release::{
     AcceptedReleases, LaunchParameters, NodeProperties, ReleaseAssignment, ReleaseRecord, RestartCoordinator,
     RestartDecision, RestartLockResult, StagingError, UpdateAction, Updater, ops_to_free_restart_lock,

@@ -10,6 +10,8 @@ use agent_cluster::wan::ServerIdentity;
 use agent_core::state::State;
 use agent_endpoints::Api;
 use agent_fleet::repair::{RepairDialer, RepairLink};
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::hub::HubRecords;
 use agent_fleet_rules::dial::{HubDialOutcome, HubDialSchedule};
 use agent_fleet_rules::repair::{ClusterOrigin, RepairAction, RepairOrder, SiteIdentity};
 use agent_tls::{AgentTls, IssuedCertificate};

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use agent_core::fleet::PinnedCa;
+use agent_core::ca::pinned::PinnedCa;
+use agent_fleet_records::hub::HubRecords;
 use agent_fleet_rules::repair::{RepairOrder, SiteIdentity};
 use agent_runtime::{durable_file, mirrored};
 use serde::de::DeserializeOwned;

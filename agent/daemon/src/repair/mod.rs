@@ -28,6 +28,7 @@ use agent_cluster::ca::creation::generate_ca;
 use agent_cluster::ca::first_server::FirstServerCa;
 use agent_core::ca::invitation::Invitation;
 use agent_endpoints::Api;
+use agent_fleet_records::applied::AppliedRecords;
 use agent_fleet_rules::repair::{ClusterOrigin, RepairPermission, SiteIdentity};
 use agent_runtime::env::Env;
 use agent_runtime::task::{spawn, spawn_blocking};

@@ -7,6 +7,7 @@ use std::time::Duration;
 use agent_core::backoff::Backoff;
 use agent_core::state::State;
 use agent_endpoints::{Api, ServerApi};
+use agent_fleet_records::hub::HubRecords;
 use agent_fleet_rules::repair::{RepairPermission, SiteIdentity};
 use agent_gossip::Member;
 use tokio::sync::watch;

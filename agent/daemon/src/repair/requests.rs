@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::wan::site_connections::until_closed;
-use agent_core::fleet::diagnostics::{DiagnosticsQuery, NodeDiagnostics};
-use agent_core::fleet::forward::{ForwardPolicy, ForwardRequest, Refusal};
-use agent_core::fleet::wire::AclRuleSet;
+use agent_core::sites::caller::AclRuleSet;
 use agent_endpoints::{AuditLog, SiteEnd, diagnose_running_node, diagnose_stopped_server};
 use agent_fleet::forward::write_reply;
 use agent_fleet::repair::{HubRequest, RepairLink, respond};
+use agent_fleet_records::forward::{ForwardPolicy, ForwardRequest, Refusal};
 use agent_fleet_rules::repair::{RepairOrder, RepairPermission, RequestToServer, printable};
+use agent_monitor_rules::diagnostics::{DiagnosticsQuery, NodeDiagnostics};
 use agent_runtime::dial::is_local;
 use agent_runtime::env::Stream;
 use agent_runtime::silence;

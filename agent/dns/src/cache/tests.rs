@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use agent_core::dns::Record;
+use agent_query_rules::dns::Record;
 use real::cases;
 use real::cases::dns::{encode_question, format_reply};
 

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
-use agent_core::dns::MESSAGE_BYTES_MAX;
+use agent_query_rules::dns::MESSAGE_BYTES_MAX;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, TokioRuntime, TransportConfig, VarInt};
 use tokio::task::JoinSet;

@@ -109,7 +109,7 @@ impl Announcement {
 mod tests {
     use std::time::Duration;
 
-    use agent_core::auto_join::MdnsQuery;
+    use agent_node_rules::auto_join::MdnsQuery;
 
     use super::*;
     use crate::mdns::{Browser, Instance};

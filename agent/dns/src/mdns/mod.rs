@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::task::Poll;
 use std::time::Duration;
 
-use agent_core::auto_join::MdnsQuery;
+use agent_node_rules::auto_join::MdnsQuery;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;

@@ -1,9 +1,9 @@
 //! `/v1/agent/token`: the tokens that this agent uses itself.
 
 use agent_cluster::acl::TokenPurpose;
-use agent_core::local::Input;
 use agent_http::message::decode::{parse_json_body, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
+use agent_node_rules::local::Input;
 use hyper::StatusCode;
 
 use super::require_acls_enabled;

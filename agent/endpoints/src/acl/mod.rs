@@ -35,21 +35,21 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 
 pub use bootstrap::{close_bootstrap_after_salvage, create_initial_management_token};
-pub(super) use replication::changes_since;
-pub(super) use replication::owning_datacenter;
+pub(super) use replication::{changes_since, owning_datacenter};
 pub use secondary::WanPrimaryClient;
 pub(super) use secondary::forwarding_target;
+
+use agent_api::definition::{DecodeError, Fields, Source};
+use agent_cluster::acl::UnknownToken;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::parse_first_json_value;
+use agent_http::message::{ApiError, Request, Response};
 
 use super::imported_id::imported_or_generated_id;
 use super::read::{Consistency, ReadOptions, barrier, read};
 use super::routes::criteria::reject_other_namespace_in;
 use super::routes::{Route, RouteKind, ServingLocation, route};
 use super::{AgentApi, ServerApi};
-use agent_api::definition::{DecodeError, Fields, Source};
-use agent_cluster::acl::UnknownToken;
-use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::decode::parse_first_json_value;
-use agent_http::message::{ApiError, Request, Response};
 
 /// Defines routes that require ACL read or write permission. `in` names a collection that the primary datacenter may own.
 macro_rules! routes {
@@ -173,7 +173,7 @@ impl AclRecordKind {
     fn decode_body_fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
         reject_other_namespace_in(body).map_err(|error| self.decoding_error(error))?;
         // A client that edits a replicated record sends its source back.
-        let source = [agent_core::replication::records::SOURCE_DATACENTER_FIELD];
+        let source = [agent_core::state::document::SOURCE_DATACENTER_FIELD];
         let known = [api_field_names(self.collection), self.extra_request_fields, &source].concat();
         Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.decoding_error(error))
     }

@@ -1,12 +1,14 @@
 //! ACL replication: secondary datacenters replicate tokens, policies and roles from the primary.
 
 use agent_core::acl::record::Record;
-use agent_core::replication::records::{ACL_COLLECTIONS, ReplicaSummary, changed_records_since, source_datacenter_of};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_http::message::decode::{field_of, parse_first_json_value};
 use agent_http::message::{ApiError, Request, Response};
+use agent_wan_rules::replication::records::{
+    ACL_COLLECTIONS, ReplicaSummary, changed_records_since, source_datacenter_of,
+};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 

@@ -91,7 +91,7 @@ impl AclTestAgent {
 
 #[tokio::test]
 async fn a_list_of_tokens_hides_its_secrets_from_a_caller_on_a_site_connection() {
-    use agent_core::fleet::wire::{AclRuleSet, Caller};
+    use agent_core::sites::caller::{AclRuleSet, Caller};
     let world = AclTestAgent::new().await;
     let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
     let management = server.access.resolve(&server.store, &world.first).await.unwrap().unwrap();
@@ -319,9 +319,10 @@ async fn a_blocking_query_is_authorized_again_before_it_returns() {
 
 #[tokio::test]
 async fn a_tunnel_to_a_proxy_in_a_peer_cluster_requires_service_read_permission() {
-    use crate::mesh::proxy::open_outbound_tunnel;
     use agent_cluster::rpc::frame::ProxyAddress;
-    use agent_core::wan::target::RemoteTarget;
+    use agent_wan_rules::target::RemoteTarget;
+
+    use crate::mesh::proxy::open_outbound_tunnel;
 
     let world = AclTestAgent::new().await;
     let reader = world.create_token_with_rules("db", r#"service "db" { policy = "read" }"#).await;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use agent_core::local::LocalView;
 use agent_core::state::catalog::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use agent_core::state::tables::{Check, Status};
+use agent_node_rules::local::LocalView;
 
 /// The aggregated status of several checks, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,15 +4,14 @@ use agent_api::definition::{Defaults, Fields, Source, decode_checks, warnings_of
 use agent_core::acl::DefaultPolicy;
 use agent_core::acl::record::ANONYMOUS_SECRET;
 use agent_core::filter::{Filter, FilterError, RecordKind};
-use agent_core::health::extra_checks;
-use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::local::{Input, Refusal};
 use agent_core::state::tables::{Check, Status};
-use agent_http::message::authorize::permission_denied_error;
-use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::authorize::{Access, Resource, permission_denied_error};
 use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::sync::LocalStateError;
+use agent_node_rules::health::extra_checks;
+use agent_node_rules::health::spec::{CheckKind, CheckSpec};
+use agent_node_rules::local::{Input, Refusal};
 
 use super::service::{attach_request_permissions, registration_origin, token_for_catalog_sync};
 use crate::read::check_namespace;
@@ -64,7 +63,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
         outdated.retain(|id| *id != spec.id);
         spec.token = token_for_catalog_sync(spec.token, request);
         spec.origin = registration_origin(api, request);
-        let source = agent_core::local::DefinitionSource::Api;
+        let source = agent_node_rules::local::DefinitionSource::Api;
         api.local.send(attach_request_permissions(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
     }
     remove_checks(api, request, outdated).await?;

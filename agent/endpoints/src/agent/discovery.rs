@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use agent_core::discovery::services_of_discoverer;
-use agent_core::doctor;
 use agent_http::message::authorize::Access;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::discovery::{Discoverers, Status};
+use agent_monitor_rules::doctor;
+use agent_node_rules::discovery::services_of_discoverer;
 use agent_runtime::telemetry::exposition::Gauge;
 use serde::Serialize;
 

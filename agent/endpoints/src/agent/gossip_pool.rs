@@ -3,9 +3,9 @@
 use agent_core::ca::invitation::{Invitation, looks_like_invitation};
 use agent_core::ca::node_keys::prune_node_op;
 use agent_core::filter::{JsonRow, RecordKind};
-use agent_core::wan::datacenter_of;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_wan_rules::datacenter_of;
 use hyper::StatusCode;
 
 use crate::Api;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use agent_core::local::{LocalService, LocalView};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_node_rules::local::{LocalService, LocalView};
 use hyper::StatusCode;
 use serde::Serialize;
 

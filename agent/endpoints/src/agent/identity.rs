@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use agent_core::API_VERSION;
-use agent_core::health::spec::CheckKind;
 use agent_gossip::Stats as PoolStats;
 use agent_http::message::authorize::Access;
 use agent_http::message::{ApiError, Request, Response};
+use agent_node_rules::health::spec::CheckKind;
 use agent_raft::Consensus;
 use agent_raft::consensus::Server;
 use serde::Serialize;

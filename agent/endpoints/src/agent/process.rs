@@ -1,8 +1,8 @@
 //! `/v1/agent`: reload, leave, maintenance, metrics, shortages and log streaming.
 
-use agent_core::local::Input;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_node_rules::local::Input;
 use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use agent_runtime::telemetry::exposition::Gauge;

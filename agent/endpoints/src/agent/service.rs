@@ -6,14 +6,16 @@ use agent_api::definition::{Defaults, decode_services, warnings_of};
 use agent_compat::go::parse_bool;
 use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::filter::{Filter, RecordKind};
-use agent_core::health::spec::ServiceSpec;
-use agent_core::local::{DefinitionSource, Input, LocalService, LocalView, Refusal, SyncToken};
-use agent_core::origin::Origin;
 use agent_core::state::tables::Service;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response, json};
 use agent_local::sync::LocalStateError;
+use agent_node_rules::health::spec::ServiceSpec;
+use agent_node_rules::local::{
+    DefinitionSource, Input, LocalService, LocalView, Refusal, SyncToken, authorize_local_change,
+};
+use agent_node_rules::origin::Origin;
 
 use crate::Api;
 use crate::read::{ReadOptions, check_namespace};
@@ -128,7 +130,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
         // Authorize all inputs first, so that a service is not registered if ACLs deny the registration of its sidecar.
         let writer = WriteAuthorizer::new(&token.rights);
         let decision =
-            inputs.iter().try_for_each(|input| writer.authorize_local_change(&view, &api.identity.node_name, input));
+            inputs.iter().try_for_each(|input| authorize_local_change(&writer, &view, &api.identity.node_name, input));
         decision.map_err(|missing| LocalStateError::Refused(Refusal::Denied(missing)))?;
     }
     permitted.map_err(|denial| LocalStateError::Refused(Refusal::NotPermitted(denial)))?;

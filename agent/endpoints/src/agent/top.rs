@@ -4,11 +4,11 @@ use agent_core::Instant;
 use agent_core::acl::record::Record;
 use agent_core::state::Command;
 use agent_core::state::tables::Collection;
-use agent_core::top::{
-    LoadSummary, Name, NameKind, NamedUsage, OpenWatch, RecentLoad, RequestNames, TopReport, TopRow, Usage,
-};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_monitor_rules::top::{
+    LoadSummary, Name, NameKind, NamedUsage, OpenWatch, RecentLoad, RequestNames, TopReport, TopRow, Usage,
+};
 use parking_lot::Mutex;
 
 use super::viewer::{HIDDEN_NAME, Viewer};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use agent_cluster::acl::{TokenLookupOutcome, TokenPurpose};
 use agent_core::acl::ResolvedToken;
 use agent_core::acl::record::Record;
-use agent_core::secret::Secret;
 use agent_core::state::tables::Collection;
 use agent_http::message::Request;
+use agent_node_rules::secret::Secret;
 use agent_runtime::silence::timeout;
 use hyper::HeaderMap;
 

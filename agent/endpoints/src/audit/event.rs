@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use agent_core::ca::invitation::looks_like_invitation;
-use agent_core::secret::HIDDEN;
 use agent_http::message::Request;
+use agent_node_rules::secret::HIDDEN;
 use agent_runtime::telemetry::log::format_timestamp;
 use hyper::header::{HOST, USER_AGENT};
 use hyper::{HeaderMap, StatusCode};

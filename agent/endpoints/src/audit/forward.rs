@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use agent_core::fleet::forward::{ForwardRequest, Refusal};
 use agent_fleet::forward::PortForwardSlot;
+use agent_fleet_records::forward::{ForwardRequest, Refusal};
 use agent_runtime::env::{Env, Stream};
 use agent_runtime::telemetry::audit_sink::encode_audit_event;
 use agent_runtime::telemetry::log::format_timestamp;

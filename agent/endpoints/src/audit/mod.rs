@@ -16,9 +16,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use agent_cluster::rpc::HttpHead;
-use agent_core::secret::Secret;
 use agent_http::ResponseFuture;
 use agent_http::message::{Request, Response};
+use agent_node_rules::secret::Secret;
 use agent_runtime::env::{BoxFuture, Clock};
 use agent_runtime::telemetry::audit_sink::{AuditOutput, AuditSink, encode_audit_event};
 use agent_runtime::telemetry::exposition::Gauge;

@@ -8,9 +8,9 @@
 
 use agent_compat::go::uuid_error;
 use agent_core::acl::record::Record;
-use agent_core::secret::HIDDEN;
 use agent_core::state::tables::Collection;
 use agent_http::message::Request;
+use agent_node_rules::secret::HIDDEN;
 
 use super::caller::cached_token;
 use crate::Api;

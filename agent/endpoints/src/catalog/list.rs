@@ -7,10 +7,12 @@ use std::sync::Arc;
 
 use agent_core::acl::{Access, Resource};
 use agent_core::state::State;
-use agent_core::state::catalog::{CatalogListing, CheckState, HealthInstance, Instance, NodeScopedRecord, NodeTable};
+use agent_core::state::catalog::{CheckState, HealthInstance, Instance, NodeScopedRecord, NodeTable};
 use agent_core::state::tables::{Check, Index, Node, ServiceName};
 use agent_core::watch::Topic;
 use agent_http::message::json;
+use agent_mesh_rules::instances::MeshInstances;
+use agent_query_rules::listing::CatalogListing;
 
 use crate::lists::{Batches, ListQuery};
 use crate::view::{CatalogServiceView, CheckView, HealthView, NodeView, ViewsById};

@@ -2,9 +2,9 @@
 
 use agent_compat::go::parse_bool;
 use agent_core::filter::{Filter, RecordKind};
-use agent_core::state::catalog::{CatalogListing, DistanceOrder};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
+use agent_query_rules::listing::{CatalogListing, DistanceOrder};
 
 use crate::coordinate::node_coordinates;
 use crate::read::ReadOptions;

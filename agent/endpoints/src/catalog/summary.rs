@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_core::filter::RecordKind;
-use agent_core::state::catalog::{CatalogListing, HealthInstance};
+use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Check, Index, Node, Status, fold_case};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response, json};
+use agent_query_rules::listing::CatalogListing;
 use serde::Serialize;
 
 use super::{listing, required_name_from_path};

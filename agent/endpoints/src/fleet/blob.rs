@@ -1,12 +1,13 @@
-//! Uploads and downloads the content of revisions. The rules are in [`agent_core::fleet::desired::store`].
+//! Uploads and downloads the content of revisions. The rules are in [`agent_fleet_records::desired::store`].
 
 use agent_api::revision::{UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
 use agent_core::acl::rules::ResourceKind;
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::{BLOB_BYTES_MAX, BlobRef, BlobVerificationError, CHUNK_BYTES};
-use agent_core::fleet::desired::limits::blob_storage_bytes;
-use agent_core::fleet::desired::store::{self, GarbageCollection, STORE_BYTES_MAX};
 use agent_core::state::State;
+use agent_core::state::blob::{BLOB_BYTES_MAX, BlobRef, BlobVerificationError, CHUNK_BYTES};
+use agent_fleet_records::desired::limits::blob_storage_bytes;
+use agent_fleet_records::desired::store::{self, GarbageCollection, STORE_BYTES_MAX};
+use agent_fleet_records::hub::HubRecords;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::task::spawn_blocking;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use agent_api::definition::{Defaults, decode_services};
-use agent_core::acl::node_token::{HubGrants, RequiredAccess};
-use agent_core::fleet::applied::upcoming::{UpcomingReleases, upcoming_releases_topic};
-use agent_core::fleet::applied::{self, NamedDefinition, NodeDefinitions};
-use agent_core::fleet::desired::ItemKind;
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
+use agent_fleet_records::applied::upcoming::{UpcomingRecords, UpcomingReleases, upcoming_releases_topic};
+use agent_fleet_records::applied::{self, AppliedDefinitions, AppliedRecords, NamedDefinition, NodeDefinitions};
+use agent_fleet_records::desired::ItemKind;
+use agent_fleet_records::node_tokens::{HubGrants, RequiredAccess};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::task::spawn_blocking;

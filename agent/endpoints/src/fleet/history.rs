@@ -3,9 +3,10 @@
 use std::str::FromStr;
 
 use agent_api::history::EventView;
-use agent_core::fleet::history::EventKind;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{QueryResult, State};
+use agent_fleet_records::history::EventKind;
+use agent_fleet_records::rollout::{HoldRecord, RolloutRecords};
 use agent_fleet_rules::history::{self, Change, ChangeOrigin, Filter};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};

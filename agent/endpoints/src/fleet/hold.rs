@@ -3,6 +3,7 @@
 use agent_api::hold::{ConfirmEffect, HeldSite, HoldView};
 use agent_api::site::timestamp;
 use agent_core::state::State;
+use agent_fleet_records::rollout::{HoldRecord, RolloutRecords};
 use agent_fleet_rules::rollout::operations;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};

@@ -9,17 +9,18 @@ use std::sync::Arc;
 use agent_api::revision::{MissingBlob, RevisionRequest};
 use agent_compat::json::DecodeError;
 use agent_core::acl::rules::ResourceKind;
-use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
-use agent_core::fleet::desired::check::{self, LabelsBySite};
-use agent_core::fleet::desired::limits::{MANIFEST_BYTES_MAX, blob_storage_bytes};
-use agent_core::fleet::desired::store::{self, GarbageCollection, STORE_BYTES_MAX};
-use agent_core::fleet::desired::{Revision, RevisionHeader};
-use agent_core::fleet::issued_ids::next_revision_id;
-use agent_core::fleet::registry::Site;
-use agent_core::plugin::signature::PublicKey;
+use agent_core::signature::PublicKey;
+use agent_core::state::blob::{BlobRef, CHUNK_BYTES};
+use agent_core::state::restore::issued_ids::{newest_revision_id, next_revision_id};
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
+use agent_fleet_records::desired::check::{self, LabelsBySite};
+use agent_fleet_records::desired::limits::{MANIFEST_BYTES_MAX, blob_storage_bytes};
+use agent_fleet_records::desired::store::{self, GarbageCollection, STORE_BYTES_MAX};
+use agent_fleet_records::desired::{Revision, RevisionHeader, RevisionRecords};
+use agent_fleet_records::registry::Site;
+use agent_fleet_records::rollout::RolloutRecords;
 use agent_fleet_rules::history::add_history_events;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::decode_typed_body;
@@ -164,7 +165,7 @@ impl RevisionSubmission {
         //
         // If that revision has already been rolled out, create a new one instead. Sites remember a rejected revision by
         // its number, so another attempt needs a new number.
-        let repeated = state.revision_header(store::newest_revision_id(state)).filter(|newest| {
+        let repeated = state.revision_header(newest_revision_id(state)).filter(|newest| {
             newest.id != head.rollout.to
                 && *newest == RevisionHeader { id: newest.id, created_ms: newest.created_ms, ..header.clone() }
         });

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use agent_api::revision::{BLOBS_MISSING, MissingBlob};
-use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
-use agent_core::fleet::desired::store::REVISIONS_MAX;
-use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision};
 use agent_core::level::BASE_LEVEL;
+use agent_core::state::blob::{BlobRef, CHUNK_BYTES};
+use agent_fleet_records::desired::store::REVISIONS_MAX;
+use agent_fleet_records::desired::{Assignment, Item, ItemKind, Revision};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;

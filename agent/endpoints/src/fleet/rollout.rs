@@ -6,11 +6,11 @@ use agent_api::rollout::{DeliveryStatus, FailedSite, HoldSummary, RolloutDetails
 use agent_api::site::timestamp;
 use agent_compat::duration::format_ms;
 use agent_core::acl::rules::ResourceKind;
-use agent_core::fleet::report::{PostRolloutFailure, failed_rollbacks, failures_after_rollout};
-use agent_core::fleet::rollout::{Phase, PolicyText, Rollout, Stage};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
+use agent_fleet_records::report::{PostRolloutFailure, failed_rollbacks, failures_after_rollout};
+use agent_fleet_records::rollout::{HoldRecord, Phase, PolicyText, Rollout, RolloutRecords, Stage};
 use agent_fleet_rules::history;
 use agent_fleet_rules::report::SiteGroup;
 use agent_fleet_rules::rollout::operations::{self, Action, RolloutError, StartRequest};

@@ -1,6 +1,6 @@
 //! The maintenance windows of a hub.
 
-use agent_core::fleet::window::{self, Window};
+use agent_fleet_records::window::{self, Window};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};

@@ -2,8 +2,8 @@
 
 use agent_cluster::acl::is_delegated_token;
 use agent_cluster::wan::RemoteError;
-use agent_core::wan::target::RemoteTarget;
 use agent_http::message::{ApiError, Request, Response};
+use agent_wan_rules::target::RemoteTarget;
 use hyper::Method;
 
 use super::{declaration_of, is_cacheable, is_request_token_rejected};

@@ -10,11 +10,11 @@ use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::{CallError, HttpHead, RequestHead, TrafficLane};
 use agent_cluster::wan::UNSTREAMED_BODY_BYTES_MAX;
 use agent_core::forwarding::{Attempt, Policy};
-use agent_core::wan::target::RemoteTarget;
 use agent_http::Content;
 use agent_http::message::authorize::permission_denied_error;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
+use agent_wan_rules::target::RemoteTarget;
 use hyper::{Method, StatusCode};
 use tokio::time::Instant;
 
@@ -152,15 +152,15 @@ fn hold_time(servers: &Servers, options: Option<&ReadOptions>, question: Option<
 mod tests {
     use std::sync::Arc;
 
-    use bytes::Bytes;
-    use hyper::header::HeaderMap;
-
-    use super::*;
     use agent_cluster::acl::AccessControl;
     use agent_cluster::rpc::{PeerIdentity, Pool};
     use agent_http::message::response::names;
     use agent_runtime::env::Env;
     use agent_runtime::telemetry::{Metrics, NamingConfig};
+    use bytes::Bytes;
+    use hyper::header::HeaderMap;
+
+    use super::*;
 
     const REQUEST_HOLD_TIME: Duration = Duration::from_secs(7);
 

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use agent_core::pressure::Level;
 use agent_core::state::tables::KvEntry;
 use agent_http::message::json::{self, ArrayEncoder};
 use agent_http::message::request::Delivery;
 use agent_http::message::{ApiError, Request, Response};
 use agent_http::{BodyError, Chunks, Content};
+use agent_node_rules::pressure::Level;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::task::yield_now;

@@ -1,15 +1,15 @@
 //! `/v1/connect/ca`: the roots and configuration of the mesh CA, which is created on first use.
 
 use agent_cluster::ServerError;
-use agent_core::mesh::authority::{Root, StoredCa};
-use agent_core::mesh::ca_config;
-use agent_core::mesh::rotation::timestamp;
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{field_of, parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::authority::{MeshCaRecords, Root, StoredCa};
+use agent_mesh_rules::ca_config;
+use agent_mesh_rules::rotation::timestamp;
 use agent_tls::issue::mesh::certificate_ids;
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};

@@ -1,10 +1,10 @@
 //! `/v1/discovery-chain`: the compiled routing configuration of a service.
 
 use agent_compat::duration;
-use agent_core::mesh::chain::{Chain, ChainRequest};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::decode::{field_of, parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::chain::{Chain, ChainQueries, ChainRequest};
 use serde_json::{Value, json};
 
 use crate::ServerApi;

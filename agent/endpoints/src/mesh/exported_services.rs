@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use agent_cluster::wan::FORWARDED_QUERY_PARAMETERS;
-use agent_core::mesh::{Entry, Kind};
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{QueryResult, State};
-use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::{Content, names};
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::peering::PeeringRecords;
+use agent_mesh_rules::{Entry, Kind};
+use agent_wan_rules::target::RemoteTarget;
 use serde_json::{Map, Value, json};
 
 use crate::ServerApi;

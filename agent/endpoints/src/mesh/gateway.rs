@@ -1,12 +1,11 @@
 //! The endpoints that list the services of a gateway, the gateways of a service, and a gateway's configuration.
 
 use agent_core::filter::RecordKind;
-use agent_core::mesh::Kind;
-use agent_core::mesh::gateway::GatewayLink;
 use agent_core::state::{QueryResult, State};
-use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::Kind;
+use agent_mesh_rules::gateway::{GatewayLink, GatewayLinks, GatewaySnapshots};
 use serde_json::{Value, json};
 
 use crate::ServerApi;
@@ -32,7 +31,8 @@ async fn list_gateway_services(api: &ServerApi, request: &Request) -> Result<Res
         let value: Vec<(Kind, GatewayLink)> = Kind::GATEWAYS.into_iter().flat_map(of_kind).collect();
         QueryResult { index: state.gateway_links_index(), value }
     };
-    let (topics, inputs) = (|_: &State| Topic::for_gateway_links(), |state: &State| query(state).value);
+    let (topics, inputs) =
+        (|_: &State| agent_mesh_rules::gateway::gateway_link_topics(), |state: &State| query(state).value);
     let found = wait_for_new_inputs(api, &options, topics, State::gateway_links_index, inputs).await?;
     let found = found.with_result(api.store.read(query));
     let visible = found.value.iter().filter(|(_, link)| may_read(request, link));

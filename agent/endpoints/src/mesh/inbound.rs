@@ -1,11 +1,11 @@
 //! `/v1/internal/connect/policy`: everything that a proxy needs to authorize the callers of its service.
 
-use agent_core::mesh::Kind;
-use agent_core::mesh::authorization::ConnectionPolicy;
-use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::Kind;
+use agent_mesh_rules::authorization::ConnectionPolicy;
+use agent_mesh_rules::inbound::InboundPolicy;
 
 use super::settings::connection_policy_for_request;
 use crate::ServerApi;

@@ -3,12 +3,12 @@
 //! The agent generates the key and a server signs the public key. The agent caches a certificate for half of its
 //! lifetime, or until the root changes.
 
-use agent_core::mesh::authority::SpiffeId;
-use agent_core::mesh::authorization::Connection;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::authority::SpiffeId;
+use agent_mesh_rules::authorization::Connection;
 use agent_tls::issue::mesh::certificate_ids;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

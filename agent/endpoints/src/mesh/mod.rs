@@ -18,9 +18,9 @@ mod source;
 use std::sync::Arc;
 
 use agent_cluster::mesh::config_entry::{create_bootstrap_entries, warn_about_unsupported_fields};
-use agent_core::mesh::{Entry, Kind, permission};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request};
+use agent_mesh_rules::{Entry, Kind, permission};
 
 use super::ServerApi;
 use super::routes::Route;

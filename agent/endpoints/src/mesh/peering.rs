@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_cluster::peering;
-use agent_cluster::wan::PORT_DISABLED_ERROR;
-use agent_cluster::wan::limit_untrusted_lookup;
-use agent_core::peering::{
-    ClusterLocation, DisconnectReason, PEERING_PROTOCOL, StoredPeering, Token, check_peer_name, delete_peering_op,
-};
+use agent_cluster::wan::{PORT_DISABLED_ERROR, limit_untrusted_lookup};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
-use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{field_of, parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::peering::{
+    ClusterLocation, DisconnectReason, PEERING_PROTOCOL, PeeringRecords, StoredPeering, Token, check_peer_name,
+    delete_peering_op,
+};
 use agent_runtime::dial::join_host_port;
+use agent_wan_rules::target::RemoteTarget;
 use hyper::{HeaderMap, Method, StatusCode};
 use serde_json::{Value, json};
 

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::rpc::frame::ProxyAddress;
-use agent_core::mesh::chain::Destination;
-use agent_core::peering::PEERING_DISABLED_MESSAGE;
 use agent_core::state::catalog::HealthInstance;
-use agent_core::wan::target::RemoteTarget;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::chain::Destination;
+use agent_mesh_rules::peering::{PEERING_DISABLED_MESSAGE, PeeringRecords};
 use agent_proxy::Endpoint;
 use agent_runtime::dial::connect_unless_forbidden;
 use agent_runtime::env::Stream;
+use agent_wan_rules::target::RemoteTarget;
 
 use super::source::queries::{instance_endpoint, read_instances};
 use crate::ServerApi;

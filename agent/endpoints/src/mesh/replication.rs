@@ -1,13 +1,13 @@
 //! Replication of config entries and intentions from the primary datacenter.
 
 use agent_cluster::acl::TokenPurpose;
-use agent_core::mesh::intention::Intention;
-use agent_core::mesh::namespaced::NamespacedName;
-use agent_core::mesh::{Entry, Kind};
-use agent_core::replication::records::{CONFIG_ENTRY_COLLECTIONS, is_local_kind};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
+use agent_mesh_rules::intention::Intention;
+use agent_mesh_rules::namespaced::NamespacedName;
+use agent_mesh_rules::{Entry, Kind};
+use agent_wan_rules::replication::records::{CONFIG_ENTRY_COLLECTIONS, is_local_kind};
 use serde_json::Value;
 
 use super::may_read;

@@ -1,9 +1,9 @@
 //! Applies `default_intention_policy` and `peering.enabled` to requests.
 
 use agent_core::acl::DefaultPolicy;
-use agent_core::mesh::authorization::ConnectionPolicy;
-use agent_core::peering::PEERING_DISABLED_MESSAGE;
 use agent_http::message::{ApiError, Request};
+use agent_mesh_rules::authorization::ConnectionPolicy;
+use agent_mesh_rules::peering::PEERING_DISABLED_MESSAGE;
 
 use crate::AgentApi;
 use crate::routes::named_peer;

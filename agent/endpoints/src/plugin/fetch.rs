@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use agent_api::{BlockingQuery, Call, Client, Error, Request};
 use agent_core::digest::Digest;
-use agent_core::plugin::signature::{self, PublicKey, SignatureError};
+use agent_core::signature::{self, PublicKey, SignatureError};
 use agent_core::state::plugin::{CHUNK_BYTES, RELEASE_FILE_BYTES_MAX};
 use agent_core::state::tables::PluginVersion;
 use agent_local::plugin::trust::signature_error_message;

@@ -14,7 +14,7 @@ use agent_cluster::leader::propose::propose;
 use agent_compat::go::parse_uint;
 use agent_compat::json;
 use agent_core::digest::Digest;
-use agent_core::plugin::signature;
+use agent_core::signature;
 use agent_core::state::plugin::{self, CHUNK_BYTES, RELEASE_FILE_BYTES_MAX};
 use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::watch::Topic;

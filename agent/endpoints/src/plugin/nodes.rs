@@ -1,16 +1,16 @@
 //! The plugin status of each node: the leader receives reports from agents and lists them for `plugin show`.
 //!
-//! [`agent_core::plugin::report`] has the rules, and [`super::reporter`] is the agent's side.
+//! [`agent_node_rules::plugin::report`] has the rules, and [`super::reporter`] is the agent's side.
 
 use std::collections::BTreeMap;
 
 use agent_compat::sort::CompactSort;
-use agent_core::plugin::report::{GossipMember, NodePluginState, PluginStatus, Report, Reports};
 use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::decode_typed_body;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
+use agent_node_rules::plugin::report::{GossipMember, NodePluginState, PluginStatus, Report, Reports};
 use hyper::StatusCode;
 use parking_lot::{Mutex, MutexGuard};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use agent_api::{Call, Error};
 use agent_cluster::acl::TokenPurpose;
 use agent_core::backoff::Backoff;
-use agent_core::plugin::report::Report;
+use agent_node_rules::plugin::report::Report;
 use agent_runtime::env::Env;
 use tokio::sync::Notify;
 

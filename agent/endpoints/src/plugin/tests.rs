@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::plugin::signature::SigningKey;
+use agent_core::signature::SigningKey;
 use agent_local::plugin::trust::{key_text, signature_text};
 use hyper::Method;
 use hyper::header::HeaderMap;
@@ -135,7 +135,7 @@ async fn publishing_requires_a_trusted_signature() {
     let (ours, theirs) = (SigningKey::from_seed(&[1; 32]).0, SigningKey::from_seed(&[2; 32]).0);
     let api = api_trusting_keys(&[&ours]).await;
     let digest = upload(&api, b"plugin").await;
-    let body = |signature: Option<agent_core::plugin::signature::Signature>| {
+    let body = |signature: Option<agent_core::signature::Signature>| {
         let key = signature.map(|signature| key_text(&signature.key)).unwrap_or_default();
         let bytes = signature.map(|signature| signature_text(&signature)).unwrap_or_default();
         json!({"Digest": digest.to_string(), "Key": key, "Signature": bytes}).to_string()

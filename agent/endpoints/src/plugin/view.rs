@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use agent_core::digest::Digest;
-use agent_core::plugin::report::{NodePluginState, PluginStatus};
-use agent_core::plugin::signature::Signature;
+use agent_core::signature::Signature;
 use agent_core::state::plugin::{ResolvedPlugin, VersionSelector};
 use agent_core::state::tables::PluginVersion;
 use agent_local::plugin::trust::{key_text, parse_signature, signature_text};
+use agent_node_rules::plugin::report::{NodePluginState, PluginStatus};
 use serde::{Deserialize, Serialize};
 
 /// A plugin. The fields from `digest` to `signature` describe the version to run.

@@ -1,7 +1,7 @@
 //! Decodes prepared query definitions. [`Query::check`] validates them.
 
 use agent_api::definition::{DecodeError, Fields, Source};
-use agent_core::query::{Failover, Query, QueryDnsSettings, QueryTemplate, ServiceQuery};
+use agent_query_rules::prepared::{Failover, Query, QueryDnsSettings, QueryTemplate, ServiceQuery};
 use serde_json::Value;
 
 use crate::routes::criteria::reject_other_namespace_in;

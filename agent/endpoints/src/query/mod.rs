@@ -4,7 +4,6 @@ mod body;
 
 use agent_cluster::wan::QueryClient;
 use agent_compat::go::{StrconvError, strconv_error, uuid_error};
-use agent_core::query::{Query, QueryDnsSettings, REDACTED_TOKEN};
 use agent_core::split_mix::shuffle;
 use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Collection, DocumentOp};
@@ -13,6 +12,7 @@ use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
+use agent_query_rules::prepared::{Query, QueryDnsSettings, REDACTED_TOKEN};
 use hyper::StatusCode;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -1,7 +1,7 @@
 //! Counts failed requests by cause. Only the first of a series is a warning in the log, and a lasting one is a finding.
 
-use agent_core::doctor::faults::{FaultKind, error_class};
 use agent_http::message::{ApiError, Request, RequestOrigin};
+use agent_monitor_rules::doctor::faults::{FaultKind, error_class};
 use hyper::StatusCode;
 
 use super::{Route, route_of};

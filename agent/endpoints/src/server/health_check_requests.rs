@@ -1,10 +1,10 @@
 //! Restricts the API requests that come from an agent's HTTP checks. A check sends them on behalf of its author. See
-//! [`agent_core::origin`].
+//! [`agent_node_rules::origin`].
 
 use agent_core::acl::record::ANONYMOUS_SECRET;
-use agent_core::origin::{ApiAccessLevel, ORIGIN_HEADER};
 use agent_http::message::authorize::PERMISSION_DENIED_MESSAGE;
 use agent_http::message::{ApiError, Request};
+use agent_node_rules::origin::{ApiAccessLevel, ORIGIN_HEADER};
 use hyper::StatusCode;
 use hyper::header::HeaderMap;
 

@@ -8,6 +8,7 @@ use agent_core::ca::enrollment::SIGNING_CA_DOCUMENT_ID;
 use agent_core::state::State;
 use agent_core::state::catalog::SERVER_SERVICE;
 use agent_core::state::tables::{Collection, Document};
+use agent_fleet_records::hub::HubRecords;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;

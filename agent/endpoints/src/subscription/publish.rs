@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::views::wire;
-use agent_core::subscription::publisher::{InstanceSetVersion, Publisher};
-use agent_core::subscription::{NAME_BYTES_MAX, PollRequest, Subject};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::permission_denied_error;
 use agent_http::message::{ApiError, Request, Response};
+use agent_query_rules::subscription::publisher::{InstanceSetVersion, Publisher};
+use agent_query_rules::subscription::{NAME_BYTES_MAX, PollRequest, Subject};
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn_blocking;
 use hyper::StatusCode;

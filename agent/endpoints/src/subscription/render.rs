@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use agent_cluster::views::{ViewContents, ViewData, ViewSource};
 use agent_core::filter::RecordKind;
-use agent_core::state::catalog::CatalogListing;
-use agent_core::subscription::Subject;
-use agent_core::subscription::view::View;
 use agent_http::message::response::names;
 use agent_http::message::{Request, Response};
+use agent_query_rules::listing::CatalogListing;
+use agent_query_rules::subscription::Subject;
+use agent_query_rules::subscription::view::View;
 use hyper::header::HeaderValue;
 
 use super::ForwardTarget;

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use agent_cluster::acl::UnknownToken;
 use agent_core::acl::record::Record;
 use agent_core::history::CheckHistory;
-use agent_core::overview::{Overview, ServiceDetail, TOPICS, last_change_index};
 use agent_core::state::tables::{Collection, Index, fold_case};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response, json};
+use agent_query_rules::overview::{Overview, ServiceDetail, TOPICS, last_change_index};
 use serde_json::{Value, json};
 
 use super::ServerApi;

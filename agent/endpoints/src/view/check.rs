@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use agent_compat::duration;
-use agent_core::local::LocalCheck;
 use agent_core::state::tables::{Check, Index};
+use agent_node_rules::local::LocalCheck;
 use serde::{Serialize, Serializer};
 
 use super::{is_false, non_empty_tags};

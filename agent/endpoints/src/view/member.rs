@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use agent_core::wan::Server;
-use agent_core::wan::pool::Status;
-use agent_gossip::{self as gossip, Member};
+use agent_gossip as gossip;
+use agent_gossip::Member;
+use agent_wan_rules::Server;
+use agent_wan_rules::pool::Status;
 use serde::Serialize;
 
 /// A member in the format of `/v1/agent/members`.

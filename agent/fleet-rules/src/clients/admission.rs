@@ -5,11 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use agent_core::fleet::clients::application::JoinApplication;
-use agent_core::fleet::clients::registry::{ClientStatus, SiteClient, SiteClients, load_or_new, save_site_clients_op};
-use agent_core::fleet::invitation::{self, SiteInvitation};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp, UnixMs};
+use agent_fleet_records::clients::application::JoinApplication;
+use agent_fleet_records::clients::registry::{
+    ClientStatus, SiteClient, SiteClients, load_or_new, save_site_clients_op,
+};
+use agent_fleet_records::invitation::{self, SiteInvitation, SiteInvitationRecords};
+use agent_fleet_records::registry::SiteRecords;
 
 /// The maximum number of devices that may wait for approval under one node name.
 pub(super) const PENDING_DEVICES_MAX: usize = 4;

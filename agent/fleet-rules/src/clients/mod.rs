@@ -1,4 +1,4 @@
-//! Admits the client agents of a site. The messages and records are in [`agent_core::fleet::clients`].
+//! Admits the client agents of a site. The messages and records are in [`agent_fleet_records::clients`].
 //!
 //! ```text
 //! admission.rs    the hub's decision

@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 
 use agent_core::Instant;
-use agent_core::fleet::clients::application::{DeviceId, JoinApplication};
 use agent_core::token_bucket::{Rate, TokenBucket};
+use agent_fleet_records::clients::application::{DeviceId, JoinApplication};
 
 const RELAY_RATE_FOR_ALL_UNKNOWN_DEVICES: Rate = Rate { per_second: 1.0 / 300.0, burst: 30.0 };
 

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::clients::application::{Base64, ClientRevocationReason, JoinApplication};
-use agent_core::fleet::clients::registry::{
-    ClientChangeError, DeviceSelector, approve_client_op, confirm_revocations_op, remove_all_clients_op,
-    remove_client_op,
-};
-use agent_core::fleet::history::EventKind;
-use agent_core::fleet::invitation::{SiteInvitation, cancel_invitation_op};
-use agent_core::fleet::registry;
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
+use agent_fleet_records::clients::application::{Base64, ClientRevocationReason, JoinApplication};
+use agent_fleet_records::clients::registry::{
+    ClientChangeError, DeviceSelector, SiteClientRecords, approve_client_op, confirm_revocations_op,
+    remove_all_clients_op, remove_client_op,
+};
+use agent_fleet_records::history::EventKind;
+use agent_fleet_records::invitation::{SiteInvitation, cancel_invitation_op};
+use agent_fleet_records::registry;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
 

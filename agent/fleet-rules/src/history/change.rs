@@ -1,9 +1,9 @@
 //! A change that is about to be recorded, and its origin.
 
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::history::EventKind;
-use agent_core::fleet::report::Report;
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::UnixMs;
+use agent_fleet_records::history::EventKind;
+use agent_fleet_records::report::Report;
 
 const EVENT_TEXT_BYTES_MAX: usize = 800;
 const TEXT_BYTES_PER_SITE_MAX: usize = 300;

@@ -3,16 +3,18 @@
 use std::collections::BTreeSet;
 
 use agent_core::ca::enrollment::StoredInvitation;
-use agent_core::fleet::desired::RevisionHeader;
-use agent_core::fleet::history::EventKind;
-use agent_core::fleet::invitation::SiteInvitation;
-use agent_core::fleet::policy::{self, SitePolicy};
-use agent_core::fleet::registry::{Device, Site};
-use agent_core::fleet::rollout::{Phase, Rollout, Stage};
-use agent_core::fleet::window::{self, Window};
-use agent_core::fleet::{Labels, clients};
+use agent_core::labels::Labels;
+use agent_core::sites::policy::{self, SitePolicy};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
+use agent_fleet_records::clients;
+use agent_fleet_records::clients::registry::SiteClientRecords;
+use agent_fleet_records::desired::{RevisionHeader, RevisionRecords};
+use agent_fleet_records::history::EventKind;
+use agent_fleet_records::invitation::{SiteInvitation, SiteInvitationRecords};
+use agent_fleet_records::registry::{Device, Site, SiteRecords};
+use agent_fleet_records::rollout::{HoldRecord, Phase, Rollout, RolloutRecords, Stage};
+use agent_fleet_records::window::{self, Window};
 
 use super::Change;
 

@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_compat::sort::CompactSort;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::history::{Event, EventKind, EventSiteEntry};
 use agent_core::state::State;
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::document::{OPS_MAX, TEXT_BYTES_MAX};
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 use agent_core::watch::Topic;
+use agent_fleet_records::history::{Event, EventKind, EventSiteEntry};
 
 use super::{Change, ChangeOrigin};
 

@@ -1,9 +1,9 @@
 //! Tests of the fleet's history.
 
-use agent_core::fleet::history::{Event, EventKind};
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::{Collection, Document, DocumentOp};
 use agent_core::state::{Command, Proposal, Reply, State, apply};
+use agent_fleet_records::history::{Event, EventKind};
 use serde_json::{Value, json};
 
 use super::store::SITES_PER_EVENT_MAX;

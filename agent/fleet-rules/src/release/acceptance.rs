@@ -1,6 +1,6 @@
 //! Decides whether a node accepts the releases that its hub assigns. Nothing from the hub is trusted here.
 
-use agent_core::fleet::release::{
+use agent_fleet_records::release::{
     AssignedReleases, Manifest, ManifestError, PerReleasePart, ReleaseKey, ReleasePart, ReleaseRef, SelectedReleases,
     SignedRelease,
 };

@@ -2,17 +2,19 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::applied::NodeDefinitions;
-use agent_core::fleet::applied::upcoming::UpcomingReleases;
+use agent_fleet_records::applied::NodeDefinitions;
+use agent_fleet_records::applied::upcoming::UpcomingReleases;
 
 #[cfg(doc)]
 use super::Updater;
-use super::{AcceptedReleases, ReleaseRecord};
 use agent_core::Instant;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::release::AssignedReleases;
-use agent_core::fleet::report::{NodeApplyProgress, Problem, ProblemKind};
-use agent_core::fleet::window::RestartPermission;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::release::AssignedReleases;
+use agent_fleet_records::window::RestartPermission;
+use agent_monitor_rules::node_status::NodeApplyProgress;
+use agent_monitor_rules::node_status::problem::{Problem, ProblemKind};
+
+use super::{AcceptedReleases, ReleaseRecord};
 
 /// The releases that this node should run, according to the bundle that its site has applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Decides which release a node runs. Manifests and signatures are in [`agent_core::fleet::release`].
+//! Decides which release a node runs. Manifests and signatures are in [`agent_fleet_records::release`].
 //!
 //! ```text
 //! acceptance.rs    whether a node accepts the assigned releases

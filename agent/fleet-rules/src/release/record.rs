@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::release::{PerReleasePart, ReleaseKey, ReleasePart, ReleaseRef, SelectedReleases};
 use agent_core::level::Level;
+use agent_fleet_records::release::{PerReleasePart, ReleaseKey, ReleasePart, ReleaseRef, SelectedReleases};
 use serde::{Deserialize, Serialize};
 
 /// The highest feature level and disk format that a version of lictor can read.

@@ -6,14 +6,15 @@
 
 use std::sync::Arc;
 
-use agent_core::fleet::desired::{Items, Revision, RevisionId};
-use agent_core::fleet::registry::Site;
-use agent_core::fleet::release::transfer::release_part_for_bundle_item;
-use agent_core::fleet::report::Report;
-use agent_core::fleet::rollout::{Phase, Rollout};
-use agent_core::fleet::window::RestartPermission;
 use agent_core::state::State;
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::UnixMs;
+use agent_fleet_records::desired::{Items, Revision, RevisionRecords};
+use agent_fleet_records::registry::Site;
+use agent_fleet_records::release::transfer::release_part_for_bundle_item;
+use agent_fleet_records::report::Report;
+use agent_fleet_records::rollout::{HoldRecord, Phase, Rollout, RolloutRecords};
+use agent_fleet_records::window::RestartPermission;
 
 /// A new site's first revision may include a release, and nodes must restart to install it. For this long after the
 /// site was admitted, they may do so without waiting for the maintenance window.
@@ -22,7 +23,7 @@ const NEW_SITE_GRACE_PERIOD_MS: u64 = 3_600_000;
 /// The rules for restarting a site's nodes while its maintenance window is closed.
 ///
 /// The rules depend on the latest rollout and the delivery hold, like the sites' target revisions. Callers can
-/// therefore cache them until [`agent_core::fleet::rollout::TargetRevisions::last_change_index`] changes.
+/// therefore cache them until [`agent_fleet_records::rollout::TargetRevisions::last_change_index`] changes.
 #[derive(Debug, Default)]
 pub struct RestartRules {
     /// The latest rollout.
@@ -147,15 +148,15 @@ fn releases_for_site(revision: Option<&Revision>, name: &str, site: &Site) -> Op
 
 #[cfg(test)]
 mod tests {
-    use agent_core::fleet::Labels;
-    use agent_core::fleet::blob::BlobRef;
-    use agent_core::fleet::desired::{Assignment, Item, ItemKind, RevisionHeader};
-    use agent_core::fleet::release::ReleasePart;
-    use agent_core::fleet::rollout::Policy;
-    use agent_core::fleet::window::EmergencyLabelChange;
-    use agent_core::fleet::window::RestartPermission::{All, Nobody, UndoOnly};
+    use agent_core::labels::Labels;
+    use agent_core::state::blob::BlobRef;
     use agent_core::state::tables::{Document, DocumentOp};
     use agent_core::state::{Command, Proposal, Reply, apply};
+    use agent_fleet_records::desired::{Assignment, Item, ItemKind, RevisionHeader};
+    use agent_fleet_records::release::ReleasePart;
+    use agent_fleet_records::rollout::Policy;
+    use agent_fleet_records::window::EmergencyLabelChange;
+    use agent_fleet_records::window::RestartPermission::{All, Nobody, UndoOnly};
 
     use super::*;
     use crate::rollout::Sites;

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::fleet::release::{ReleasePart, SelectedReleases};
-use agent_core::fleet::trailer::is_default;
+use agent_core::trailer::is_default;
+use agent_fleet_records::release::{ReleasePart, SelectedReleases};
 use serde::{Deserialize, Serialize};
 
 use super::record::{ReleaseRecord, UpdateFailureCause};

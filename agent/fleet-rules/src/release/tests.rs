@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{
+use agent_core::signature::SigningKey;
+use agent_core::state::blob::BlobRef;
+use agent_core::state::tables::DocumentOp;
+use agent_core::state::{Command, Proposal, Reply, State, apply};
+use agent_fleet_records::release::{
     AssignedReleases, FILE_BYTES_MAX, Manifest, ManifestError, PerReleasePart, PlatformBuild, ReleaseFile, ReleaseKey,
     ReleasePart, SIGNED_RELEASE_BYTES_MAX, SignedRelease,
 };
-use agent_core::fleet::window::RestartPermission;
-use agent_core::plugin::signature::SigningKey;
-use agent_core::state::tables::DocumentOp;
-use agent_core::state::{Command, Proposal, Reply, State, apply};
+use agent_fleet_records::window::RestartPermission;
 use serde_json::{Value, json};
 
 use super::{

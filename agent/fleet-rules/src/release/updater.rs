@@ -27,9 +27,9 @@ use agent_compat::duration::format_ms;
 use agent_core::Instant;
 use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
-use agent_core::fleet::applied::confirmation::ConfirmationTimeout;
-use agent_core::fleet::release::{PerReleasePart, SelectedReleases};
-use agent_core::fleet::window::RestartPermission;
+use agent_fleet_records::applied::confirmation::ConfirmationTimeout;
+use agent_fleet_records::release::{PerReleasePart, SelectedReleases};
+use agent_fleet_records::window::RestartPermission;
 
 use super::action::{ConnectionTestResponse, ReleaseAssignment, RestartLockResult, StagingError, UpdateAction};
 use super::record::{ReleaseFailure, ReleaseRecord, ReleaseTrial, UpdateFailureCause};

@@ -6,10 +6,10 @@
 use agent_core::ca::enrollment::{AgentCa, store_initial_ca_op};
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
-use agent_core::fleet::hub::join_hub_op;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
 use agent_core::state::{Command, Proposal, State, apply};
 use agent_core::watch::Topic;
+use agent_fleet_records::hub::{HubRecords, join_hub_op};
 use serde::{Deserialize, Serialize};
 
 /// The copied documents, by collection and ID prefix.

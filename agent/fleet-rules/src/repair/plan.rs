@@ -4,11 +4,13 @@
 use agent_core::acl::rules::Rule;
 use agent_core::acl::{Access, Resource};
 use agent_core::digest::Digest;
-use agent_core::fleet::applied::limits::HubPermissions;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::registry::save_site_op;
 use agent_core::state::State;
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::DocumentOp;
+use agent_fleet_records::applied::limits::HubPermissions;
+use agent_fleet_records::desired::RevisionRecords;
+use agent_fleet_records::registry::{SiteRecords, save_site_op};
+use agent_fleet_records::rollout::RolloutRecords;
 use serde::{Deserialize, Serialize};
 
 use super::{RepairOrder, format_cluster_id, printable};

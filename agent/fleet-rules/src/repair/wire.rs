@@ -4,10 +4,10 @@
 //! The server sends a site's ordinary hello with [`route_name`] in place of the site's name. All other data is JSON:
 //! after that hello, after a ping, or as the response to one.
 
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::diagnostics::DiagnosticsQuery;
-use agent_core::fleet::release::AssignedReleases;
-use agent_core::fleet::release::transfer::ReleaseRequest;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::release::AssignedReleases;
+use agent_fleet_records::release::transfer::ReleaseRequest;
+use agent_monitor_rules::diagnostics::DiagnosticsQuery;
 use serde::{Deserialize, Serialize};
 
 use super::RepairAction;

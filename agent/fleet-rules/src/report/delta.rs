@@ -1,10 +1,9 @@
 //! The difference between two reports. The size of a delta depends on the change, not on the number of services.
 
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::report::{
-    InvalidReport, PROBLEMS_MAX, Problem, RejectedRevision, Report, SERVICES_MAX, ServiceHealth, SiteReportDetails,
-};
-use agent_core::fleet::trailer::{self, InvalidTrailer};
+use agent_core::state::bundle::RevisionId;
+use agent_core::trailer::{self, InvalidTrailer};
+use agent_fleet_records::report::{InvalidReport, Report, SERVICES_MAX, ServiceHealth, SiteReportDetails};
+use agent_monitor_rules::node_status::problem::{PROBLEMS_MAX, Problem, RejectedRevision};
 use serde::{Deserialize, Serialize};
 
 /// A message from the site to the hub on the report stream. On the same stream, the hub can request a fresh report by

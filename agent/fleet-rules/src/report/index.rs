@@ -5,8 +5,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use agent_core::filter::Filter;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::report::{Health, SiteOverview, SiteQuery, SiteStatus, may_have_failed_after_rollout};
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::report::{Health, SiteOverview, SiteQuery, SiteStatus, may_have_failed_after_rollout};
 use imbl::OrdMap;
 
 type SitesByName = OrdMap<Arc<str>, Arc<SiteOverview>>;

@@ -1,4 +1,4 @@
-//! Decides when and how a site reports. The report itself is in [`agent_core::fleet::report`].
+//! Decides when and how a site reports. The report itself is in [`agent_fleet_records::report`].
 //!
 //! ```text
 //! delta.rs                   encodes a report as the difference from the previous report

@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::backoff::Backoff;
-use agent_core::fleet::report::{Problem, Report};
 use agent_core::token_bucket::{Rate, TokenBucket};
+use agent_fleet_records::report::Report;
+use agent_monitor_rules::node_status::problem::Problem;
 
 use super::ReportDelta;
 use super::texts::{TextSchedule, differs_only_in_texts, without_detail};

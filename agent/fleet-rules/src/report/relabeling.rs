@@ -10,12 +10,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::fleet::Labels;
-use agent_core::fleet::delivery::BundleVersion;
-use agent_core::fleet::desired::placeholder::PlaceholderValues;
-use agent_core::fleet::desired::{Revision, RevisionId};
-use agent_core::fleet::report::{SiteOverview, StoredReport};
+use agent_core::labels::Labels;
 use agent_core::state::State;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::delivery::BundleVersion;
+use agent_fleet_records::desired::placeholder::PlaceholderValues;
+use agent_fleet_records::desired::{Revision, RevisionRecords};
+use agent_fleet_records::report::{SiteOverview, StoredReport};
 
 /// What the hub knows about the bundle that a site has applied.
 #[derive(PartialEq)]

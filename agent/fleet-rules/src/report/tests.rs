@@ -7,11 +7,13 @@ use std::time::Duration;
 use agent_core::Instant;
 use agent_core::acl::rules::{RuleSyntax, parse};
 use agent_core::acl::{DefaultPolicy, Permissions};
-use agent_core::fleet::report::*;
 use agent_core::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
 use agent_core::state::tables::Check;
 use agent_core::state::tables::Status::{self, Critical, Passing, Warning};
 use agent_core::state::test_harness::{StateHarness, health_check, node, registration, service};
+use agent_fleet_records::report::*;
+use agent_monitor_rules::node_status::problem::{FILE_RESTORED_NOTICE, Problem, ProblemKind, RejectedRevision};
+use agent_monitor_rules::node_status::{NodeApplyProgress, NodeState, NodeStatus, NodeStatusMessage, NodeStatuses};
 use proptest::prelude::*;
 
 use super::*;
@@ -477,7 +479,7 @@ fn an_informational_notice_does_not_hide_a_later_error_of_the_same_template() {
 
 #[test]
 fn a_check_whose_plugin_is_loading_is_neither_a_problem_nor_passing() {
-    let (mut trial, output) = (StateHarness::new(), agent_core::health::text::PLUGIN_LOADING_OUTPUT.into());
+    let (mut trial, output) = (StateHarness::new(), agent_node_rules::health::text::PLUGIN_LOADING_OUTPUT.into());
     let check = Check { output, ..health_check("ups", "ups", Critical) };
     trial.register_successfully(registration(node("n1"), Some(service("ups", "ups")), vec![check]));
     let report = build_report(&trial, 1, &[reported_node(1, true)], None);

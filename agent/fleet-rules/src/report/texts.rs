@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::backoff::Backoff;
-use agent_core::fleet::report::{Problem, Report};
+use agent_fleet_records::report::Report;
+use agent_monitor_rules::node_status::problem::Problem;
 
 const TEXT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(24 * 3600));
 

@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use agent_compat::sort::CompactSort;
 use agent_core::Instant;
-use agent_core::fleet::report::Report;
-use agent_core::fleet::rollout::{
-    Activity, Counts, MemberBatch, OnFailure, Phase, Rollout, RolloutHead, RolloutMember, put_member_batch_op,
-};
 use agent_core::state::State;
 use agent_core::state::tables::{DocumentOp, UnixMs};
+use agent_fleet_records::report::Report;
+use agent_fleet_records::rollout::{
+    Activity, Counts, MemberBatch, OnFailure, Phase, Rollout, RolloutHead, RolloutMember, RolloutRecords,
+    put_member_batch_op,
+};
 
 use super::gate::{EarlierTestResults, HealthGate, ReportRequest};
 use super::health::{MemberCondition, RolloutSitesSummary, evaluate_report, health_baseline};

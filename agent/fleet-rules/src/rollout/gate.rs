@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use agent_compat::duration::format_ms;
 use agent_core::Instant;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::report::Report;
-use agent_core::fleet::rollout::{Activity, Policy, Rollout, RolloutMember};
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::UnixMs;
+use agent_fleet_records::report::Report;
+use agent_fleet_records::rollout::{Activity, Policy, Rollout, RolloutMember};
 
 use super::health::{MemberCondition, RolloutSitesSummary, evaluate_report};
 use super::selection::SiteFacts;

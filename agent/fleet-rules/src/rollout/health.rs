@@ -1,11 +1,12 @@
 //! Compares the report of a rollout's member with the site's health before the rollout.
 
 use agent_core::digest::Digest;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::evidence::NotTestedReason;
-use agent_core::fleet::release;
-use agent_core::fleet::report::{Problem, ProblemAttribution, ProblemKind, Report};
-use agent_core::fleet::rollout::HealthBaseline;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::evidence::NotTestedReason;
+use agent_fleet_records::release;
+use agent_fleet_records::report::{ProblemAttribution, Report};
+use agent_fleet_records::rollout::HealthBaseline;
+use agent_monitor_rules::node_status::problem::{Problem, ProblemKind};
 
 /// The maximum number of problems that a `HealthBaseline` records individually. If a site had more problems before the
 /// rollout, only its problem count is compared.
@@ -244,7 +245,9 @@ fn truncate_reason(mut reason: String) -> String {
 mod tests {
     use std::ops::Range;
 
-    use agent_core::fleet::report::{FILE_LEFT_IN_PLACE_NOTICE, FILE_RESTORED_NOTICE, RejectedRevision};
+    use agent_monitor_rules::node_status::problem::{
+        FILE_LEFT_IN_PLACE_NOTICE, FILE_RESTORED_NOTICE, RejectedRevision,
+    };
 
     use super::*;
 

@@ -1,4 +1,4 @@
-//! Drives staged rollouts. Their records are in [`agent_core::fleet::rollout`].
+//! Drives staged rollouts. Their records are in [`agent_fleet_records::rollout`].
 //!
 //! ```text
 //! controller.rs      the leader's state machine

@@ -3,15 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use agent_core::fleet::desired::{Revision, RevisionId};
-use agent_core::fleet::issued_ids::next_rollout_id;
-use agent_core::fleet::matches_selector;
-use agent_core::fleet::rollout::{
-    CountOrPercent, Counts, Phase, Policy, Rollout, RolloutHead, Stage, StageScope, end_hold_op,
-};
-use agent_core::fleet::window::WindowExemptions;
+use agent_core::labels::matches_selector;
 use agent_core::state::State;
+use agent_core::state::bundle::RevisionId;
+use agent_core::state::restore::issued_ids::next_rollout_id;
 use agent_core::state::tables::{Collection, DocumentOp, UnixMs};
+use agent_fleet_records::desired::{Revision, RevisionRecords};
+use agent_fleet_records::rollout::{
+    CountOrPercent, Counts, HoldRecord, Phase, Policy, Rollout, RolloutHead, RolloutRecords, Stage, StageScope,
+    end_hold_op,
+};
+use agent_fleet_records::window::WindowExemptions;
 
 use super::selection::{CandidateSites, Sites};
 

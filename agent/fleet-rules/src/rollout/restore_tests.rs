@@ -1,14 +1,15 @@
 //! Tests of how a restore affects a hub's delivery of revisions, and its revision and rollout IDs.
 
 use agent_core::ca::enrollment::store_initial_ca_op;
-use agent_core::fleet::desired::{Revision, RevisionId};
-use agent_core::fleet::invitation::become_hub_op;
-use agent_core::fleet::issued_ids::{next_revision_id, next_rollout_id};
-use agent_core::fleet::rollout::{Phase, PolicyText, TargetRevisions};
 use agent_core::level::{Level, SAFE_ROLLOUTS_LEVEL, raise_level_command};
 use agent_core::state::State;
+use agent_core::state::bundle::RevisionId;
+use agent_core::state::restore::issued_ids::{next_revision_id, next_rollout_id};
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::test_harness::{StateHarness, ca, cluster_with_documents, restore, write};
+use agent_fleet_records::desired::Revision;
+use agent_fleet_records::invitation::become_hub_op;
+use agent_fleet_records::rollout::{HoldRecord, Phase, PolicyText, RolloutRecords, TargetRevisions};
 
 use super::Sites;
 use super::operations::{Action, RolloutError, StartRequest, change_latest_rollout, confirm_restored_revision, start};

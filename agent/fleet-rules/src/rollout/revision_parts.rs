@@ -10,9 +10,9 @@
 
 use std::collections::BTreeSet;
 
-use agent_core::fleet::desired::Revision;
-use agent_core::fleet::rollout::RevisionPart;
-use agent_core::fleet::{Labels, matches_selector};
+use agent_core::labels::{Labels, matches_selector};
+use agent_fleet_records::desired::Revision;
+use agent_fleet_records::rollout::RevisionPart;
 
 use super::selection::SiteFacts;
 

@@ -8,14 +8,15 @@ use std::sync::Arc;
 
 use agent_compat::sort::CompactSort;
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::{Revision, RevisionComparison, RevisionId};
-use agent_core::fleet::registry::Site;
-use agent_core::fleet::release::transfer::release_part_for_bundle_item;
-use agent_core::fleet::report::{ProblemAttribution, Report};
-use agent_core::fleet::rollout::{RevisionPart, StageScope};
-use agent_core::fleet::{Labels, matches_selector};
+use agent_core::labels::{Labels, matches_selector};
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::UnixMs;
+use agent_fleet_records::desired::{Revision, RevisionComparison};
+use agent_fleet_records::registry::Site;
+use agent_fleet_records::release::transfer::release_part_for_bundle_item;
+use agent_fleet_records::report::{ProblemAttribution, Report};
+use agent_fleet_records::rollout::{RevisionPart, StageScope};
 
 use super::revision_parts::{applies_to_site, revision_parts_for_site_groups};
 

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::report::Report;
-use agent_core::fleet::rollout::{RevisionPart, Rollout, StageScope};
-use agent_core::fleet::window::SitesAwaitingWindow;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
+use agent_fleet_records::desired::RevisionRecords;
+use agent_fleet_records::report::Report;
+use agent_fleet_records::rollout::{RevisionPart, Rollout, StageScope};
+use agent_fleet_records::window::SitesAwaitingWindow;
 
 use super::revision_parts::{EXTRA_TEST_STAGES_MAX, most_widespread_untested_change};
 use super::selection::{CandidateSites, RolloutMembership, SiteFacts, Sites};

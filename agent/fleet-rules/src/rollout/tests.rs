@@ -8,14 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::Labels;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
-use agent_core::fleet::registry::Site;
-use agent_core::fleet::report::{Problem, ProblemKind, RejectedRevision, Report, SiteReportDetails, StoredReport};
-use agent_core::fleet::rollout::{Activity, Counts, Phase, PolicyText, Rollout, StageScope, TargetRevisions};
+use agent_core::labels::Labels;
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, Proposal, Reply, State, apply};
+use agent_fleet_records::desired::{Assignment, Item, ItemKind, Revision};
+use agent_fleet_records::registry::Site;
+use agent_fleet_records::report::{Report, SiteReportDetails, StoredReport};
+use agent_fleet_records::rollout::{
+    Activity, Counts, Phase, PolicyText, Rollout, RolloutRecords, StageScope, TargetRevisions,
+};
+use agent_monitor_rules::node_status::problem::{Problem, ProblemKind, RejectedRevision};
 
 use super::operations::{Action, RolloutError, StartRequest, change_latest_rollout, start};
 use super::{Controller, SiteFacts, Sites};
@@ -520,7 +524,7 @@ fn a_rollout_waits_for_the_maintenance_window_of_a_site_with_an_unfinished_updat
 /// A hub with four sites, whose revision 3 assigns a release to all of them.
 fn hub_with_release() -> SimulatedHub {
     let mut hub = SimulatedHub::new(4);
-    let name = agent_core::fleet::release::ReleasePart::Agent.key().to_owned();
+    let name = agent_fleet_records::release::ReleasePart::Agent.key().to_owned();
     let items = vec![Item { kind: ItemKind::Key, name, content: BlobRef::of(b"{}") }];
     let documents = Revision::new(3, vec![Assignment { items, ..Assignment::default() }]).documents();
     let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };

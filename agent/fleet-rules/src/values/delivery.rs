@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::fleet::Labels;
+use agent_core::labels::Labels;
 use agent_core::state::tables::UnixMs;
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use agent_core::fleet::Labels;
+use agent_core::labels::Labels;
 use agent_core::state::tables::UnixMs;
 
 use super::recent::RecentValues;

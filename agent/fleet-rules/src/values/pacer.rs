@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::values::{ValueRule, ValueSelection};
+use agent_fleet_records::values::{ValueRule, ValueSelection};
 
 /// How long the leader waits for values from other nodes, so that it can send them in one batch.
 const BATCHING_DELAY: Duration = Duration::from_millis(500);

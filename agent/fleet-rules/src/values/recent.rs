@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use agent_compat::sort::CompactSort;
 use agent_core::encoding::{self, DecodeError};
-use agent_core::fleet::values::SAMPLING_INTERVAL_RANGE_SECONDS;
 use agent_core::state::tables::UnixMs;
+use agent_fleet_records::values::SAMPLING_INTERVAL_RANGE_SECONDS;
 use serde::{Deserialize, Serialize};
 
 use super::delivery::{Arrival, Delivery, NodeTimes, Position};

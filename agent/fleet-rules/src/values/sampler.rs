@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::values::ValueSelection;
+use agent_fleet_records::values::ValueSelection;
 
 use super::{NODE_SERIES_MEMORY_BYTES_MAX, NodeValues, Sampling, Series};
 

@@ -1,7 +1,7 @@
 //! The stored form of unacknowledged values: a node's file, and the Raft documents that leaders of version 0.9 wrote.
 
-use agent_core::fleet::clients::application::Base64;
 use agent_core::state::tables::UnixMs;
+use agent_fleet_records::clients::application::Base64;
 use serde::{Deserialize, Serialize};
 
 use super::Series;

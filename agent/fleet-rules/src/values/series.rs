@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::fleet::Labels;
+use agent_core::labels::Labels;
 use serde::{Deserialize, Serialize};
 
 /// The limit on the combined length of a metric name and its labels.

@@ -5,11 +5,11 @@ mod node_backlog;
 
 use std::time::Duration;
 
-use agent_core::Instant;
 use agent_core::acl::rules::{RuleSyntax, parse};
 use agent_core::acl::{DefaultPolicy, Permissions};
-use agent_core::fleet::values::{ValueRule, ValueSelection};
-use agent_core::fleet::{Labels, trailer};
+use agent_core::labels::Labels;
+use agent_core::{Instant, trailer};
+use agent_fleet_records::values::{ValueRule, ValueSelection};
 use proptest::prelude::*;
 
 use super::backlog::{QueuedSampling, ValueBacklog};

@@ -1,7 +1,7 @@
 //! The messages that carry measured values from a site to its hub.
 //!
 //! The site opens a stream by sending a ping message. It appends [`ValueStreamRequest`] to that ping as a JSON
-//! [trailer](agent_core::fleet::trailer).
+//! [trailer](agent_core::trailer).
 //!
 //! Each later message consists of a [`BatchHead`], a [`BatchTiming`] and a batch. The hub answers with a [`Receipt`].
 //!

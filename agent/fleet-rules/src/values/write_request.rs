@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::fleet::Labels;
+use agent_core::labels::Labels;
 use agent_core::state::tables::UnixMs;
 
 use super::Series;

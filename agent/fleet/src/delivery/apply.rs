@@ -13,22 +13,24 @@ use std::time::Duration;
 use agent_cluster::ServerError;
 use agent_cluster::leader::Leader;
 use agent_core::backoff::Backoff;
-use agent_core::fleet::applied::confirmation::{
-    self, RevertRecord, command_to_apply_offered_bundle, command_to_update_withdrawn_flag,
-};
-use agent_core::fleet::applied::limits::{SiteLimits, validation_needs_content};
-use agent_core::fleet::applied::replaced_keys::{commands_to_drop_saved_keys, commands_to_save_key, keys_replaced_by};
-use agent_core::fleet::applied::upcoming::{ReleaseManifests, UpcomingReleases, command_to_set_upcoming_releases};
-use agent_core::fleet::applied::{plan, transfer};
-use agent_core::fleet::blob::{self, BlobRef};
-use agent_core::fleet::delivery::ChunkId;
-use agent_core::fleet::desired::{Bundle, ItemKind, check_bundle};
-use agent_core::fleet::report::RejectedRevision;
-use agent_core::fleet::window::prefetch;
+use agent_core::state::blob::{self, BlobRef};
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::Collection;
 use agent_core::state::{Command, Refusal, State};
 use agent_core::watch::Topic;
+use agent_fleet_records::applied::confirmation::{
+    self, ConfirmationRecord, RevertRecord, command_to_apply_offered_bundle, command_to_update_withdrawn_flag,
+};
+use agent_fleet_records::applied::limits::{SiteLimits, validation_needs_content};
+use agent_fleet_records::applied::replaced_keys::{
+    commands_to_drop_saved_keys, commands_to_save_key, keys_replaced_by,
+};
+use agent_fleet_records::applied::upcoming::{ReleaseManifests, UpcomingReleases, command_to_set_upcoming_releases};
+use agent_fleet_records::applied::{AppliedRecords, plan, transfer};
+use agent_fleet_records::delivery::ChunkId;
+use agent_fleet_records::desired::{Bundle, ItemKind, check_bundle};
+use agent_fleet_records::window::prefetch;
+use agent_monitor_rules::node_status::problem::RejectedRevision;
 use tokio::time::sleep;
 
 use super::receive::BundleOffer;

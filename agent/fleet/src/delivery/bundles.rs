@@ -7,16 +7,19 @@ use std::sync::{Arc, Weak};
 
 use agent_cluster::wan::exchange::encode_message_head;
 use agent_core::digest::Digest;
-use agent_core::fleet::Labels;
-use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
-use agent_core::fleet::delivery::{BundleUpdate, BundleVersion, ChunkId};
-use agent_core::fleet::desired::placeholder::PlaceholderValues;
-use agent_core::fleet::desired::{Bundle, ExpandedContents, ExpansionError, Revision, RevisionComparison, RevisionId};
-use agent_core::fleet::registry::Site;
-use agent_core::fleet::release::transfer::release_part_for_bundle_item;
-use agent_core::fleet::report::SiteOverview;
+use agent_core::labels::Labels;
 use agent_core::state::State;
+use agent_core::state::blob::{BlobRef, CHUNK_BYTES};
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::{Collection, Index};
+use agent_fleet_records::delivery::{BundleUpdate, BundleVersion, ChunkId};
+use agent_fleet_records::desired::placeholder::PlaceholderValues;
+use agent_fleet_records::desired::{
+    Bundle, ExpandedContents, ExpansionError, Revision, RevisionComparison, RevisionRecords,
+};
+use agent_fleet_records::registry::Site;
+use agent_fleet_records::release::transfer::release_part_for_bundle_item;
+use agent_fleet_records::report::SiteOverview;
 use bytes::Bytes;
 use parking_lot::Mutex;
 

@@ -1,5 +1,5 @@
 //! The site leader's task that confirms or reverts a new bundle. The rules are in
-//! [`agent_core::fleet::applied::confirmation`].
+//! [`agent_fleet_records::applied::confirmation`].
 
 use std::convert::Infallible;
 use std::io;
@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use agent_cluster::gossip::GossipHandle;
 use agent_cluster::leader::Leader;
-use agent_core::fleet::applied::confirmation::{
-    self, ConfirmationOutcome, ConfirmationStateMachine, ConfirmationStep, UplinkTestResult,
-    command_for_confirmation_outcome,
-};
 use agent_core::state::State;
 use agent_core::state::tables::Index;
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::applied::confirmation::{
+    self, ConfirmationOutcome, ConfirmationRecord, ConfirmationStateMachine, ConfirmationStep, UplinkTestResult,
+    command_for_confirmation_outcome,
+};
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 

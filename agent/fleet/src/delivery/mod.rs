@@ -1,5 +1,5 @@
-//! Delivers the desired state from a hub to its sites. The rules are in [`agent_core::fleet::delivery`] and
-//! [`agent_core::fleet::applied`]. An offer is the bundle that a hub currently wants a site to apply.
+//! Delivers the desired state from a hub to its sites. The rules are in [`agent_fleet_records::delivery`] and
+//! [`agent_fleet_records::applied`]. An offer is the bundle that a hub currently wants a site to apply.
 //!
 //! ```text
 //! bundles.rs  at the hub: decodes each revision once, and computes the bundles and their differences
@@ -24,11 +24,13 @@ mod send;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use agent_core::fleet::applied::confirmation::UplinkTestResult;
-use agent_core::fleet::applied::limits::SiteLimits;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::report::RejectedRevision;
 use agent_core::state::State;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::applied::confirmation::UplinkTestResult;
+use agent_fleet_records::applied::limits::SiteLimits;
+use agent_fleet_records::applied::upcoming::UpcomingRecords;
+use agent_monitor_rules::node_status::problem::RejectedRevision;
 use agent_runtime::task::spawn_blocking;
 use tokio::sync::{Mutex, watch};
 

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use agent_core::fleet::applied::upcoming::ReleaseManifests;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::delivery::BundleVersion;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::window::prefetch;
 use agent_core::state::State;
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::applied::upcoming::ReleaseManifests;
+use agent_fleet_records::delivery::BundleVersion;
+use agent_fleet_records::window::prefetch;
 
 use super::BundleSender;
 use super::bundles::{BundleSource, SiteBundle};

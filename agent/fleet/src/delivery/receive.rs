@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read_message_up_to, split_message, write_message};
 use agent_core::backoff::Backoff;
-use agent_core::fleet::applied::confirmation::OfferedBundle;
-use agent_core::fleet::applied::transfer::ChunkBatch;
-use agent_core::fleet::delivery::{
+use agent_core::state::tables::Collection;
+use agent_core::trailer;
+use agent_core::watch::Topic;
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::applied::confirmation::OfferedBundle;
+use agent_fleet_records::applied::transfer::ChunkBatch;
+use agent_fleet_records::delivery::{
     BundleApplyOptions, BundleUpdate, BundleVersion, ChunkFetchReply, InlineContents, UPDATE_BYTES_MAX,
 };
-use agent_core::fleet::desired::Bundle;
-use agent_core::fleet::trailer;
-use agent_core::fleet::wire::SiteRequest;
-use agent_core::state::tables::Collection;
-use agent_core::watch::Topic;
+use agent_fleet_records::desired::Bundle;
+use agent_fleet_records::wire::SiteRequest;
 use agent_uplink::Uplink;
 use bytes::Bytes;
 use tokio::sync::watch;

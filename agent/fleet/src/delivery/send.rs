@@ -7,15 +7,17 @@ use std::time::Duration;
 use agent_cluster::wan::exchange::encode_message_head;
 use agent_cluster::wan::site_connections::until_closed;
 use agent_core::digest::Digest;
-use agent_core::fleet::applied::upcoming::ReleaseManifests;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::delivery::{
+use agent_core::state::State;
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
+use agent_core::trailer;
+use agent_fleet_records::applied::upcoming::ReleaseManifests;
+use agent_fleet_records::delivery::{
     BYTES_PER_FETCH_MAX, BundleApplyOptions, BundleUpdate, BundleVersion, CHUNKS_PER_FETCH_MAX, ChunkId,
 };
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::rollout::TargetRevisions;
-use agent_core::fleet::{registry, trailer, window};
-use agent_core::state::State;
+use agent_fleet_records::release::transfer::ReleaseChunks;
+use agent_fleet_records::rollout::{RolloutRecords, TargetRevisions};
+use agent_fleet_records::{registry, window};
 use agent_fleet_rules::repair::OfferedReleases;
 use agent_raft::ReadMode;
 use agent_runtime::env::Stream;

@@ -4,10 +4,10 @@ use std::io;
 use std::time::Duration;
 
 use agent_cluster::wan::keep_alive::{self, FIRST_PROBE_DELAY, KEEP_ALIVE_DELAY_AFTER_REPLY};
-use agent_core::fleet::keep_alive::{KeepAliveTuner, TcpFallback};
-use agent_core::fleet::wire::SiteRequest;
+use agent_fleet_records::wire::SiteRequest;
 use agent_runtime::env::Stream;
 use agent_uplink::{Transport, Uplink};
+use agent_wan_rules::keep_alive::{KeepAliveTuner, TcpFallback};
 use tokio::time::sleep;
 
 use super::HubDialer;

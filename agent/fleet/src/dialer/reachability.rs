@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
 use agent_compat::sort::CompactSort;
-use agent_core::fleet::applied::confirmation::UplinkTestResult;
-use agent_core::fleet::wire::{SiteRequest, UPLINK_TEST_CLOSE_REASON};
+use agent_fleet_records::applied::confirmation::UplinkTestResult;
+use agent_fleet_records::hub::HubRecords;
+use agent_fleet_records::wire::{SiteRequest, UPLINK_TEST_CLOSE_REASON};
 use agent_runtime::silence;
 use agent_uplink::{DialOptions, Dialer, Transport, Uplink};
 

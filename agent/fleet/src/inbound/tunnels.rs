@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent_cluster::load_shedding::TunnelSlot;
 use agent_cluster::wan::exchange::write_message;
-use agent_core::fleet::wire::{Operation, RemoteCall};
 use agent_core::token_bucket::TokenBucket;
+use agent_fleet_records::wire::{Operation, RemoteCall};
 use agent_http::message::{ApiError, Response};
 use agent_runtime::env::Stream;
 use agent_uplink::TrafficClass;

@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use agent_cluster::wan::exchange::{SiblingRequest, read_message_up_to, split_message, write_message};
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::transfer::{
-    CHUNK_BYTES, ChunkLookupScope, ChunkRequest, ChunkResponseHeader, FetchError, ReleaseRequest,
+use agent_core::state::blob::BlobRef;
+use agent_core::trailer;
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::applied::upcoming::UpcomingRecords;
+use agent_fleet_records::release::transfer::{
+    CHUNK_BYTES, ChunkLookupScope, ChunkRequest, ChunkResponseHeader, FetchError, ReleaseChunks, ReleaseRequest,
 };
-use agent_core::fleet::trailer;
-use agent_core::fleet::wire::SiteRequest;
+use agent_fleet_records::wire::SiteRequest;
 use agent_runtime::silence;
 use agent_uplink::Uplink;
 use bytes::Bytes;

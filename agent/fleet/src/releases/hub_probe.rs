@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
 use agent_core::backoff::Backoff;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::release::transfer::{ReleaseRequest, RevisionQueryResponse};
-use agent_core::fleet::rollout::TargetRevisions;
-use agent_core::fleet::trailer;
-use agent_core::fleet::wire::SiteRequest;
+use agent_core::state::bundle::RevisionId;
+use agent_core::trailer;
+use agent_fleet_records::release::transfer::{ReleaseChunks, ReleaseRequest, RevisionQueryResponse};
+use agent_fleet_records::rollout::TargetRevisions;
+use agent_fleet_records::wire::SiteRequest;
 use agent_fleet_rules::release::ConnectionTestResponse;
 use agent_raft::ReadMode;
 use agent_runtime::silence;

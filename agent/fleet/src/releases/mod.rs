@@ -1,4 +1,4 @@
-//! Carries the files of releases between servers. The rules are in [`agent_core::fleet::release::transfer`].
+//! Carries the files of releases between servers. The rules are in [`agent_fleet_records::release::transfer`].
 //!
 //! ```text
 //! mod.rs        serves chunks to nodes, to the other servers and to sites
@@ -23,9 +23,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use agent_cluster::wan::exchange::write_message;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::transfer::{
-    ChunkLookupScope, ChunkRequest, ChunkResponseHeader, FetchError, UnusedFileTracker,
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::release::transfer::{
+    ChunkLookupScope, ChunkRequest, ChunkResponseHeader, FetchError, ReleaseChunks, UnusedFileTracker,
 };
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;

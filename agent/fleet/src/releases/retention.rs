@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
+use agent_fleet_records::release::transfer::ReleaseChunks;
+use agent_fleet_records::rollout::TargetRevisions;
 use agent_runtime::task::spawn_blocking;
 use tokio::time::{sleep, sleep_until};
 

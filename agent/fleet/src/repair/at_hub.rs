@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read_message_up_to, split_message};
 use agent_cluster::wan::site_connections::{Links, SiteConnectionFuture, SiteHandshakeError, until_closed};
-use agent_core::fleet::release::transfer::{self, ReleaseRequest};
-use agent_core::fleet::report::ConnectionDetails;
-use agent_core::fleet::wire::{Hello, Rejection, ServerInfo, SiteRequest};
-use agent_core::fleet::{PinnedCa, is_valid_name, trailer};
+use agent_core::ca::pinned::PinnedCa;
+use agent_core::labels::is_valid_name;
 use agent_core::token_bucket::TokenBucket;
+use agent_core::trailer;
+use agent_fleet_records::release::transfer::{self, ReleaseRequest};
+use agent_fleet_records::report::ConnectionDetails;
+use agent_fleet_records::wire::{Hello, Rejection, ServerInfo, SiteRequest};
 use agent_fleet_rules::admission::Applicant;
 use agent_fleet_rules::repair::{RepairHello, RequestToHub, RequestToServer, printable, route_name};
 use agent_runtime::env::Stream;

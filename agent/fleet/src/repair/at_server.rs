@@ -10,15 +10,16 @@ use agent_cluster::rpc::frame::HEAD_BYTES_MAX;
 use agent_cluster::wan::exchange::{read_message_up_to, split_message, write_message};
 use agent_cluster::wan::first_contact::CLOSE_TIMEOUT;
 use agent_cluster::wan::{ServerIdentity, WanSettings};
+use agent_core::ca::pinned::PinnedCa;
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::forward::{CONNECTIONS_PER_SITE_MAX, ForwardRequest, Refusal};
-use agent_core::fleet::hub::Hub;
-use agent_core::fleet::release::transfer::{ChunkRequest, FetchError, ReleaseRequest, RevisionQueryResponse};
-use agent_core::fleet::window::RestartPermission;
-use agent_core::fleet::wire::{Hello, Rejection, ServerInfo, SiteRequest};
-use agent_core::fleet::{PinnedCa, trailer};
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
+use agent_core::trailer;
+use agent_fleet_records::forward::{CONNECTIONS_PER_SITE_MAX, ForwardRequest, Refusal};
+use agent_fleet_records::hub::Hub;
+use agent_fleet_records::release::transfer::{ChunkRequest, FetchError, ReleaseRequest, RevisionQueryResponse};
+use agent_fleet_records::window::RestartPermission;
+use agent_fleet_records::wire::{Hello, Rejection, ServerInfo, SiteRequest};
 use agent_fleet_rules::dial::{HubDialOutcome, HubDialSchedule};
 use agent_fleet_rules::repair::{
     OfferedReleases, RepairHello, RequestToHub, RequestToServer, format_cluster_id, printable, route_name,

@@ -4,10 +4,10 @@
 use std::io;
 
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
-use agent_core::fleet::forward::CONNECTIONS_PER_SITE_MAX;
-use agent_core::fleet::release::SIGNED_RELEASE_BYTES_MAX;
-use agent_core::fleet::trailer;
-use agent_core::fleet::wire::SiteRequest;
+use agent_core::trailer;
+use agent_fleet_records::forward::CONNECTIONS_PER_SITE_MAX;
+use agent_fleet_records::release::SIGNED_RELEASE_BYTES_MAX;
+use agent_fleet_records::wire::SiteRequest;
 use agent_runtime::env::Stream;
 use bytes::Bytes;
 use serde::Serialize;

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use agent_cluster::leader::Leader;
-use agent_core::fleet::history::EventKind;
-use agent_core::fleet::report::{Report, failures_after_rollout};
-use agent_core::fleet::rollout::Phase;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::watch::Topic;
+use agent_fleet_records::desired::RevisionRecords;
+use agent_fleet_records::history::EventKind;
+use agent_fleet_records::report::{Report, failures_after_rollout};
+use agent_fleet_records::rollout::{Phase, RolloutRecords};
 use agent_fleet_rules::history::{self, Change, ChangeOrigin};
 use parking_lot::Mutex;
 use tokio::sync::Notify;

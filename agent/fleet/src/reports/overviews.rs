@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use agent_core::fleet::registry::Site;
-use agent_core::fleet::report::SiteOverview;
 use agent_core::state::State;
+use agent_fleet_records::registry::Site;
+use agent_fleet_records::report::SiteOverview;
 use agent_fleet_rules::report::{SiteGroup, SiteIndex};
 
 use super::Reports;

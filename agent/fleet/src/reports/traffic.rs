@@ -1,5 +1,5 @@
 //! Adds the traffic of a hub server's site connections to the monthly counts. The rules are in
-//! [`agent_core::fleet::traffic`].
+//! [`agent_fleet_records::traffic`].
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_cluster::wan::exchange::{SiblingRequest, read_message_up_to, split_message, write_message};
 use agent_cluster::wan::site_connections::ServerName;
-use agent_core::fleet::{Labels, matches_selector};
+use agent_core::labels::{Labels, matches_selector};
 use agent_core::state::tables::UnixMs;
 use agent_fleet_rules::values::ReceivedBatch;
 use agent_fleet_rules::values::exposition::Exposition;

@@ -4,8 +4,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_core::secret::{Redactor, Secret, url_origin};
 use agent_fleet_rules::values::remote_write::{AttemptOutcome, WriteRequest};
+use agent_node_rules::secret::{Redactor, Secret, url_origin};
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn_blocking;
 use agent_tls::fetch::{Client, InvalidCaError, REDIRECTS_MAX, RequestError, UrlError, parse_url};

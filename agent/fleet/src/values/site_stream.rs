@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read_exactly, split_message, write_message};
 use agent_cluster::wan::site_connections::ServerName;
-use agent_core::fleet::trailer;
 use agent_core::state::tables::UnixMs;
 use agent_core::token_bucket::TokenBucket;
+use agent_core::trailer;
 use agent_fleet_rules::values::clock::CLOCK_ERROR_MS_MAX;
 use agent_fleet_rules::values::wire::{
     BATCH_BYTES_MAX, BatchDecoder, BatchHead, BatchPurpose, BatchTiming, Receipt, ValueStreamRequest,

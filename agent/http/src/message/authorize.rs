@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use agent_core::acl::ResolvedToken;
 use agent_core::acl::effect::MissingPermission;
 pub use agent_core::acl::{Access, Resource};
-use agent_core::mesh::permission::PermissionCheck;
-use agent_core::secret::Secret;
+use agent_mesh_rules::permission::PermissionCheck;
+use agent_node_rules::secret::Secret;
 use hyper::StatusCode;
 
 use super::ApiError;

@@ -4,8 +4,8 @@
 
 use agent_compat::go::uuid_error;
 use agent_core::ca::invitation;
-use agent_core::secret::HIDDEN;
-use agent_core::secret::free_text::hide_quotations;
+use agent_node_rules::secret::HIDDEN;
+use agent_node_rules::secret::free_text::hide_quotations;
 
 use super::Request;
 

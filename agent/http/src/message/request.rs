@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_compat::{duration, go};
 use agent_core::acl::ResolvedToken;
-use agent_core::subscription::cache_control::CacheControl;
+use agent_query_rules::subscription::cache_control::CacheControl;
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CACHE_CONTROL, HeaderMap, HeaderName};

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use agent_core::health::exec_runs::HangingRunTracker;
-use agent_core::health::spec::CheckOutcome;
-use agent_core::health::text;
+use agent_node_rules::health::exec_runs::HangingRunTracker;
+use agent_node_rules::health::spec::CheckOutcome;
+use agent_node_rules::health::text;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use agent_core::health::spec::{CheckOutcome, TlsOptions};
+use agent_node_rules::health::spec::{CheckOutcome, TlsOptions};
 use agent_tls::TlsConnector;
 use bytes::{BufMut, Bytes, BytesMut};
 use hyper::{HeaderMap, Request, Uri};

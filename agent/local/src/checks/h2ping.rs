@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::health::spec::{CheckOutcome, TlsOptions};
+use agent_node_rules::health::spec::{CheckOutcome, TlsOptions};
 use agent_runtime::task::SpawnBoxed;
 use agent_tls::TlsConnector;
 use bytes::Bytes;

@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_compat::url::{with_decoded_zone, without_zone};
-use agent_core::health::spec::{CheckOutcome, TlsOptions};
-use agent_core::origin::{self, ApiAccessLevel, CheckRunPermissions};
-use agent_core::secret::{Redactor, is_credential_name, url_without_credentials};
 use agent_core::state::tables::Status;
+use agent_node_rules::health::spec::{CheckOutcome, TlsOptions};
+use agent_node_rules::origin::{self, ApiAccessLevel, CheckRunPermissions};
+use agent_node_rules::secret::{Redactor, is_credential_name, url_without_credentials};
 use agent_runtime::env::Stream;
 use agent_tls::TlsConnector;
 use base64::Engine;

@@ -24,12 +24,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::health::probe_budget::ProbeBudget;
-use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec};
-use agent_core::health::text::OUTPUT_BYTES_MAX;
-use agent_core::local::LocalView;
-use agent_core::secret::reference;
 use agent_core::state::tables::Status;
+use agent_node_rules::health::probe_budget::ProbeBudget;
+use agent_node_rules::health::spec::{CheckKind, CheckOutcome, CheckSpec};
+use agent_node_rules::health::text::OUTPUT_BYTES_MAX;
+use agent_node_rules::local::LocalView;
+use agent_node_rules::secret::reference;
 use agent_runtime::env::BoxFuture;
 
 pub use self::script::HiddenHost;

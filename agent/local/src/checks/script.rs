@@ -11,9 +11,9 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use agent_core::health::spec::CheckOutcome;
-use agent_core::health::{perfdata, text};
 use agent_core::state::tables::Status;
+use agent_node_rules::health::spec::CheckOutcome;
+use agent_node_rules::health::{perfdata, text};
 use agent_runtime::isolated;
 use agent_runtime::process_group::ProcessGroup;
 use rustix::process::Signal;

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use agent_core::health::script_memory::HostMemoryStats;
+use agent_node_rules::health::script_memory::HostMemoryStats;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::Instant;
 

@@ -1,8 +1,8 @@
 //! Reads the secret files that a check refers to. The files are read for each run, so a new value needs no reload.
 
-use agent_core::origin::CheckRunPermissions;
-use agent_core::secret::Redactor;
-use agent_core::secret::reference::SecretValues;
+use agent_node_rules::origin::CheckRunPermissions;
+use agent_node_rules::secret::Redactor;
+use agent_node_rules::secret::reference::SecretValues;
 use agent_runtime::credential_file;
 
 use super::dial::go_style_os_error;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::health::spec::{CheckOutcome, TlsOptions};
+use agent_node_rules::health::spec::{CheckOutcome, TlsOptions};
 use agent_tls::TlsConnector;
 use tokio::time::{Instant, timeout_at};
 

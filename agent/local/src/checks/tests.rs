@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use Status::{Critical, Passing, Warning};
-use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, TlsOptions};
 use agent_core::state::tables::Status;
+use agent_node_rules::health::spec::{CheckKind, CheckOutcome, CheckSpec, TlsOptions};
 use agent_tls::{TlsConnector, TrustedRoots};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -16,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinHandle;
 
 use super::*;
+use Status::{Critical, Passing, Warning};
 
 async fn run(kind: CheckKind) -> CheckOutcome {
     run_check_with_tls(kind, TlsConnector::default()).await

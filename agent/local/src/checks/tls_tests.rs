@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
-use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, TlsOptions};
 use agent_core::state::tables::Status;
+use agent_node_rules::health::spec::{CheckKind, CheckOutcome, CheckSpec, TlsOptions};
 use agent_tls::{TlsConnector, TrustedRoots};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use rustls::ServerConfig;

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use agent_core::health::spec::CheckOutcome;
+use agent_node_rules::health::spec::CheckOutcome;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};

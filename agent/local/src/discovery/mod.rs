@@ -1,6 +1,6 @@
 //! Runs the discoverer plugins of `discover` blocks, and registers their results.
 //!
-//! The rules are in [`agent_core::discovery`]. The services are persisted like API registrations, so they survive a
+//! The rules are in [`agent_node_rules::discovery`]. The services are persisted like API registrations, so they survive a
 //! restart even if the plugin fails afterwards.
 
 pub mod settings;
@@ -9,9 +9,9 @@ mod task;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::discovery::{Reconciler, plan_orphaned_service_removals};
-use agent_core::local::Input;
 use agent_core::state::tables::UnixMs;
+use agent_node_rules::discovery::{Reconciler, plan_orphaned_service_removals};
+use agent_node_rules::local::Input;
 use agent_runtime::env::Env;
 use agent_runtime::task::SpawnBoxed;
 use parking_lot::{Mutex, MutexGuard};

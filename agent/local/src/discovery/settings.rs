@@ -8,10 +8,10 @@ use agent_api::definition::{
     DecodeError, Defaults, Fields, PLUGIN_TLS_KEYS, Source, decode_checks, decode_plugin_tls, lacks_unit,
 };
 use agent_cluster::acl::Secret;
-use agent_core::discovery::{AddressRule, CheckTemplate, Policy};
-use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::plugin::tls::PluginTls;
 use agent_core::state::plugin::check_name;
+use agent_node_rules::discovery::{AddressRule, CheckTemplate, Policy};
+use agent_node_rules::health::spec::{CheckKind, CheckSpec};
+use agent_node_rules::plugin::tls::PluginTls;
 use serde_json::Value;
 
 use crate::plugin::PluginDeclarations;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::discovery::Plan;
-use agent_core::plugin::discovery::DiscoveredService;
+use agent_node_rules::discovery::Plan;
+use agent_node_rules::plugin::discovery::DiscoveredService;
 use agent_runtime::env::Env;
 use tokio::time::{sleep, timeout};
 

@@ -1,12 +1,11 @@
 //! Loads the stored checks, including damaged ones.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
-use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::local::damaged_checks::DamagedCheck;
+use agent_node_rules::health::spec::{CheckKind, CheckSpec};
+use agent_node_rules::local::damaged_checks::DamagedCheck;
 use agent_runtime::durable_file::remove;
 use tracing::warn;
 
@@ -71,7 +70,7 @@ fn examine_damaged_file(path: &Path, error: &io::Error) -> Option<DamagedCheck> 
 mod tests {
     use std::sync::Arc;
 
-    use agent_core::plugin::tls::{PluginTls, ServerTrust};
+    use agent_node_rules::plugin::tls::{PluginTls, ServerTrust};
 
     use super::*;
 

@@ -1,9 +1,9 @@
 //! Imports the service and check files from a Consul agent's data directory.
 
 use agent_api::definition::{Defaults, decode_checks, decode_service, is_check_field};
-use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::local::{PersistedRecord, TtlCheckUpdate};
 use agent_core::state::tables::Status;
+use agent_node_rules::health::spec::{CheckKind, CheckSpec};
+use agent_node_rules::local::{PersistedRecord, TtlCheckUpdate};
 use serde_json::{Map, Value};
 
 /// A file parser. Returns `None` if the file is not Consul's, and otherwise its records or an error.

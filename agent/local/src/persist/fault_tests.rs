@@ -6,9 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::{PersistedRecord, PersistedState, TtlCheckUpdate};
 use agent_core::state::tables::{Service, Status};
+use agent_node_rules::health::spec::{CheckKind, CheckSpec, ServiceSpec};
+use agent_node_rules::local::{PersistedRecord, PersistedState, TtlCheckUpdate};
 use agent_raft::disk::verify::Finding;
 use agent_runtime::mirrored::{self, COPY_EXTENSIONS};
 use rand::rngs::SmallRng;

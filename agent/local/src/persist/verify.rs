@@ -7,8 +7,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use agent_core::digest::Digest;
-use agent_core::health::spec::{CheckSpec, ServiceSpec};
 use agent_core::state::plugin::FILE_BYTES_MAX;
+use agent_node_rules::health::spec::{CheckSpec, ServiceSpec};
 use agent_raft::disk::verify::Finding;
 use agent_runtime::mirrored::{self, COPY_EXTENSIONS, FileIntegrity};
 

@@ -6,7 +6,7 @@ use agent_api::health::{CheckStatus, ServiceEntry};
 use agent_api::kv::KvEntry;
 use agent_api::{Client, Error, Request};
 use agent_compat::sort::CompactSort;
-use agent_core::secret::free_text::hide_values_in_error;
+use agent_node_rules::secret::free_text::hide_values_in_error;
 use agent_wasm::catalog::{Catalog, CatalogFailure, CatalogFuture, Entry, Health, Instance, Node};
 use parking_lot::Mutex;
 

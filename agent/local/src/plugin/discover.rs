@@ -1,7 +1,7 @@
 //! Runs a plugin version as a discoverer.
 
-use agent_core::plugin::discovery::DiscoveredService;
-use agent_core::secret::Redactor;
+use agent_node_rules::plugin::discovery::DiscoveredService;
+use agent_node_rules::secret::Redactor;
 use agent_wasm::WitWorld;
 
 use super::redaction::SecretRedactor;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::digest::Digest;
-use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::plugin::history::{CheckMeasurements, History, MetricSample};
+use agent_node_rules::health::spec::{CheckKind, CheckSpec};
+use agent_node_rules::plugin::history::{CheckMeasurements, History, MetricSample};
 use agent_wasm::{Metric, MetricKind};
 use parking_lot::Mutex;
 

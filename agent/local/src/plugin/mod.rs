@@ -20,14 +20,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::health::perfdata;
-use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec};
-use agent_core::health::text::PLUGIN_LOADING_OUTPUT;
-use agent_core::local;
-use agent_core::origin::CheckRunPermissions;
-use agent_core::plugin::release::Platform;
-use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
+use agent_node_rules::health::perfdata;
+use agent_node_rules::health::spec::{CheckKind, CheckOutcome, CheckSpec};
+use agent_node_rules::health::text::PLUGIN_LOADING_OUTPUT;
+use agent_node_rules::local;
+use agent_node_rules::origin::CheckRunPermissions;
+use agent_node_rules::plugin::release::Platform;
+use agent_node_rules::plugin::tls::PluginTls;
 use agent_wasm::{Host, HostSettings, LastingStates, Metric, MetricKind, Plugin, SystemResolver};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -262,7 +262,7 @@ impl Plugins {
     }
 
     /// Bounds the memory of the metrics of checks that are no longer in `view`.
-    pub(crate) fn forget_removed_checks(&self, view: &agent_core::local::LocalView) {
+    pub(crate) fn forget_removed_checks(&self, view: &agent_node_rules::local::LocalView) {
         self.measured.prune_if_mostly_removed(view.checks.len(), |check| view.checks.contains_key(check));
     }
 

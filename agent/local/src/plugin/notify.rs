@@ -1,10 +1,10 @@
 //! Delivers notifications with the agent's plugins.
 
 use agent_cluster::notify::NotificationSender;
-use agent_core::alert::repetition::RepeatAlertsResult;
-use agent_core::alert::settings::NotifierSettings;
-use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
-use agent_core::secret::Redactor;
+use agent_monitor_rules::alert::repetition::RepeatAlertsResult;
+use agent_monitor_rules::alert::settings::NotifierSettings;
+use agent_node_rules::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
+use agent_node_rules::secret::Redactor;
 use agent_runtime::env::BoxFuture;
 use agent_wasm::{Failure, FailureKind, Grants, WitWorld};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use agent_core::secret::Redactor;
-use agent_core::secret::free_text::hide_values_in_error;
+use agent_node_rules::secret::Redactor;
+use agent_node_rules::secret::free_text::hide_values_in_error;
 use agent_wasm::{Grants, RenderRequest};
 use serde_json::Value;
 

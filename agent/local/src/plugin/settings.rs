@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use agent_api::definition::{DecodeError, Fields, Source, lacks_unit};
 use agent_core::digest::{Digest, InvalidDigest};
-use agent_core::origin::{AllowedUsers, AllowedUsersError, PluginUsagePolicy};
 use agent_core::state::plugin::{InvalidPluginName, check_name};
+use agent_node_rules::origin::{AllowedUsers, AllowedUsersError, PluginUsagePolicy};
 pub use agent_wasm::Grants;
 use agent_wasm::{
     DirectoryGrant, GrantError, GrantedHosts, Limits, NetworkGrant, UrlGrant, parse_environment_grant,

@@ -2,7 +2,7 @@
 //!
 //! Verification is in `plugin::signature`.
 
-use agent_core::plugin::signature::{FILE_MAGIC as SIG_FILE, PublicKey, Signature, SignatureError};
+use agent_core::signature::{FILE_MAGIC as SIG_FILE, PublicKey, Signature, SignatureError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -90,7 +90,7 @@ pub fn signature_error_message(distrust: &SignatureError) -> String {
 #[cfg(test)]
 mod tests {
     use agent_core::digest::Digest;
-    use agent_core::plugin::signature::SigningKey;
+    use agent_core::signature::SigningKey;
 
     use super::*;
 

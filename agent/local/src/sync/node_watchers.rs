@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use agent_cluster::catalog::Catalog;
 use agent_core::backoff::Backoff;
-use agent_core::local::Input;
-use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::NodeName;
+use agent_node_rules::local::Input;
+use agent_node_rules::local::anti_entropy::CatalogNodeRecords;
 use agent_runtime::task::SpawnBoxed;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};

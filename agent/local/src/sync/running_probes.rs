@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use agent_core::health::probe_budget::{ProbeBudget, ProbeCost};
-use agent_core::health::spec::{CheckOutcome, CheckSpec};
-use agent_core::local::{Input, RunId};
 use agent_core::state::tables::Status;
+use agent_node_rules::health::probe_budget::{ProbeBudget, ProbeCost};
+use agent_node_rules::health::spec::{CheckOutcome, CheckSpec};
+use agent_node_rules::local::{Input, RunId};
 use agent_runtime::exhaustion;
 use agent_runtime::fair_queue::FairQueue;
 use agent_runtime::task::SpawnBoxed;
@@ -116,7 +116,7 @@ impl RunningProbes {
 async fn probe_until_conclusive(prober: &dyn Prober, spec: &CheckSpec, cause: &Mutex<&'static str>) -> CheckOutcome {
     agent_core::trace!(check = %spec.id, "running a check");
     *cause.lock() = match spec.kind {
-        agent_core::health::spec::CheckKind::Plugin { .. } => {
+        agent_node_rules::health::spec::CheckKind::Plugin { .. } => {
             "it is waiting for its plugin, or for plugin memory (plugin_memory_max)"
         }
         _ => QUEUED_CAUSE,
@@ -149,7 +149,7 @@ async fn probe_catching_panics(prober: &dyn Prober, spec: &CheckSpec) -> CheckOu
 
 #[cfg(test)]
 mod tests {
-    use agent_core::health::spec::CheckKind;
+    use agent_node_rules::health::spec::CheckKind;
     use agent_runtime::env::BoxFuture;
     use tokio::time::Instant;
 

@@ -2,12 +2,11 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, ServiceSpec};
-use agent_core::local::DefinitionSource;
-use agent_core::local::SyncResult;
-use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::{Index, Node, Service, State, Status};
 use agent_core::state::{Command, Proposal, apply};
+use agent_node_rules::health::spec::{CheckKind, CheckOutcome, CheckSpec, ServiceSpec};
+use agent_node_rules::local::anti_entropy::CatalogNodeRecords;
+use agent_node_rules::local::{DefinitionSource, SyncResult};
 use agent_raft::consensus::{ReadError, WriteError};
 use agent_runtime::env::BoxFuture;
 

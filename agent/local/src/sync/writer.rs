@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_core::local::{PersistedRecord, PersistedState};
 use agent_core::state::tables::{CheckId, ServiceId};
+use agent_node_rules::local::{PersistedRecord, PersistedState};
 use agent_runtime::env::Env;
 use agent_runtime::task::{spawn, spawn_blocking};
 use tokio::sync::{mpsc, watch};

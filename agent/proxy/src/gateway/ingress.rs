@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, Snapshot};
-use agent_core::mesh::normalization::{RequestNormalizer, has_dot_segment};
-use agent_core::mesh::routing::{InboundSettings, RequestHead};
+use agent_mesh_rules::gateway::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, Snapshot};
+use agent_mesh_rules::normalization::{RequestNormalizer, has_dot_segment};
+use agent_mesh_rules::routing::{InboundSettings, RequestHead};
 use agent_runtime::env::{self, BoxFuture, Stream};
 use agent_runtime::task::SpawnBoxed;
 use agent_tls::gateway::{parse_certificate_and_key, server_config};

@@ -21,10 +21,11 @@ use std::sync::Arc;
 
 use agent_api::definition::Proxy;
 use agent_api::{BlockingQuery, Rejection};
-use agent_core::mesh::gateway::{self, Snapshot};
-use agent_core::mesh::routing::InboundSettings;
-use agent_core::pressure::Level;
+use agent_core::state::catalog::TERMINATING_SERVICE_KIND;
 use agent_core::state::tables::Service;
+use agent_mesh_rules::gateway::{self, Snapshot};
+use agent_mesh_rules::routing::InboundSettings;
+use agent_node_rules::pressure::Level;
 use agent_runtime::dial::join_host_port;
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::SpawnBoxed;
@@ -87,7 +88,7 @@ impl GatewaySpec {
             if config["envoy_gateway_no_default_bind"] == true || config["envoy_gateway_no_default_bind"] == "true" {
                 return Err("envoy_gateway_no_default_bind is not supported: set proxy.config.bind_address".to_owned());
             }
-            if service.kind == gateway::TERMINATING_SERVICE_KIND && service.port == 0 {
+            if service.kind == TERMINATING_SERVICE_KIND && service.port == 0 {
                 return Err("a terminating gateway needs a port".to_owned());
             }
             let address = match &config["bind_address"] {
@@ -143,7 +144,7 @@ impl Gateway {
                 }
             };
             let served = async {
-                match gateway.spec.kind == gateway::TERMINATING_SERVICE_KIND {
+                match gateway.spec.kind == TERMINATING_SERVICE_KIND {
                     true => terminating::run(&gateway, snapshots).await,
                     false => ingress::run(&gateway, snapshots).await,
                 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::pressure::{Level, gateway_clients_max};
+use agent_node_rules::pressure::{Level, gateway_clients_max};
 use agent_runtime::env::Stream;
 use tokio::sync::watch;
 use tokio_util::io::InspectReader;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use agent_core::health::spec::TlsOptions;
-use agent_core::mesh::gateway::GatewayLink;
-use agent_core::mesh::routing::{InboundSettings, Protocol};
+use agent_mesh_rules::gateway::GatewayLink;
+use agent_mesh_rules::routing::{InboundSettings, Protocol};
+use agent_node_rules::health::spec::TlsOptions;
 use agent_runtime::dial::connect_unless_forbidden;
 use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_runtime::task::SpawnBoxed;

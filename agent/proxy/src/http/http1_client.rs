@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use agent_core::mesh::routing::ResponseHeadRepairer;
+use agent_mesh_rules::routing::ResponseHeadRepairer;
 use agent_runtime::env::Stream;
 use bytes::Bytes;
 use hyper::body::Incoming;

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use agent_core::mesh::normalization::{HeaderAction, PathError, RequestNormalizer, has_dot_segment};
-use agent_core::mesh::routing::{HeaderChanges, RequestHead};
+use agent_mesh_rules::normalization::{HeaderAction, PathError, RequestNormalizer, has_dot_segment};
+use agent_mesh_rules::routing::{HeaderChanges, RequestHead};
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderName, HeaderValue, LOCATION, TE,
     TRANSFER_ENCODING, UPGRADE,

@@ -1,6 +1,6 @@
 //! Applies a route's path rewrite to a request, and reverses that rewrite in the redirects and cookies of the response.
 
-use agent_core::mesh::routing::{PrefixMapping, Rewrite};
+use agent_mesh_rules::routing::{PrefixMapping, Rewrite};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LOCATION, HeaderValue, LOCATION, SET_COOKIE};
 use hyper::http::request::Parts;

@@ -4,7 +4,7 @@ use std::error::Error as _;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use agent_core::mesh::routing::{AttemptOutcome, Protocol, is_idempotent};
+use agent_mesh_rules::routing::{AttemptOutcome, Protocol, is_idempotent};
 use agent_runtime::env::{BoxFuture, Stream};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::{TrySendError, http2};

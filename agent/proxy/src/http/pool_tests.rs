@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use agent_core::mesh::routing::Protocol;
+use agent_mesh_rules::routing::Protocol;
 use agent_runtime::env::{BoxFuture, Stream};
 use hyper::{Request, Response};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::mesh::access::ConnectionAccess;
-use agent_core::mesh::authority::SpiffeId;
-use agent_core::mesh::inbound::{InboundPolicy, InboundRules};
-use agent_core::mesh::jwt_provider::RemoteJwks;
+use agent_mesh_rules::access::ConnectionAccess;
+use agent_mesh_rules::authority::SpiffeId;
+use agent_mesh_rules::inbound::{InboundPolicy, InboundRules};
+use agent_mesh_rules::jwt_provider::RemoteJwks;
 use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

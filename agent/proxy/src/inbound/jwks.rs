@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use agent_core::Instant;
 use agent_core::acl::key_cache::KeyCache;
-use agent_core::mesh::access::{Denial, RequestRules};
-use agent_core::mesh::jwt_provider::{KeySet, RemoteJwks};
-use agent_core::mesh::routing::HeaderChanges;
+use agent_mesh_rules::access::{Denial, RequestRules};
+use agent_mesh_rules::jwt_provider::{KeySet, RemoteJwks};
+use agent_mesh_rules::routing::HeaderChanges;
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn;
 use agent_tls::fetch::{Client, parse_url};

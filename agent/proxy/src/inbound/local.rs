@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::mesh::routing::{AttemptOutcome, InboundSettings, Protocol};
+use agent_mesh_rules::routing::{AttemptOutcome, InboundSettings, Protocol};
 use agent_runtime::dial::connect;
 use agent_runtime::env::{BoxFuture, Env, Stream};
 use hyper::header::{HeaderName, HeaderValue};

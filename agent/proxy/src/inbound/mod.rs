@@ -9,8 +9,8 @@ mod request;
 
 use std::sync::Arc;
 
-use agent_core::mesh::access::ConnectionAccess;
-use agent_core::mesh::routing::{InboundSettings, Protocol};
+use agent_mesh_rules::access::ConnectionAccess;
+use agent_mesh_rules::routing::{InboundSettings, Protocol};
 use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use parking_lot::Mutex;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use agent_api::{BlockingQuery, Error, Rejection};
 use agent_core::eviction::insert_bounded;
-use agent_core::mesh::authority::SpiffeId;
-use agent_core::mesh::authorization::Connection;
+use agent_mesh_rules::authority::SpiffeId;
+use agent_mesh_rules::authorization::Connection;
 use agent_runtime::task::SpawnBoxed;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::mesh::access::{ConnectionAccess, RequestRules};
+use agent_mesh_rules::access::{ConnectionAccess, RequestRules};
 use agent_runtime::env::BoxFuture;
 use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::http::request::Parts;

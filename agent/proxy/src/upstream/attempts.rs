@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_core::mesh::routing::{
+use agent_mesh_rules::routing::{
     AttemptHistory, Candidate, InstanceKey, ResolvedDestinations, SelectionInput, UpstreamSettings,
 };
 use agent_runtime::dial::join_host_port;

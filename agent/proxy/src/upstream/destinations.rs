@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use agent_api::{BlockingQuery, Error};
-use agent_core::mesh::chain::Destination;
-use agent_core::mesh::routing::{InstanceHealth, RouteTable, stable_hash};
+use agent_mesh_rules::chain::Destination;
+use agent_mesh_rules::routing::{InstanceHealth, RouteTable, stable_hash};
 use agent_runtime::dial::join_host_port;
 use agent_runtime::task::SpawnBoxed;
 use parking_lot::Mutex;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::mesh::authority::SpiffeId;
-use agent_core::mesh::chain::Destination;
-use agent_core::wan::target::{DatacenterOfflineError, NoRouteError};
+use agent_mesh_rules::authority::SpiffeId;
+use agent_mesh_rules::chain::Destination;
 use agent_runtime::dial::{connect, join_host_port};
 use agent_runtime::env::{BoxFuture, Env, Stream};
 use agent_runtime::silence;
 use agent_runtime::task::spawn;
+use agent_wan_rules::target::{DatacenterOfflineError, NoRouteError};
 use parking_lot::Mutex;
 use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
 use tokio::sync::watch;

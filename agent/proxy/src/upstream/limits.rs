@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::mesh::routing::UpstreamSettings;
+use agent_mesh_rules::routing::UpstreamSettings;
 
 use crate::counter::{ConcurrencyCounter, ConcurrencySlot};
 

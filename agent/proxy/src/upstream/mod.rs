@@ -9,7 +9,7 @@ mod silent_link;
 
 use std::sync::Arc;
 
-use agent_core::mesh::routing::Protocol;
+use agent_mesh_rules::routing::Protocol;
 use agent_runtime::env::Stream;
 use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;

@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 
-use agent_core::mesh::routing::{ActionAfterAttempt, AttemptOutcome, RetryPolicy, RoutePolicy, RoutingDecision};
+use agent_mesh_rules::routing::{ActionAfterAttempt, AttemptOutcome, RetryPolicy, RoutePolicy, RoutingDecision};
 use hyper::header::{HeaderName, HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};

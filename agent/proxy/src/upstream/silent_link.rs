@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use agent_core::wan::target::RemoteTarget;
+use agent_wan_rules::target::RemoteTarget;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 

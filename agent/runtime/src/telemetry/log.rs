@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use agent_core::fleet::diagnostics::recent_log::LineOrigin;
 use agent_core::trace::TRACE_TARGET_SUFFIX;
+use agent_monitor_rules::diagnostics::recent_log::LineOrigin;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use tokio::sync::mpsc::error::TrySendError;

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::Path;
 
 use agent_compat::go::format_io_error;
-use agent_core::fleet::blob::BlobRef;
+use agent_core::state::blob::BlobRef;
 use agent_runtime::durable_file;
 use agent_runtime::telemetry::Level;
 

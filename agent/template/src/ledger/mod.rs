@@ -33,23 +33,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use agent_core::fleet::report::FILE_LEFT_IN_PLACE_NOTICE;
+use agent_monitor_rules::node_status::problem::FILE_LEFT_IN_PLACE_NOTICE;
 use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use planned_write::PlannedWrite;
-use record::{CommandRef, TemplateRecord};
-pub use removal::CleanupContext;
-use store::Store;
-
 use super::exec::Exec;
 use super::program;
 use super::runner::LogCallback;
 use super::settings::TemplateSettings;
 use super::staging::RenderedOutput;
+pub(crate) use planned_write::PlannedWrite;
+use record::{CommandRef, TemplateRecord};
+pub use removal::CleanupContext;
+use store::Store;
 
 /// How long to wait after a command fails before recording the failure.
 ///

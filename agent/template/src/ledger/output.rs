@@ -1,6 +1,6 @@
 //! Reads back what a template has written.
 
-use agent_core::fleet::blob::BlobRef;
+use agent_core::state::blob::BlobRef;
 use agent_runtime::durable_file;
 
 use super::record::PathState;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
+use agent_core::state::blob::BlobRef;
 use agent_runtime::durable_file;
 use agent_runtime::telemetry::Level;
 

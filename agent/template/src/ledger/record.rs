@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
+use agent_core::state::blob::BlobRef;
 use serde::{Deserialize, Serialize};
 
 /// The agent stops retrying a template's command after this many unfinished runs in a row. A run is unfinished if the

@@ -3,12 +3,11 @@
 //! Each template has its own record file, so the cost of a write does not depend on the number of templates.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
+use agent_core::state::blob::BlobRef;
 use agent_runtime::durable_file;
 use agent_runtime::telemetry::Level;
 

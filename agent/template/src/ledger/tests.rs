@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
 use agent_core::digest::Digest;
-use agent_core::plugin::render::File;
+use agent_node_rules::plugin::render::File;
 use serde_json::json;
 use tempfile::TempDir;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_api::{Call, Config, HttpTransport, RawResponse, Transport};
 use agent_compat::go::escape_path;
 use agent_compat::sort::CompactSort;
-use agent_core::secret::{Redactor, Secret};
+use agent_node_rules::secret::{Redactor, Secret};
 use agent_render::vault::{Operation, VaultQuery};
 use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, Semaphore, watch};

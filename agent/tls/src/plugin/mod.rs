@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use agent_core::digest::Digest;
-use agent_core::health::spec::TlsOptions;
-use agent_core::plugin::tls::{ClientCertificate, PluginTls, ServerTrust};
+use agent_node_rules::health::spec::TlsOptions;
+use agent_node_rules::plugin::tls::{ClientCertificate, PluginTls, ServerTrust};
 use agent_runtime::env::Stream;
 use agent_runtime::isolated;
 use rustls::ClientConfig;
@@ -21,9 +21,6 @@ use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-
-pub use session::Session;
-use verifier::PinningVerifier;
 
 use crate::any_server::AcceptAnyServerVerifier;
 use crate::certificate::Certificate;
@@ -33,6 +30,8 @@ use crate::trusted_server::TrustedServerVerifier;
 use crate::{
     ConfigError, HandshakeError, KeyError, OwnCertificate, PemError, Protocols, TrustedRoots, can_act_as_ca, handshake,
 };
+pub use session::Session;
+use verifier::PinningVerifier;
 
 /// The maximum size of a PEM file. A system's whole CA bundle has about 250 KB.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::plugin::notification::RetryTiming;
+use agent_node_rules::plugin::notification::RetryTiming;
 
 use crate::bindings::delivery;
 use crate::state::RunState;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_compat::go;
 use agent_compat::url::UrlParts;
-use agent_core::secret::url_without_credentials;
+use agent_node_rules::secret::url_without_credentials;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderName, HeaderValue};

@@ -26,12 +26,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::go::format_io_error;
-use agent_core::plugin::notification::RetryTiming;
-use agent_runtime::isolated;
-use agent_runtime::unit_sandbox;
+use agent_node_rules::plugin::notification::RetryTiming;
+use agent_runtime::{isolated, unit_sandbox};
 use wasmtime::component::{HasSelf, Linker, Resource};
 
-use crate::bindings::{self, device::Failure};
+use crate::bindings;
+use crate::bindings::device::Failure;
 use crate::grants::canonical_host;
 use crate::quotas::DNS_LOOKUPS_MAX;
 use crate::run_log::sanitize_line;

@@ -1,10 +1,11 @@
 //! Tests notifiers, discoverers, components that implement several plugin kinds at once, and components built for
 //! earlier versions of lictor.
 
-use crate::fixture::{Fixture, assert_report_contains, network_grants};
-use agent_core::plugin::notification::Notification;
+use agent_node_rules::plugin::notification::Notification;
 use agent_wasm::{CompileTarget, Grants, Host, Limits, WitWorld};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::fixture::{Fixture, assert_report_contains, network_grants};
 
 #[tokio::test]
 async fn one_component_can_act_as_check_and_notifier_and_discoverer() {

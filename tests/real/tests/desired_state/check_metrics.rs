@@ -289,7 +289,7 @@ fn a_redirect_is_followed_and_relabeling_or_removing_a_site_ends_its_series() {
 #[test]
 fn a_series_with_the_default_interval_is_always_visible_to_a_rule() {
     // All times are a twentieth of the defaults.
-    let (lab, interval_s) = (Lab::new(), agent_core::fleet::values::ValueRule::default().interval_seconds / 20);
+    let (lab, interval_s) = (Lab::new(), agent_fleet_records::values::ValueRule::default().interval_seconds / 20);
     let rule = "{ alert: Warm, expr: 'lictor_check_air_celsius > -15', for: 45s }";
     let rules = lab.write("rules.yml", &format!("groups: [{{ name: all, interval: 500ms, rules: [{rule}] }}]"));
     let prometheus = start_prometheus_with_lookback(&format!("rule_files: [{rules:?}]"), 15);

@@ -4,7 +4,7 @@
 use std::env::consts::ARCH;
 use std::io::Read;
 
-use agent_core::plugin::release::EngineVersion;
+use agent_node_rules::plugin::release::EngineVersion;
 
 use super::*;
 

@@ -3,8 +3,8 @@
 use std::env::consts::ARCH;
 use std::fs;
 
-use agent_core::plugin::release::{EngineVersion, Release};
-use agent_core::plugin::signature::SigningKey;
+use agent_core::signature::SigningKey;
+use agent_node_rules::plugin::release::{EngineVersion, Release};
 use base64::prelude::{BASE64_STANDARD, Engine};
 
 /// Replaces the variants in `FILE.release` with `code` for another major version of wasmtime. An `offset` of 1 selects

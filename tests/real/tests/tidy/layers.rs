@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use super::repository_root;
+use super::{PURE_CRATES, repository_root};
 
 /// Returns the dependencies of a crate, including its transitive dependencies through other crates under `agent/`.
 fn dependencies(name: &str) -> BTreeSet<String> {
@@ -33,10 +33,7 @@ fn assert_independent(crates: &[&str], banned: &[&str]) {
 
 #[test]
 fn the_pure_crates_have_no_runtime_or_storage_dependency() {
-    assert_independent(
-        &["compat", "render", "gossip", "core", "fleet-rules"],
-        &["tokio", "hyper", "redb", "openraft", "wasmtime"],
-    );
+    assert_independent(&PURE_CRATES, &["tokio", "hyper", "redb", "openraft", "wasmtime"]);
 }
 
 #[test]
@@ -52,5 +49,19 @@ fn the_cluster_and_dns_crates_build_without_wasmtime() {
 #[test]
 fn an_edit_to_a_fleet_rule_rebuilds_neither_the_lower_crates_nor_the_real_tests() {
     assert_independent(&["api", "raft", "tls", "wasm", "proxy", "cluster", "local"], &["agent-fleet-rules"]);
-    assert!(!include_str!("../../Cargo.toml").contains("agent-fleet"));
+    assert!(!include_str!("../../Cargo.toml").contains("agent-fleet-rules"));
+}
+
+#[test]
+fn a_crate_depends_only_on_those_that_the_architecture_lists_before_it() {
+    let architecture = fs::read_to_string(repository_root().join("ARCHITECTURE.md")).unwrap();
+    let table = architecture.lines().skip_while(|line| !line.starts_with("| Crate |")).skip(2);
+    let order: Vec<&str> = table.map_while(|row| row.strip_prefix("| `")?.split('`').next()).collect();
+    let crates = fs::read_dir(repository_root().join("agent")).unwrap().flatten();
+    assert_eq!(order.len(), crates.filter(|entry| entry.path().join("Cargo.toml").exists()).count());
+    for (row, name) in order.iter().enumerate() {
+        for dependency in dependencies(name).iter().filter_map(|dependency| dependency.strip_prefix("agent-")) {
+            assert!(order[..row].contains(&dependency), "{name} depends on {dependency}");
+        }
+    }
 }

@@ -5,6 +5,20 @@ mod layers;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+const PURE_CRATES: [&str; 11] = [
+    "compat",
+    "render",
+    "gossip",
+    "core",
+    "mesh-rules",
+    "query-rules",
+    "wan-rules",
+    "node-rules",
+    "monitor-rules",
+    "fleet-records",
+    "fleet-rules",
+];
+
 fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().expect("the tree is there")
 }
@@ -68,7 +82,7 @@ fn cargo_can_read_every_manifest() {
 #[test]
 fn the_pure_crates_do_no_io() {
     let mut rules = Vec::new();
-    for name in ["compat", "render", "core", "fleet-rules"] {
+    for name in PURE_CRATES {
         collect_files(&repository_root().join("agent").join(name).join("src"), ".rs", &mut rules);
     }
     for path in rules {

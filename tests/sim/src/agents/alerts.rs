@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_cluster::notify::NotificationSender;
-use agent_core::alert::queue::Queue;
-use agent_core::alert::repetition::RepeatAlertsResult;
-use agent_core::alert::settings::{
-    AlertPolicy, CheckFilter, NotifierDeclarations, NotifierSettings, SensitivePluginConfig,
-};
-use agent_core::plugin::notification::{DeliveryError, Event, Notification, RepeatedAlert};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
+use agent_monitor_rules::alert::queue::Queue;
+use agent_monitor_rules::alert::repetition::RepeatAlertsResult;
+use agent_monitor_rules::alert::settings::{
+    AlertPolicy, CheckFilter, NotifierDeclarations, NotifierSettings, SensitivePluginConfig,
+};
+use agent_node_rules::plugin::notification::{DeliveryError, Event, Notification, RepeatedAlert};
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
 use serde_json::json;

@@ -11,14 +11,14 @@ use agent_cluster::acl::Secret;
 use agent_cluster::gossip::{self, RetryJoin};
 use agent_cluster::notify::NotificationSender;
 use agent_core::acl::DefaultPolicy as ByDefault;
-use agent_core::alert::settings::NotifierDeclarations;
-use agent_core::health::spec::{CheckOutcome, CheckSpec};
 use agent_core::level::Level;
 use agent_core::state::tables::Status;
 use agent_daemon::agent::Settings;
 use agent_daemon::config::GatewaySettings;
 use agent_local::checks::Prober;
 use agent_local::plugin::PluginMetric;
+use agent_monitor_rules::alert::settings::NotifierDeclarations;
+use agent_node_rules::health::spec::{CheckOutcome, CheckSpec};
 use agent_runtime::env::{BoxFuture, ListenAddress};
 
 use super::agent_process::{AgentProcess, HostDependencies};

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use agent_core::plugin::report::{NodePluginState, PluginStatus, Report};
 use agent_endpoints::Api;
 use agent_endpoints::in_process_api::InProcessApi;
 use agent_endpoints::plugin::reporter;
 use agent_endpoints::plugin::view::PluginStatusByNode;
+use agent_node_rules::plugin::report::{NodePluginState, PluginStatus, Report};
 use tokio::sync::Notify;
 
 use super::agent_process::AgentProcess;

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
-use agent_core::crash_guard::CrashSeries;
 use agent_daemon::agent::Settings;
 use agent_daemon::config::{self, LoadedConfig};
 use agent_daemon::release::UpdaterDependencies;
 use agent_local::checks::Prober;
+use agent_node_rules::crash_guard::CrashSeries;
 use agent_runtime::env::{Env, Random};
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use agent_core::state::State;
 use agent_core::state::tables::Document;
+use agent_fleet_records::registry::SiteRecords;
+use agent_fleet_records::report::ReportRecords;
 use agent_runtime::env::Clock;
 
 use super::checks::RecoveryChecks;

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use agent_core::acl::node_token::{NodeTokenPurpose, NodeTokens};
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, Revision};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::desired::{Assignment, Definition, Item, ItemKind, Revision};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::report::SavedReport;
 use agent_core::state::State;
+use agent_fleet_records::report::{ReportRecords, SavedReport};
 use serde_json::{Value, json};
 
 use super::idle::TRAFFIC_MEASUREMENT_STEP_MS_MAX;

@@ -10,9 +10,10 @@ pub mod revert;
 
 use std::time::Duration;
 
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::{Assignment, AssignmentTier, Definition, Item, ItemKind, Revision, RevisionId};
-use agent_core::fleet::rollout::Phase;
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::desired::{Assignment, AssignmentTier, Definition, Item, ItemKind, Revision};
+use agent_fleet_records::rollout::Phase;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;

@@ -6,9 +6,9 @@ mod receiver;
 
 use std::time::Duration;
 
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, Revision};
-use agent_core::fleet::values::{KEY_PREFIX, ValueRule};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::desired::{Assignment, Definition, Item, ItemKind, Revision};
+use agent_fleet_records::values::{KEY_PREFIX, ValueRule};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};

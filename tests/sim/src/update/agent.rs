@@ -1,9 +1,9 @@
 //! A running agent, which performs the actions of its updater. Mirrors the daemon's `updater.rs`.
 
 use agent_core::Instant;
-use agent_core::fleet::window::RestartPermission;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, Proposal, Reply, apply};
+use agent_fleet_records::window::RestartPermission;
 use agent_fleet_rules::release::{
     AcceptedReleases, ConnectionTestResponse, NodeProperties, ReleaseAssignment, ReleaseUpdateStatus,
     RestartCoordinator, RestartDecision, RestartLockResult, StagingError, SupportedDataFormats, UpdateAction, Updater,

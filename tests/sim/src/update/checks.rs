@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{PerReleasePart, ReleasePart, SelectedReleases};
+use agent_fleet_records::release::{PerReleasePart, ReleasePart, SelectedReleases};
 use agent_fleet_rules::release::{LaunchMode, LaunchParameters, ReleaseRecord, UpdateAction, ops_to_free_restart_lock};
 
 use super::hub::{ReleaseIdsByPart, release_ids};

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::release::{
+use agent_core::signature::SigningKey;
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::release::{
     AssignedReleases, Manifest, PerReleasePart, PlatformBuild, ReleaseFile, ReleaseKey, ReleasePart, SelectedReleases,
     SignedRelease,
 };
-use agent_core::plugin::signature::SigningKey;
 
 use super::{ReleaseFlaw, ReleaseForgery};
 

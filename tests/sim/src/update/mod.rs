@@ -23,8 +23,8 @@ mod supervisor;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::release::ReleasePart;
 use agent_core::state::State;
+use agent_fleet_records::release::ReleasePart;
 
 use self::hub::Hub;
 pub use self::plan::{Episode, Fault, InjectedBug, Plan, ReleaseChange, ReleaseFlaw, ReleaseForgery, RolloutEnding};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::release::ReleasePart;
+use agent_fleet_records::release::ReleasePart;
 
 use super::{HOUR, MINUTE, SECOND};
 use crate::environment::SimRandom;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::desired::RevisionId;
+use agent_core::state::bundle::RevisionId;
 use agent_fleet_rules::release::{AgentExit, LaunchParameters, ReleaseRecord, Supervisor, UpdateFailureCause};
 
 use super::agent::Agent;

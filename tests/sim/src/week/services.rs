@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, ServiceSpec};
-use agent_core::local::Definitions;
 use agent_core::state::tables::{Service, Status, Weights};
 use agent_local::checks::Prober;
+use agent_node_rules::health::spec::{CheckKind, CheckOutcome, CheckSpec, ServiceSpec};
+use agent_node_rules::local::Definitions;
 use agent_runtime::env::BoxFuture;
 
 /// The health check interval, in milliseconds.

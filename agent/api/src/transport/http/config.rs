@@ -3,7 +3,7 @@
 use std::fmt;
 
 use agent_compat::{go, text};
-use agent_core::health::spec::TlsOptions;
+use agent_node_rules::health::spec::TlsOptions;
 use agent_tls::{OwnCertificate, TlsConnector, TrustedRoots};
 
 use crate::{Address, Error};

@@ -7,7 +7,7 @@ mod watch;
 use agent_api::rollout::{DeliveryStatus, PolicyText, RevisionId, StartRollout};
 use agent_api::site::SiteDetails;
 use agent_compat::goflag::FlagSpec;
-use agent_core::fleet::rollout::StageScope;
+use agent_fleet_records::rollout::StageScope;
 use agent_fleet_rules::rollout::operations::RolloutError;
 use serde_json::json;
 

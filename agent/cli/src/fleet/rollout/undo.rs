@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use agent_api::rollout::{DeliveryStatus, Phase, RolloutDetails};
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::{Revision, RevisionId};
-use agent_core::fleet::release::transfer::release_part_for_bundle_item;
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::desired::Revision;
+use agent_fleet_records::release::transfer::release_part_for_bundle_item;
 
 use super::{ROLLOUT_PATH, display, fetch_rollout_status, format_site_count};
 use crate::client::Call;

@@ -5,8 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use agent_core::fleet::PinnedCa;
-use agent_core::fleet::clients::application::{DEVICE_KEY_BYTES, DeviceId};
+use agent_core::ca::pinned::PinnedCa;
+use agent_fleet_records::clients::application::{DEVICE_KEY_BYTES, DeviceId};
 use agent_runtime::mirrored;
 use agent_runtime::task::spawn_blocking;
 use agent_tls::issue::{CertificateKeyPair, IssuanceError};

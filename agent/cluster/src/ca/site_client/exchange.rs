@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use agent_core::ca::identity::{Principal, SubjectAltName};
 use agent_core::ca::invitation::Invitation;
+use agent_core::ca::pinned::PinnedCa;
 use agent_core::digest::Digest;
-use agent_core::fleet::PinnedCa;
-use agent_core::fleet::clients::application::{ApplicationOutcome, Base64, HubSignature, JoinApplication};
+use agent_fleet_records::clients::application::{ApplicationOutcome, Base64, HubSignature, JoinApplication};
 use agent_runtime::env::{Env, Stream};
 use agent_runtime::silence::{self, bounded_timeout};
 use agent_tls::connect_unverified;

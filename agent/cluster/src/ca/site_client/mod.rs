@@ -1,4 +1,4 @@
-//! Joins a site as a client agent, with the hub's site invitation. The rules are in [`agent_core::fleet::clients`].
+//! Joins a site as a client agent, with the hub's site invitation. The rules are in [`agent_fleet_records::clients`].
 //!
 //! ```text
 //! device.rs    the device key and the site membership, in the data directory

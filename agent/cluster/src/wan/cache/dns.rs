@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_core::digest::Digest;
 use agent_core::forwarding::timeouts::FRESH_DNS_ANSWER_WAIT;
-use agent_core::wan::cache::{CacheKey, CacheValue, QueryProtocol};
+use agent_wan_rules::cache::{CacheKey, CacheValue, QueryProtocol};
 use tokio::time::timeout;
 
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};

@@ -8,9 +8,9 @@ use std::io;
 use std::path::Path;
 
 use agent_core::encoding;
-use agent_core::wan::cache::PersistedRemoteCache;
 use agent_runtime::durable_file::{add_file_name_to_error, checksum, read_bounded, replace_secret};
 use agent_runtime::task::spawn_blocking;
+use agent_wan_rules::cache::PersistedRemoteCache;
 
 const CACHE_FILE_PATH: &str = "wan/cache";
 const VERSION: u8 = 1;

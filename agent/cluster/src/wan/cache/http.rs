@@ -1,10 +1,10 @@
 //! HTTP reads from another datacenter, with the cache as the fallback for `?stale`.
 
 use agent_core::digest::Digest;
-use agent_core::wan::cache::{CacheKey, CacheValue, QueryProtocol};
-use agent_core::wan::target::RemoteTarget;
 use agent_http::message::response::names;
 use agent_http::message::{Request, Response};
+use agent_wan_rules::cache::{CacheKey, CacheValue, QueryProtocol};
+use agent_wan_rules::target::RemoteTarget;
 use hyper::StatusCode;
 
 use crate::client::CachedResponse;

@@ -1,5 +1,5 @@
 //! Serves the last cached responses of unreachable datacenters, even after this server restarts. The caching rules are
-//! in [`agent_core::wan::cache`].
+//! in [`agent_wan_rules::cache`].
 
 mod dns;
 mod file;
@@ -9,10 +9,10 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use agent_core::Instant;
-use agent_core::wan::cache::{
+use agent_runtime::env::Env;
+use agent_wan_rules::cache::{
     CacheKey, CacheValue, ClockReadings, DatacenterLinkKind, PersistedRemoteCache, RemoteDatacenterCache,
 };
-use agent_runtime::env::Env;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::sleep_until;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use agent_core::backoff::Backoff;
 use agent_core::encoding::DecodeError;
-use agent_core::wan::cache::DatacenterLinkKind;
-use agent_core::wan::directory::SERVERS_MAX;
-use agent_core::wan::{Input, Output, PoolUpdates};
 use agent_runtime::silence;
+use agent_wan_rules::cache::DatacenterLinkKind;
+use agent_wan_rules::directory::SERVERS_MAX;
+use agent_wan_rules::{Input, Output, PoolUpdates};
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -170,7 +170,7 @@ impl Links {
         });
     }
 
-    /// Encodes the view for a handshake; see [`agent_core::wan::Pool::handshake_view`].
+    /// Encodes the view for a handshake; see [`agent_wan_rules::Pool::handshake_view`].
     pub(in crate::wan) fn handshake_view(&self, datacenter: &str) -> Vec<u8> {
         let pool = self.pool();
         pool.handshake_view(datacenter).encode(pool.digest())

@@ -4,17 +4,13 @@
 //! permissions are sufficient, and that each of them is necessary. The HTTP endpoints are tested against a running
 //! agent in `tests/real/tests/authorization`.
 
-use std::fmt::Debug;
-use std::sync::Arc;
-
+use super::test_harness::{assert_required_permissions, sidecar_proxy, test_check, test_service};
 use super::*;
+use crate::acl::DefaultPolicy as ByDefault;
 use crate::acl::rules::{Grant, Rule};
-use crate::acl::{DefaultPolicy as ByDefault, ResolvedToken};
-use crate::health::spec::ServiceSpec;
-use crate::local::{DefinitionSource, LocalCheck, LocalService};
 use crate::state::Reply;
 use crate::state::command::KvWrite;
-use crate::state::tables::{Session, Status};
+use crate::state::tables::Session;
 
 #[test]
 fn a_catalog_registration_requires_write_access_to_each_affected_node_and_service() {
@@ -123,43 +119,6 @@ fn each_operation_in_a_transaction_is_authorized_as_if_earlier_ones_were_applied
 }
 
 #[test]
-fn local_service_and_check_writes_require_the_expected_permissions() {
-    let add_service = |service, checks| Input::AddService {
-        spec: Box::new(ServiceSpec::new(service, checks)),
-        source: DefinitionSource::Api,
-        replace_existing_checks: false,
-    };
-    let spec = |id, service_id: &str, kind| CheckSpec { service_id: service_id.into(), ..CheckSpec::new(id, kind) };
-    let ttl = |id, service_id| spec(id, service_id, CheckKind::Ttl { ttl_ms: 1000 });
-    let alias = |node: &str, id: &str| spec("new", "web-1", CheckKind::Alias { node: node.into(), service: id.into() });
-    let add_check = |spec| Input::AddCheck { spec: Box::new(spec), source: DefinitionSource::Api };
-    let token = Arc::new(ResolvedToken::from_down_policy(ByDefault::Allow));
-    let view = local_view();
-    for (input, required) in [
-        (add_service(test_service("api-1", "api"), vec![ttl("new", "api-1")]), "service:api"),
-        (add_service(test_service("db-1", "api"), vec![]), "service:api service:db"),
-        (add_service(test_service("api-1", "api"), vec![ttl("db-check", "api-1")]), "service:api service:db"),
-        (add_service(sidecar_proxy("api-1", "db"), vec![]), "service:proxy service:db"),
-        (add_check(ttl("new", "")), "node:n1"),
-        (add_check(ttl("new", "web-1")), "service:web"),
-        (add_check(ttl("disk", "web-1")), "service:web node:n1"),
-        (add_check(alias("", "db-1")), "service:web service:db:read"),
-        (add_check(alias("n2", "db-1")), "service:web node:n2:read"),
-        (Input::RemoveService { id: "db-1".into() }, "service:db"),
-        (Input::RemoveService { id: "web-1".into() }, "service:web"),
-        (Input::RemoveService { id: "cache-1".into() }, "service:cache service:db|service:proxy"),
-        (Input::RemoveCheck { id: "disk".into() }, "node:n1"),
-        (Input::TtlUpdate { id: "db-check".into(), status: Status::Passing, output: String::new() }, "service:db"),
-        (Input::ServiceMaintenance { id: "db-1".into(), enable: true, reason: String::new() }, "service:db"),
-        (Input::NodeMaintenance { enable: true, reason: String::new() }, "node:n1"),
-        (Input::Restricted { token, input: Box::new(Input::RemoveCheck { id: "db-check".into() }) }, "service:db"),
-        (Input::ServersChanged, "agent:n1"),
-    ] {
-        assert_required_permissions(required, &input, |writer| writer.authorize_local_change(&view, "n1", &input));
-    }
-}
-
-#[test]
 fn a_certificate_grants_write_access_only_to_its_own_node() {
     let register = |node, service| Command::Register(Box::new(Register { node, service, ..Register::default() }));
     let db = Service { name: "db".to_owned(), ..Service::default() };
@@ -186,51 +145,6 @@ fn a_certificate_grants_write_access_only_to_its_own_node() {
 
 const SESSION_ID: &str = "00000000-0000-0000-0000-000000000001";
 
-/// Asserts that a write requires exactly the permissions in `required`.
-///
-/// `kind:name` means write access, and `kind:name:read` means read access. A space means "and", and `|` means "or". For
-/// example, `service:a service:b|node:n1` requires service `a`, and also either service `b` or node `n1`.
-fn assert_required_permissions(required: &str, write: &impl Debug, decide: impl Fn(WriteAuthorizer<'_>) -> Decision) {
-    let requirements: Vec<Vec<Rule>> = required
-        .split_whitespace()
-        .map(|alternatives| alternatives.split('|').map(parse_permission_rule).collect())
-        .collect();
-    for choose in [<[Rule]>::first, <[Rule]>::last] {
-        let granted = requirements.iter().filter_map(|alternatives| choose(alternatives).cloned());
-        let rights = Permissions::new(granted, ByDefault::Deny);
-        assert_eq!(decide(WriteAuthorizer::new(&rights)), Ok(()), "{required:?} must be sufficient for {write:?}");
-    }
-    for alternatives in requirements {
-        let weaken = |rule: &Rule| Rule {
-            grant: if rule.grant == Grant::Write { Grant::Read } else { Grant::Deny },
-            ..rule.clone()
-        };
-        let rights = Permissions::new(alternatives.iter().map(weaken), ByDefault::Allow);
-        let missing = decide(WriteAuthorizer::new(&rights)).err();
-        let is_named = |missing: &MissingPermission| {
-            alternatives.iter().any(|rule| (rule.kind, &rule.name) == (missing.kind, &missing.name))
-        };
-        assert!(missing.as_ref().is_some_and(is_named), "{write:?} must require {alternatives:?}, not {missing:?}");
-    }
-}
-
-fn parse_permission_rule(permission: &str) -> Rule {
-    let (word, name) = permission.split_once(':').unwrap();
-    let kinds = [
-        ResourceKind::Acl,
-        ResourceKind::Agent,
-        ResourceKind::Key,
-        ResourceKind::Node,
-        ResourceKind::Service,
-        ResourceKind::Session,
-    ];
-    let kind = kinds.into_iter().find(|kind| kind.resource_keyword() == word).unwrap();
-    match name.strip_suffix(":read") {
-        Some(name) => Rule::exact(kind, name, Grant::Read),
-        None => Rule::exact(kind, name, Grant::Write),
-    }
-}
-
 /// Returns a catalog with the nodes `n1` and `n2`. Node `n1` has two services, two checks and a session.
 fn sample_catalog() -> State {
     let register = |node, service, checks| {
@@ -249,48 +163,8 @@ fn sample_catalog() -> State {
     state
 }
 
-/// Returns the local state of an agent for the tests. It contains:
-///
-/// - the services and checks of `n1`, and the instance `cache-1`
-/// - a sidecar for `web-1`, whose destination is `web`
-/// - a sidecar for `cache-1`, whose destination is `db` instead of `cache`
-fn local_view() -> LocalView {
-    let mut view = LocalView::default();
-    let services = [test_service("web-1", "web"), test_service("db-1", "db"), test_service("cache-1", "cache")];
-    for service in services.into_iter().chain([sidecar_proxy("web-1", "web"), sidecar_proxy("cache-1", "db")]) {
-        let local = LocalService {
-            service,
-            defined_tags: Vec::new(),
-            token: String::new(),
-            source: DefinitionSource::Api,
-            origin: Default::default(),
-        };
-        view.services.insert(local.service.id.clone(), Arc::new(local));
-    }
-    for check in [test_check("disk", ""), test_check("db-check", "db-1")] {
-        let local = LocalCheck { spec: Arc::default(), check, source: DefinitionSource::Api };
-        view.insert_check(Arc::new(local));
-    }
-    view
-}
-
 fn test_node(name: &str, id: &str) -> Node {
     Node { name: name.into(), id: id.into(), ..Node::default() }
-}
-
-fn test_service(id: &str, name: &str) -> Service {
-    Service { node: "n1".into(), id: id.into(), name: name.into(), ..Service::default() }
-}
-
-/// Returns the sidecar proxy of an instance. The sidecar's own service name is `proxy`.
-fn sidecar_proxy(parent_id: &str, destination: &str) -> Service {
-    let proxy = serde_json::json!({"DestinationServiceID": parent_id, "DestinationServiceName": destination});
-    let sidecar = test_service(&format!("{parent_id}-sidecar-proxy"), "proxy");
-    Service { kind: "connect-proxy".into(), proxy_json: proxy.to_string(), ..sidecar }
-}
-
-fn test_check(id: &str, service_id: &str) -> Check {
-    Check { node: "n1".into(), id: id.into(), service_id: service_id.into(), ..Check::default() }
 }
 
 fn kv_set_op(key: &str) -> KvOp {

@@ -2,14 +2,10 @@
 //!
 //! A node token is a local ACL token, so caches, forwarding and the audit log treat it like any other token. Its
 //! accessor ID is derived from the node name and the [`NodeTokenPurpose`], so a node can have only a limited number of
-//! tokens. Its secret is random, so deleting the token invalidates that secret permanently. [`HubGrants`] decides which
-//! tokens a node may have, and [`Planner`] updates the stored tokens to match.
+//! tokens. Its secret is random, so deleting the token invalidates that secret permanently. The fleet's rules decide
+//! which tokens a node may have.
 
 mod dns;
-mod grants;
-mod plan;
-#[cfg(test)]
-mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,15 +13,13 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use dns::{DNS_TOKEN_ACCESSOR_ID, create_dns_token_op, replace_dns_secret_op};
-pub use grants::{HubGrants, POLICY_TOKENS_MAX, RequiredAccess};
-pub use plan::{Planner, reconciliation_topics, topics_for_node};
 
 use super::record::Record;
 use super::rules::Rule;
 use crate::ca::eligibility::AUTO_ENCRYPT_URI;
 use crate::ca::identity::Principal;
 use crate::digest::Digest;
-use crate::fleet::Labels;
+use crate::labels::Labels;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp};
 
@@ -36,7 +30,7 @@ pub const POLICY_TOKEN_FUNCTION_NAME: &str = "policyToken";
 const ACCESSOR_ID_PREFIX: &str = "6e6f6465-";
 
 /// The token field that holds the [`NodeTokenMetadata`].
-const METADATA_FIELD: &str = "NodeToken";
+pub const METADATA_FIELD: &str = "NodeToken";
 
 /// What a node token is used for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +48,7 @@ pub enum NodeTokenPurpose {
 
 impl NodeTokenPurpose {
     /// Returns the string form, such as `agent` or `policy/NAME`, that is stored in the token and sent to the node.
-    fn name(&self) -> String {
+    pub fn name(&self) -> String {
         match self {
             NodeTokenPurpose::Agent => "agent".to_owned(),
             NodeTokenPurpose::Hub => "hub".to_owned(),
@@ -125,15 +119,17 @@ impl NodeTokens {
 /// The extra data that is stored in a node token. Other ACL tokens do not have it.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct NodeTokenMetadata {
-    node: String,
-    purpose: String,
+pub struct NodeTokenMetadata {
+    /// The node's name.
+    pub node: String,
+    /// The [name](NodeTokenPurpose::name) of the token's purpose.
+    pub purpose: String,
     /// The permissions that the token has in addition to those of its policies.
-    rules: Vec<Rule>,
+    pub rules: Vec<Rule>,
     /// The last token request that the node sent. With it, the leader can update the node's tokens without contacting
     /// the node. Only the token with the purpose `NodeTokenPurpose::Agent` stores the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    needs: Option<NodeTokenRequest>,
+    pub needs: Option<NodeTokenRequest>,
 }
 
 impl NodeTokenMetadata {
@@ -157,7 +153,8 @@ fn accessor_id_prefix(node: &str) -> String {
     format!("{ACCESSOR_ID_PREFIX}{}-{}-{}-", &hex[..4], &hex[4..8], &hex[8..12])
 }
 
-fn accessor_id(node: &str, purpose: &NodeTokenPurpose) -> String {
+/// The accessor ID of a node's token for `purpose`.
+pub fn accessor_id(node: &str, purpose: &NodeTokenPurpose) -> String {
     format!("{}{}", accessor_id_prefix(node), &Digest::of(purpose.name().as_bytes()).hex()[..12])
 }
 
@@ -170,7 +167,7 @@ fn tokens_with_id_prefix(state: &State, prefix: String) -> impl Iterator<Item = 
 
 /// Returns the tokens of one node. Finds them by accessor ID prefix, and then filters by node name, because two nodes
 /// can have the same prefix.
-fn stored_tokens(state: &State, node: &str) -> Vec<(Record, NodeTokenMetadata)> {
+pub fn stored_tokens(state: &State, node: &str) -> Vec<(Record, NodeTokenMetadata)> {
     let tokens = tokens_with_id_prefix(state, accessor_id_prefix(node));
     tokens.filter(|(_, marker)| marker.node.eq_ignore_ascii_case(node)).collect()
 }
@@ -209,7 +206,8 @@ pub fn nodes_with_tokens(state: &State) -> BTreeSet<String> {
         .collect()
 }
 
-fn delete_token_op(token: Record) -> DocumentOp {
+/// Returns the operation that deletes a token.
+pub fn delete_token_op(token: Record) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::AclToken, id: token.id, cas: None }
 }
 

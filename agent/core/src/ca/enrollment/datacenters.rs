@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{DATACENTER_CA_ID_PREFIX, Refusal, StoredInvitation, VersionedRecord, encode_content, store_invitation_op};
 use crate::acl::secondary_tokens::SecondaryTokens;
+use crate::datacenters as records;
+use crate::datacenters::DatacenterRecord;
 use crate::digest::Digest;
-use crate::fleet::WanPoolExclusionReason;
+use crate::sites::WanPoolExclusionReason;
 use crate::state::State;
 use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
-use crate::wan::records::{self, DatacenterRecord};
 
 /// The maximum length of [`DatacenterCa::replaced`]. The first entry is never removed, because it is the CA that the
 /// original invitation names.
@@ -35,7 +36,7 @@ pub struct DatacenterCa {
 
 impl DatacenterCa {
     /// Whether this CA has replaced `other` in a rotation.
-    pub(crate) fn is_successor_of(&self, other: &DatacenterCa) -> bool {
+    pub fn is_successor_of(&self, other: &DatacenterCa) -> bool {
         self.replaced.contains(&Digest::of(&STANDARD.decode(&other.authority).unwrap_or_default()))
     }
 }

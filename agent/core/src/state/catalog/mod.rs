@@ -13,7 +13,6 @@ mod deregister;
 mod indexes;
 pub(super) mod invariants;
 mod listeners;
-mod listing;
 mod mesh;
 mod node_table;
 mod queries;
@@ -27,7 +26,7 @@ use std::sync::Arc;
 pub use conditional::ConditionalWrite;
 pub use indexes::ServiceTags;
 pub use listeners::{NamedPort, ServiceListeners};
-pub use listing::{CatalogListing, DistanceOrder};
+pub use mesh::TERMINATING_SERVICE_KIND;
 pub use node_table::{NodeScopedRecord, NodeTable};
 pub use queries::{CheckState, HealthInstance, Instance, has_all_tags};
 pub use records::{
@@ -86,12 +85,12 @@ impl Topic {
 
 impl State {
     /// Returns the instances on a node, sorted by ID. `node` must be case-folded.
-    pub(crate) fn services_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Service>> {
+    pub fn services_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Service>> {
         self.services.records_on_node(node)
     }
 
     /// Returns the checks on a node, sorted by ID. `node` must be case-folded.
-    pub(crate) fn checks_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Check>> {
+    pub fn checks_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Check>> {
         self.checks.records_on_node(node)
     }
 
@@ -113,7 +112,8 @@ impl State {
     }
 }
 
-fn fold_name_case(name: &str) -> String {
+/// Returns the form of a name under which the catalog indexes it.
+pub fn fold_name_case(name: &str) -> String {
     super::tables::fold_case(name)
 }
 

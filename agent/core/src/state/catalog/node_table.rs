@@ -113,7 +113,7 @@ impl<T: NodeScopedRecord> NodeTable<T> {
     }
 
     /// Stores a record, and returns the previous record with the same key.
-    pub(crate) fn insert(&mut self, record: Arc<T>) -> Option<Arc<T>> {
+    pub fn insert(&mut self, record: Arc<T>) -> Option<Arc<T>> {
         self.0.insert(OrderedByKey(record.clone()), record)
     }
 

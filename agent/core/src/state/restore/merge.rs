@@ -15,16 +15,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::delivery_hold::delivery_hold_documents;
 use crate::acl::enforcement::{PRE_UPGRADE_SETTING_ID, is_bootstrapped};
 use crate::acl::node_token::is_node_token;
 use crate::acl::record::ANONYMOUS_ACCESSOR_ID;
-use crate::alert::declared_notifiers::alert_documents_after_restore;
 use crate::ca::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID};
 use crate::ca::rotation::FORMER_CA_ID_PREFIX;
 use crate::digest::Digest;
-use crate::fleet::issued_ids::{IdReservationInputs, reserved_ids_document};
-use crate::fleet::rollout::hold::delivery_hold_documents;
 use crate::level::SAFE_ROLLOUTS_LEVEL;
+use crate::state::alerts::alert_documents_after_restore;
+use crate::state::restore::issued_ids::{IdReservationInputs, reserved_ids_document};
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State, UnixMs};
 
 const CLUSTER_MEMBERSHIP_COLLECTIONS: [Collection; 4] =

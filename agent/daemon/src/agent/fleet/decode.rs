@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 
 use agent_api::definition::{Defaults, decode_checks, decode_services};
 use agent_core::acl::{Access, Resource};
-use agent_core::fleet::applied::NamedDefinition;
-use agent_core::fleet::applied::limits::HubPermissions;
-use agent_core::fleet::desired::ItemKind;
-use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_endpoints::fleet::restrictions::{self, DENIED_FUNCTIONS, is_allowed_template_file_name};
+use agent_fleet_records::applied::NamedDefinition;
+use agent_fleet_records::applied::limits::HubPermissions;
+use agent_fleet_records::desired::ItemKind;
 use agent_local::plugin::settings::{PluginOrigin, PluginSettings, parse_plugin_settings as decode_plugin};
+use agent_node_rules::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_template::settings::{Exec, TemplateSettings, decode_agent_templates};
 
 use crate::config::FleetLimits;
@@ -121,7 +121,7 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
         kind,
         token,
         deregister_critical_service_after_ms,
-        // `origin` needs no validation here. The agent's local state sets this field itself, and `agent_core::origin`
+        // `origin` needs no validation here. The agent's local state sets this field itself, and `agent_node_rules::origin`
         // decides what a check with that origin may do.
         origin: _,
         permit: _,

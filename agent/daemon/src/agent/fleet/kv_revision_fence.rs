@@ -19,6 +19,7 @@ use agent_core::state::State;
 use agent_core::state::tables::Index;
 use agent_endpoints::Api;
 use agent_endpoints::in_process_api::InProcessApi;
+use agent_fleet_records::applied::AppliedRecords;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::sleep;
 

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use agent_core::fleet::applied::NamedDefinition;
-use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
-use agent_core::fleet::report::ReportedLimits;
+use agent_fleet_records::applied::NamedDefinition;
+use agent_fleet_records::applied::limits::{HubPermissions, SiteLimits};
+use agent_fleet_records::report::ReportedLimits;
 use agent_local::plugin::settings::{Grants, parse_grants, parse_plugin_settings};
 use serde_json::Value;
 
@@ -105,7 +105,7 @@ fn strings_in(value: &Value) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use agent_core::fleet::desired::{Definition, ItemKind};
+    use agent_fleet_records::desired::{Definition, ItemKind};
     use serde_json::json;
 
     use super::*;

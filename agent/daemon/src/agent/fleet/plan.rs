@@ -5,16 +5,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use agent_cluster::acl::{AccessControl, Secret};
-use agent_core::fleet::applied::limits::HubPermissions;
-use agent_core::fleet::applied::{NamedDefinition, NodeDefinitions};
-use agent_core::fleet::desired::plugin_scope::{DIFFERENT_PLUGIN_SOURCES_MESSAGE, declared_plugin, scoped_name};
-use agent_core::fleet::desired::{ItemKind, RevisionId};
-use agent_core::fleet::matches_selector;
-use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::local::Definitions;
-use agent_core::origin::{self, DefinitionAuthor, OriginPolicy, PrivilegedAction};
+use agent_core::labels::matches_selector;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::applied::limits::HubPermissions;
+use agent_fleet_records::applied::{NamedDefinition, NodeDefinitions};
+use agent_fleet_records::desired::ItemKind;
+use agent_fleet_records::desired::plugin_scope::{DIFFERENT_PLUGIN_SOURCES_MESSAGE, declared_plugin, scoped_name};
 use agent_local::plugin::PluginDeclarations;
 use agent_local::plugin::settings::{Grants, PluginOrigin, PluginSettings};
+use agent_node_rules::health::spec::{CheckKind, CheckSpec};
+use agent_node_rules::local::Definitions;
+use agent_node_rules::origin::{self, DefinitionAuthor, OriginPolicy, PrivilegedAction};
 use agent_template::CleanupContext;
 use agent_template::settings::TemplateSettings;
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use agent_api::{Call, Error, Rejection};
 use agent_compat::go::escape_path;
-use agent_core::fleet::applied::upcoming::{UpcomingReleases, upcoming_releases_topic};
-use agent_core::fleet::applied::{self, NodeDefinitions};
 use agent_core::state::State;
 use agent_core::state::tables::Index;
 use agent_endpoints::in_process_api::InProcessApi;
 use agent_endpoints::{Api, ServerApi};
+use agent_fleet_records::applied::upcoming::{UpcomingRecords, UpcomingReleases, upcoming_releases_topic};
+use agent_fleet_records::applied::{self, AppliedRecords, NodeDefinitions};
 use agent_runtime::durable_file;
 use agent_runtime::faults::FaultKind;
 use agent_runtime::task::spawn_blocking;

@@ -1,13 +1,13 @@
 //! Tests of the limits on definitions from the hub.
 
 use agent_core::acl::rules::{RuleSyntax, parse};
-use agent_core::fleet::applied::limits::HubPermissions;
-use agent_core::fleet::applied::{NamedDefinition, NodeDefinitions};
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::Definition;
-use agent_core::fleet::desired::ItemKind::{self, Check, Plugin, Service, Template};
-use agent_core::health::spec::CheckKind;
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::applied::limits::HubPermissions;
+use agent_fleet_records::applied::{NamedDefinition, NodeDefinitions};
+use agent_fleet_records::desired::Definition;
+use agent_fleet_records::desired::ItemKind::{self, Check, Plugin, Service, Template};
 use agent_local::plugin::settings::{parse_grants, parse_plugin_settings};
+use agent_node_rules::health::spec::CheckKind;
 use serde_json::{Value, json};
 
 use super::decode::{DecodedDefinition, decode};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::{AccessControl, Secret, TokenPurpose};
-use agent_core::acl::node_token::{NodeTokenPurpose, NodeTokens, POLICY_TOKENS_MAX};
+use agent_core::acl::node_token::{NodeTokenPurpose, NodeTokens};
+use agent_fleet_records::node_tokens::POLICY_TOKENS_MAX;
 use agent_template::settings::TemplateSettings;
 use tokio::time::sleep;
 

@@ -11,8 +11,8 @@ use agent_cluster::rpc::{
 };
 use agent_cluster::wan::exchange::{WanInvitation, WanRequest};
 use agent_compat::cidr::Cidr;
-use agent_core::peering::{PeerHandshake, PeerInfo, Token};
 use agent_core::state::Command;
+use agent_mesh_rules::peering::{PeerHandshake, PeerInfo, Token};
 use agent_raft::Rpc;
 use agent_tls::test_files::Files;
 use agent_tls::{AgentTls, AgentTlsSettings};

@@ -6,11 +6,11 @@ use agent_cluster::rpc::frame::ReplyHead;
 use agent_cluster::wan::exchange::{
     Handshake, RequestEnvelope, WanInvitation, WanRequest, read_message, split_message, write_message,
 };
-use agent_core::wan::{PoolUpdates, Server};
 use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
 use agent_tls::test_files::Files;
 use agent_tls::{AgentTls, AgentTlsSettings};
+use agent_wan_rules::{PoolUpdates, Server};
 use bytes::Bytes;
 use hyper::{HeaderMap, Method};
 use quinn::crypto::rustls::QuicClientConfig;

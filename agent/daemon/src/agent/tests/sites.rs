@@ -9,12 +9,12 @@ use std::time::Duration;
 use agent_cluster::wan::exchange::{read_message, split_message, write_message};
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::delivery::{BundleUpdate, BundleVersion, ChunkFetchReply, ChunkId};
-use agent_core::fleet::desired::{Assignment, AssignmentTier, Bundle, Item, ItemKind, Revision};
-use agent_core::fleet::wire::{
-    Caller, HandshakeResponse, Hello, Operation, Rejection, RemoteCall, ServerInfo, SiteInvitationCredential,
-    SiteRequest,
+use agent_core::sites::caller::Caller;
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::delivery::{BundleUpdate, BundleVersion, ChunkFetchReply, ChunkId};
+use agent_fleet_records::desired::{Assignment, AssignmentTier, Bundle, Item, ItemKind, Revision};
+use agent_fleet_records::wire::{
+    HandshakeResponse, Hello, Operation, Rejection, RemoteCall, ServerInfo, SiteInvitationCredential, SiteRequest,
 };
 use agent_http::message::Request;
 use agent_tls::test_files::Files;
@@ -234,7 +234,7 @@ async fn a_hub_sends_no_token_to_a_site_and_filters_its_response_headers() {
         port: 1,
         token: ROOT_TOKEN.into(),
     };
-    let tunnel = hub.api().wan.open_proxy_tunnel(agent_core::wan::target::RemoteTarget::Datacenter("shop"), &proxy);
+    let tunnel = hub.api().wan.open_proxy_tunnel(agent_wan_rules::target::RemoteTarget::Datacenter("shop"), &proxy);
     assert!(!tokio::join!(tunnel, site.respond_to_hub_request(&[])).1.contains(ROOT_TOKEN));
 
     let stored = json!({"Name": "db", "Token": ROOT_TOKEN, "Service": {"Service": "db"}});

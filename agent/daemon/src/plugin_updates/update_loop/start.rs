@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::plugin::rollout::Rollout;
-use agent_core::plugin::saved_state::{SavedPluginState, SavedVersion};
 use agent_local::plugin::PluginSlot;
 use agent_local::plugin::settings::PluginOrigin;
+use agent_node_rules::plugin::rollout::Rollout;
+use agent_node_rules::plugin::saved_state::{SavedPluginState, SavedVersion};
 use tokio::task::JoinSet;
 
 use super::UpdateLoop;

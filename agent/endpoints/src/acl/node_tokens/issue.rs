@@ -6,10 +6,12 @@ use std::time::Duration;
 use agent_cluster::ServerError;
 use agent_cluster::leader::Leader;
 use agent_core::acl::DefaultPolicy;
-use agent_core::acl::node_token::{self, HubGrants, NodeTokenRequest, NodeTokens, Planner};
+use agent_core::acl::node_token::{self, NodeTokenRequest, NodeTokens};
 use agent_core::backoff::Backoff;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, State};
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::node_tokens::{HubGrants, Planner, reconciliation_topics, topics_for_node};
 use tokio::time::sleep;
 
 use super::NodeTokensQuery;
@@ -70,7 +72,7 @@ pub(super) async fn wait_for_changed_tokens(
     }
     loop {
         api.server().barrier().await?;
-        let changed = api.store.watch(&node_token::topics_for_node(&api.store.snapshot(), &query.needs.node));
+        let changed = api.store.watch(&topics_for_node(&api.store.snapshot(), &query.needs.node));
         let is_site = api.store.read(|state| state.applied_bundle_record().is_some());
         // Issue tokens only in a datacenter that uses mutual TLS or is a site. The default policy must also be `deny`.
         // Under `allow`, the agent and the definitions from the hub work without a token.
@@ -125,7 +127,7 @@ pub async fn keep_issued_tokens_updated(api: Arc<ServerApi>) {
 async fn update_tokens_on_change(api: &ServerApi, leader: Leader) {
     let mut backoff = TOKEN_UPDATE_BACKOFF;
     loop {
-        let changed = api.store.watch(&node_token::reconciliation_topics());
+        let changed = api.store.watch(&reconciliation_topics());
         if let Err(error) = update_all_node_tokens(api, &leader).await {
             tracing::debug!(%error, "could not update the node tokens; retrying");
             sleep(backoff.next_delay()).await;

@@ -7,8 +7,8 @@ use agent_cluster::rpc::{RequestHead, TrafficLane};
 use agent_core::acl::node_token::NodeTokens;
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::forwarding::Policy;
-use agent_core::local::Input;
 use agent_gossip::{Member, Status};
+use agent_node_rules::local::Input;
 use bytes::Bytes;
 use tokio::time::sleep;
 

@@ -1,9 +1,9 @@
 //! Collects the doctor's facts about catalog updates that were denied by ACLs.
 
-use agent_core::doctor::{ComponentFailure, Facts};
-use agent_core::local::{DeniedUpdate, LocalView};
-use agent_core::origin::Origin;
 use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, Resource};
+use agent_monitor_rules::doctor::{ComponentFailure, Facts};
+use agent_node_rules::local::{DeniedUpdate, LocalView};
+use agent_node_rules::origin::Origin;
 
 /// Adds the catalog updates that ACLs denied to `facts`. Names a service or check only if the caller may read it.
 pub(super) fn add_denied_updates(facts: &mut Facts, view: &LocalView, is_readable: impl Fn(Resource<'_>) -> bool) {

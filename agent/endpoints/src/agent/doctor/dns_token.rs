@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_cluster::acl::TokenPurpose;
 use agent_core::acl::Resource;
-use agent_core::doctor::{UnknownDnsToken, dns_token_commands};
+use agent_monitor_rules::doctor::{UnknownDnsToken, dns_token_commands};
 use hyper::StatusCode;
 
 use crate::Api;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use agent_core::doctor::findings::{FindingTracker, SavedFindings};
+use agent_monitor_rules::doctor::findings::{FindingTracker, SavedFindings};
 use agent_runtime::durable_file::{self, Durability};
 use agent_runtime::isolated;
 use tokio::time::timeout;

@@ -7,15 +7,16 @@ use std::time::Duration;
 use agent_cluster::acl::TokenPurpose;
 use agent_core::acl::DefaultPolicy;
 use agent_core::acl::enforcement::bootstrap_disabled_at_index;
-use agent_core::doctor::faults::{Fault, FaultKind};
-use agent_core::doctor::rates::{RateFacts, Totals};
-use agent_core::doctor::{
-    AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, ConfiguredPath, Disk,
-    Facts, PluginFacts, UnrenderedTemplate, write_rate_max,
-};
 use agent_core::state::State;
 use agent_gossip::Counters;
 use agent_local::plugin::PluginSlot;
+use agent_mesh_rules::authority::MeshCaRecords;
+use agent_monitor_rules::doctor::faults::{Fault, FaultKind};
+use agent_monitor_rules::doctor::rates::{RateFacts, Totals};
+use agent_monitor_rules::doctor::{
+    AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, ConfiguredPath, Disk,
+    Facts, PluginFacts, UnrenderedTemplate, write_rate_max,
+};
 use agent_runtime::isolated;
 use agent_runtime::unit_sandbox::{self, obstacle_to_reading, obstacle_to_writing};
 use rustix::fs::{StatVfsMountFlags, major, stat, statvfs};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use agent_core::doctor::faults::FaultKind;
-use agent_core::doctor::{Facts, GossipFacts};
 use agent_gossip::{Member, Status};
 use agent_http::message::ApiError;
+use agent_monitor_rules::doctor::faults::FaultKind;
+use agent_monitor_rules::doctor::{Facts, GossipFacts};
 use agent_runtime::interfaces;
 use agent_runtime::task::spawn_blocking;
 

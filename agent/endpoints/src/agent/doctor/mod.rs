@@ -1,4 +1,4 @@
-//! `/v1/agent/doctor` and `/v1/agent/findings`: collects the facts that [`agent_core::doctor`] checks.
+//! `/v1/agent/doctor` and `/v1/agent/findings`: collects the facts that [`agent_monitor_rules::doctor`] checks.
 //!
 //! Nothing here waits for a leader, and every probe has a deadline, because the route is needed most during an outage.
 //! The report includes WAN details only if the token has `operator:read`. It includes the name of a member, service or
@@ -14,15 +14,17 @@ pub(crate) mod monitor;
 mod servers;
 
 use agent_cluster::replication::ProgressView;
-use agent_core::doctor::findings::{Finding, FindingList};
-use agent_core::doctor::{
-    ComponentFailure, Facts, FederationFacts, HubAddresses, Problem, Report, ReportWithNotes, UnknownDnsToken, diagnose,
-};
 use agent_core::migration::unmigrated_nodes;
 use agent_core::state::State;
-use agent_core::wan;
+use agent_fleet_records::clients::registry::SiteClientRecords;
+use agent_fleet_records::rollout::HoldRecord;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_monitor_rules::doctor::findings::{Finding, FindingList};
+use agent_monitor_rules::doctor::{
+    ComponentFailure, Facts, FederationFacts, HubAddresses, Problem, Report, ReportWithNotes, UnknownDnsToken, diagnose,
+};
+use agent_wan_rules as wan;
 
 use self::servers::ServerProbes;
 use super::viewer::Viewer;

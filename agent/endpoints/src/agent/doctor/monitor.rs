@@ -6,11 +6,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use agent_core::doctor::faults::FaultKind;
-use agent_core::doctor::findings::{FindingChange, FindingList, FindingTracker, ReportedFinding, SHORT_INTERVAL};
-use agent_core::doctor::rates::Rates;
-use agent_core::doctor::{Facts, Problem, Severity, UnknownDnsToken, all_check_names, diagnose};
 use agent_core::state::tables::UnixMs;
+use agent_monitor_rules::doctor::faults::FaultKind;
+use agent_monitor_rules::doctor::findings::{
+    FindingChange, FindingList, FindingTracker, ReportedFinding, SHORT_INTERVAL,
+};
+use agent_monitor_rules::doctor::rates::Rates;
+use agent_monitor_rules::doctor::{Facts, Problem, Severity, UnknownDnsToken, all_check_names, diagnose};
 use agent_runtime::telemetry::Timer;
 use agent_runtime::telemetry::exposition::Gauge;
 use arc_swap::ArcSwap;

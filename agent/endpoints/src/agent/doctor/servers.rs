@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use agent_cluster::gossip::roster;
 use agent_cluster::rpc::{HttpHead, RequestHead};
-use agent_core::doctor::{HubAddresses, ServerDuties, ServerProbeResult, ServerStatus};
 use agent_core::leader::reconcile::GossipPresence;
+use agent_fleet_records::invitation::SiteInvitationRecords;
 use agent_gossip::Status;
 use agent_http::message::{ApiError, Request, Response};
+use agent_monitor_rules::doctor::{HubAddresses, ServerDuties, ServerProbeResult, ServerStatus};
 use agent_runtime::silence::timeout;
 use agent_tls::HostPort;
 use bytes::Bytes;
@@ -196,7 +197,7 @@ async fn resolve_hub_addresses(api: &Api) -> Option<HubAddresses> {
         return None;
     }
     let lookups = dialed.iter().map(|text| async move {
-        let address = HostPort::parse(text, agent_core::wan::dialing::PORT)?;
+        let address = HostPort::parse(text, agent_wan_rules::dialing::PORT)?;
         timeout(SERVER_PROBE_TIMEOUT, api.env.network.look_up(&address.host.to_str(), address.port)).await.ok()?.ok()
     });
     let resolved = join_all(lookups).await.into_iter().flatten().flatten().map(|address| address.ip()).collect();
@@ -212,7 +213,7 @@ async fn resolve_hub_addresses(api: &Api) -> Option<HubAddresses> {
     })
 }
 
-/// See [`agent_core::doctor::FederationFacts::early_invitations`].
+/// See [`agent_monitor_rules::doctor::FederationFacts::early_invitations`].
 pub(super) fn early_invitations(api: &ServerApi) -> Vec<String> {
     if !api.fleet.settings().addresses.is_empty() {
         return Vec::new();

@@ -13,9 +13,9 @@ mod serve;
 mod upload;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::FILE_BYTES_MAX;
-use agent_core::fleet::release::transfer::ChunkRequest;
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::release::FILE_BYTES_MAX;
+use agent_fleet_records::release::transfer::ChunkRequest;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::go::escape_path;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::release::transfer::{FetchError, RevisionQueryResponse};
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::release::transfer::{FetchError, RevisionQueryResponse};
 use agent_fleet_rules::release::ConnectionTestResponse;
 use agent_runtime::release_files::StoreError;
 use agent_runtime::silence;

@@ -1,7 +1,7 @@
 //! Endpoints that a site's client agents use to download release files and to check that the hub is reachable. A client
 //! agent needs `node:write` on its own node.
 
-use agent_core::fleet::release::transfer::{FetchError, RevisionQueryResponse};
+use agent_fleet_records::release::transfer::{FetchError, RevisionQueryResponse};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent_cluster::rpc::{HttpHead, RequestHead};
 use agent_core::acl::rules::ResourceKind;
-use agent_core::fleet::release::transfer::{ChunkRequest, upload_offset};
+use agent_fleet_records::release::transfer::{ChunkRequest, upload_offset};
 use agent_gossip::Status;
 use agent_http::message::{ApiError, Request, Response};
 use agent_raft::Server;

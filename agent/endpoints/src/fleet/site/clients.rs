@@ -6,10 +6,12 @@ use agent_cluster::ca::EnrollRequest;
 use agent_cluster::ca::site_client::{SiteAdmissionRequest, SiteAdmissionResponse};
 use agent_compat::sort::CompactSort;
 use agent_core::ca::node_keys::RequestCredential;
-use agent_core::fleet::clients::application::ApplicationOutcome;
-use agent_core::fleet::clients::registry::{self, ClientChangeError, ClientStatus, DeviceSelector, SiteClient};
-use agent_core::fleet::registry::SiteChangeError;
 use agent_core::state::State;
+use agent_fleet_records::clients::application::ApplicationOutcome;
+use agent_fleet_records::clients::registry::{
+    self, ClientChangeError, ClientStatus, DeviceSelector, SiteClient, SiteClientRecords,
+};
+use agent_fleet_records::registry::{SiteChangeError, SiteRecords};
 use agent_fleet_rules::rejected_devices::DeviceRole;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;

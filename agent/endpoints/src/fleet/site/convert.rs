@@ -7,11 +7,12 @@
 
 use agent_cluster::acl::is_delegated_token;
 use agent_core::ca::invitation::check_site_eligibility;
-use agent_core::fleet::history::EventKind;
-use agent_core::fleet::invitation::become_hub_op;
-use agent_core::fleet::registry::{self, Device};
-use agent_core::fleet::wire::ServerInfo;
-use agent_core::fleet::{PinnedCa, hub};
+use agent_core::ca::pinned::PinnedCa;
+use agent_fleet_records::history::EventKind;
+use agent_fleet_records::hub;
+use agent_fleet_records::invitation::become_hub_op;
+use agent_fleet_records::registry::{self, Device};
+use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::history::{self, Change};
 use agent_http::message::authorize::{Authorizer, permission_denied_error};
 use agent_http::message::decode::decode_typed_body;

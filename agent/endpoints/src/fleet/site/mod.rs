@@ -15,11 +15,12 @@ mod values;
 
 use agent_api::site::Labels;
 use agent_core::acl::rules::unknown_resource_warning;
-use agent_core::fleet::clients::registry::remove_all_clients_op;
-use agent_core::fleet::registry::{self, SiteChangeError};
-use agent_core::fleet::{hub, policy};
+use agent_core::sites::policy;
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
+use agent_fleet_records::clients::registry::remove_all_clients_op;
+use agent_fleet_records::hub::{self, HubRecords};
+use agent_fleet_records::registry::{self, SiteChangeError};
 use agent_fleet_rules::rejected_devices::DeviceRole;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::decode_typed_body;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use agent_cluster::acl::{is_delegated_token, is_site_request_token};
 use agent_compat::go::encode_query;
-use agent_core::fleet::registry::SiteChangeError;
-use agent_core::wan::target::RemoteTarget;
+use agent_fleet_records::registry::SiteChangeError;
 use agent_http::message::authorize::permission_denied_error;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
+use agent_wan_rules::target::RemoteTarget;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method, StatusCode};

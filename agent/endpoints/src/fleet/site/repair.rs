@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_api::site::{RepairActionView, SiteRepairView};
-use agent_core::fleet::history::EventKind;
-use agent_core::fleet::registry::SiteChangeError;
-use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::State;
+use agent_fleet_records::history::EventKind;
+use agent_fleet_records::registry::SiteChangeError;
+use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::history::{Change, append_history_ops};
 use agent_fleet_rules::repair::{
     RepairAction, RepairOrder, RepairPlan, RepairRefusal, RequestToServer, ServerCondition, plan_site_repair,

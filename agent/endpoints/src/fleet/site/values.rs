@@ -1,6 +1,6 @@
 //! `/v1/sites/values`: the values that sites have sent. The handlers read the hub's memory and contact no site.
 
-use agent_core::fleet::registry::SiteChangeError;
+use agent_fleet_records::registry::SiteChangeError;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use agent_api::BlockingQuery;
 use agent_cluster::mesh::LeafCertificates;
-use agent_core::mesh::gateway::Snapshot;
-use agent_core::pressure::Level;
+use agent_mesh_rules::gateway::Snapshot;
+use agent_node_rules::pressure::Level;
 use agent_proxy::{Endpoint, GatewaySource, LeafCertificate};
 use tokio::sync::watch;
 

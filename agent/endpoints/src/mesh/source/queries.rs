@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use agent_api::Response;
 use agent_core::filter::{Filter, RecordKind};
-use agent_core::mesh::Kind;
-use agent_core::mesh::chain::{Chain, ChainRequest, Destination};
-use agent_core::mesh::inbound::InboundPolicy;
-use agent_core::mesh::namespaced::NamespacedName;
-use agent_core::state::catalog::{CatalogListing, DistanceOrder, HealthInstance};
+use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Collection, Index, Status};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
+use agent_mesh_rules::Kind;
+use agent_mesh_rules::chain::{Chain, ChainRequest, Destination};
+use agent_mesh_rules::inbound::InboundPolicy;
+use agent_mesh_rules::namespaced::NamespacedName;
 use agent_proxy::Endpoint;
+use agent_query_rules::listing::{CatalogListing, DistanceOrder};
 use serde_json::Value;
 
 use crate::ServerApi;

@@ -4,7 +4,7 @@ use agent_api::{Call, Rejection};
 use agent_cluster::acl::{AccessControl, AccessSettings, TokenOverrides};
 use agent_core::acl::DefaultPolicy;
 use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
-use agent_core::mesh::authority::SpiffeId;
+use agent_mesh_rules::authority::SpiffeId;
 use agent_runtime::env::Env;
 use futures_util::FutureExt;
 use serde_json::{Value, json};

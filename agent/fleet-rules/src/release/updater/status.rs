@@ -2,7 +2,7 @@
 
 use agent_core::Instant;
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{AssignedReleases, RELEASE_PROBLEM_NAME_PREFIX, ReleasePart};
+use agent_fleet_records::release::{AssignedReleases, RELEASE_PROBLEM_NAME_PREFIX, ReleasePart};
 
 use super::Updater;
 use crate::release::record::ReleaseTrial;

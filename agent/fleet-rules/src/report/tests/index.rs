@@ -1,7 +1,7 @@
 //! Compares the index with a scan of all sites.
 
-use agent_core::fleet::PinnedCa;
-use agent_core::fleet::registry::{Device, PendingDevice, Site};
+use agent_core::ca::pinned::PinnedCa;
+use agent_fleet_records::registry::{Device, PendingDevice, Site};
 
 use super::*;
 

@@ -1,8 +1,9 @@
 //! Tests of rollouts to three kinds of site: sites whose nodes are shut down or have failed, sites that are removed,
 //! and sites that cannot run the previous revision.
 
-use agent_core::fleet::evidence::{FailedNodeCounts, NotTestedReason};
-use agent_core::fleet::report::RevertedRevision;
+use agent_fleet_records::evidence::{FailedNodeCounts, NotTestedReason};
+use agent_fleet_records::report::RevertedRevision;
+use agent_fleet_records::rollout::RolloutRecords;
 
 use super::*;
 

@@ -1,6 +1,7 @@
 //! Rollouts whose first stage tests only a part of the revision.
 
-use agent_core::fleet::evidence::{NodeLabels, NotTestedReason};
+use agent_fleet_records::desired::RevisionRecords;
+use agent_fleet_records::evidence::{NodeLabels, NotTestedReason};
 
 use super::*;
 

@@ -10,12 +10,12 @@ use agent_api::revision::RevisionRequest;
 use agent_api::rollout::{DeliveryStatus, StartRollout};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::fleet::{hold, rollout};
-use agent_core::fleet::Labels;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::desired::check::LabelsBySite;
-use agent_core::fleet::desired::placeholder::PlaceholderValues;
-use agent_core::fleet::desired::plan::Plan;
+use agent_core::labels::Labels;
+use agent_core::state::blob::BlobRef;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::desired::check::LabelsBySite;
+use agent_fleet_records::desired::placeholder::PlaceholderValues;
+use agent_fleet_records::desired::plan::Plan;
 use agent_fleet_rules::rollout::operations::RolloutError;
 
 use super::directory::Directory;

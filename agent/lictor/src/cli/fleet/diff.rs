@@ -1,7 +1,7 @@
 //! Line diffs between two versions of a revision's item, such as a key or a service. The values of fields that commonly
 //! hold secrets are hidden.
 
-use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem};
+use agent_fleet_records::desired::{Definition, ItemKind, PolicyItem};
 use serde_json::Value;
 
 /// The placeholder for a value that is not shown.

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use agent_cli::command::Failure;
 use agent_compat::text;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::plan::{Change, Plan};
-use agent_core::fleet::desired::{Definition, ItemKind};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::desired::plan::{Change, Plan};
+use agent_fleet_records::desired::{Definition, ItemKind};
 
 use super::directory::Directory;
 use super::format_name_list;

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use agent_cli::command::{Failure, Invocation};
-use agent_core::fleet::desired::check::LabelsBySite;
-use agent_core::fleet::desired::placeholder::PlaceholderValues;
-use agent_core::fleet::desired::plan::{AffectedSites, Change, Plan, changed_assignments};
-use agent_core::fleet::desired::{Assignment, AssignmentTier, ItemKind, Revision, RevisionId};
-use agent_core::fleet::release::KEY_PREFIX as RELEASE_KEY_PREFIX;
-use agent_core::fleet::release::transfer::release_part_for_bundle_item;
-use agent_core::fleet::values::KEY_PREFIX as VALUES_KEY_PREFIX;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::desired::check::LabelsBySite;
+use agent_fleet_records::desired::placeholder::PlaceholderValues;
+use agent_fleet_records::desired::plan::{AffectedSites, Change, Plan, changed_assignments};
+use agent_fleet_records::desired::{Assignment, AssignmentTier, ItemKind, Revision};
+use agent_fleet_records::release::KEY_PREFIX as RELEASE_KEY_PREFIX;
+use agent_fleet_records::release::transfer::release_part_for_bundle_item;
+use agent_fleet_records::values::KEY_PREFIX as VALUES_KEY_PREFIX;
 use serde_json::{Value, json};
 
 use super::directory::Directory;

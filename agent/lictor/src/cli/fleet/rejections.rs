@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use agent_core::fleet::applied::limits::SiteLimits;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::check::LabelsBySite;
-use agent_core::fleet::desired::placeholder::PlaceholderValues;
-use agent_core::fleet::desired::{Assignment, ItemKind, Items};
-use agent_core::fleet::report::SitesWithSameLimits;
+use agent_core::state::blob::BlobRef;
 use agent_daemon::agent::limits_from_summary;
+use agent_fleet_records::applied::limits::SiteLimits;
+use agent_fleet_records::desired::check::LabelsBySite;
+use agent_fleet_records::desired::placeholder::PlaceholderValues;
+use agent_fleet_records::desired::{Assignment, ItemKind, Items};
+use agent_fleet_records::report::SitesWithSameLimits;
 
 use super::directory::Directory;
 use super::format_site_list;

@@ -9,14 +9,15 @@ use std::time::Duration;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::duration::parse_ms;
 use agent_compat::go::format_io_error;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::check::LabelsBySite;
-use agent_core::fleet::desired::plan::Plan;
-use agent_core::fleet::desired::{Assignment, Item, ItemKind};
-use agent_core::fleet::release::transfer::{CHUNK_BYTES, release_part_for_bundle_item};
-use agent_core::fleet::release::{Manifest, ReleaseFile, ReleasePart, SignedRelease};
-use agent_core::plugin::release::{self as plugin_release, PORTABLE_TARGET, storage_name_for_releases};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::desired::check::LabelsBySite;
+use agent_fleet_records::desired::plan::Plan;
+use agent_fleet_records::desired::{Assignment, Item, ItemKind};
+use agent_fleet_records::release::transfer::{CHUNK_BYTES, release_part_for_bundle_item};
+use agent_fleet_records::release::{Manifest, ReleaseFile, ReleasePart, SignedRelease};
 use agent_fleet_rules::release::shortest_rolling_restart_timeout;
+use agent_node_rules::plugin::release as plugin_release;
+use agent_node_rules::plugin::release::{PORTABLE_TARGET, storage_name_for_releases};
 use agent_wasm::{Host, PLATFORM};
 
 use super::directory::Directory;
@@ -160,9 +161,9 @@ fn upload_file(hub: &HubClient, blob: &BlobRef, path: &Path, mut offset: u64) ->
 pub(super) mod tests {
     use std::collections::BTreeMap;
 
-    use agent_core::fleet::desired::ItemKind;
-    use agent_core::fleet::desired::plan::{AffectedSites, Change};
-    use agent_core::fleet::release::{Encoding, Package, PlatformBuild};
+    use agent_fleet_records::desired::ItemKind;
+    use agent_fleet_records::desired::plan::{AffectedSites, Change};
+    use agent_fleet_records::release::{Encoding, Package, PlatformBuild};
 
     use super::*;
 

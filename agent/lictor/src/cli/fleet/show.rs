@@ -7,9 +7,10 @@ use agent_api::site::{Labels, timestamp};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::table::format_columns;
 use agent_compat::go::escape_path;
-use agent_core::fleet::desired::check::find_conflicts;
-use agent_core::fleet::desired::placeholder::PlaceholderValues;
-use agent_core::fleet::desired::{Bundle, ExpansionErrorKind, Revision, RevisionHeader, RevisionId};
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::desired::check::find_conflicts;
+use agent_fleet_records::desired::placeholder::PlaceholderValues;
+use agent_fleet_records::desired::{Bundle, ExpansionErrorKind, Revision, RevisionHeader};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use agent_cluster::ca::joining::EnrollError;
 use agent_compat::go;
 use agent_core::ca::invitation::{InvitationError, SiteEligibilityError};
-use agent_core::fleet::release::{InvalidReleaseKey, ReleaseKey};
 use agent_daemon::config::ConfigError;
 use agent_fleet::first_contact::FirstContactError;
+use agent_fleet_records::release::{InvalidReleaseKey, ReleaseKey};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InitError {

@@ -95,7 +95,7 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
     let lacks_dns_token =
         if is_joining && is_started { has_dns_note(host) } else { !host.config.access.creates_dns_token };
     if !host.config.network.dns.is_empty() && lacks_dns_token {
-        steps.push(agent_core::doctor::dns_token_commands(&host.config.fleet.dns_policy));
+        steps.push(agent_monitor_rules::doctor::dns_token_commands(&host.config.fleet.dns_policy));
     }
     // A configured template directory shows that this node belongs to a site. `init` configures a template directory on
     // every node of a site, and on no other node.
@@ -130,7 +130,7 @@ fn shell_quote(path: &std::path::Path) -> String {
 pub(super) fn address_warnings(host: &InitializedHost) -> Vec<String> {
     let (fleet, port) = (&host.config.wan.fleet, host.config.network.ports.serf_wan);
     let is_first_server = host.has_own_management_token();
-    let warning = |address: &String| match HostPort::parse(address, agent_core::wan::dialing::PORT)?.port {
+    let warning = |address: &String| match HostPort::parse(address, agent_wan_rules::dialing::PORT)?.port {
         dialed if ![port, fleet.extra_tcp_port].contains(&Some(dialed)) => Some(format!(
             "Warning: sites dial {address}, but the agent does not listen on port {dialed}. Forward that port to the \
              WAN port, or set wan.extra_tcp_port = {dialed} in {MAIN_FILE}."

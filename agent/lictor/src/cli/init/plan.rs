@@ -8,9 +8,9 @@ use agent_cli::host_token::SERVICE_CONFIG_DIR;
 use agent_compat::goflag::ParsedFlags;
 use agent_core::ca::enrollment::check_node_name;
 use agent_core::ca::invitation::{Invitation, Invitee, InviteeSettings, check_site_eligibility};
-use agent_core::fleet::release::ReleaseKey;
 use agent_daemon::auto_join::SiteServers;
 use agent_daemon::config::{self, Config};
+use agent_fleet_records::release::ReleaseKey;
 use agent_runtime::durable_file::read_bounded;
 use agent_runtime::env::hostname;
 use agent_runtime::host_memory;
@@ -389,7 +389,7 @@ pub(super) fn operator_config_files(directory: &Path) -> Result<Vec<PathBuf>, In
 
 /// Returns the IP address in `text`, if this server advertises it to other datacenters.
 pub(super) fn as_own_wan_address(config: &Config, text: &str) -> Option<IpAddr> {
-    let given = HostPort::parse(text, agent_core::wan::dialing::PORT)?;
+    let given = HostPort::parse(text, agent_wan_rules::dialing::PORT)?;
     let own = config.wan.advertise.unwrap_or(config.network.advertise);
     given.ip().filter(|ip| *ip == own && config.network.ports.serf_wan == Some(given.port))
 }

@@ -6,9 +6,9 @@ use agent_cluster::ca::certificate_file::CertificateFile;
 use agent_cluster::ca::reenrollment::is_for_another_ca;
 use agent_core::ca::invitation::{Invitation, Invitee};
 use agent_core::digest::Digest;
-use agent_core::wan::dialing::PORT;
 use agent_daemon::config;
 use agent_tls::HostPort;
+use agent_wan_rules::dialing::PORT;
 
 use super::directories::InitializedHost;
 use super::error::InitError;

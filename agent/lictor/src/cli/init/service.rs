@@ -11,7 +11,7 @@ use agent_api::{Address, Target};
 use agent_cli::client::{Call, Client, Observations};
 use agent_cli::host_token::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE, SERVICE_CONFIG_DIR};
 use agent_core::ca::invitation::looks_like_invitation;
-use agent_core::doctor;
+use agent_monitor_rules::doctor;
 use agent_runtime::env::ListenAddress;
 use rustix::fs::{Mode, OFlags};
 use serde_json::Value;

@@ -6,10 +6,10 @@
 //! For a plugin with `PluginOrigin::Published`, the servers select the version to run. Validation uses the bundled
 //! plugin of the same name instead. That may be a different version, so a schema violation is only a warning.
 
-use agent_core::local::Definitions;
 use agent_daemon::config::Config;
 use agent_local::plugin::CheckRunParameters;
 use agent_local::plugin::settings::PluginOrigin;
+use agent_node_rules::local::Definitions;
 use agent_template::settings::TemplateSettings;
 use agent_wasm::{Host, WitWorld};
 

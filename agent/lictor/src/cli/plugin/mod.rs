@@ -33,10 +33,10 @@ use std::sync::Arc;
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
-use agent_core::plugin::release::OUTDATED_CODE;
-use agent_core::plugin::signature::Signature;
+use agent_core::signature::Signature;
 use agent_core::state::plugin::{FILE_BYTES_MAX, RELEASE_FILE_BYTES_MAX, check_name};
 use agent_local::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
+use agent_node_rules::plugin::release::OUTDATED_CODE;
 use agent_wasm::{
     COMPILED_BYTES_MAX, Host, HostSettings, LogLine, NameResolver, PLATFORM, Plugin, PluginLog, SystemResolver,
 };

@@ -8,10 +8,10 @@ use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_core::digest::Digest;
-use agent_core::plugin::release::{PORTABLE_TARGET, Release};
-use agent_core::plugin::signature::{Signature, SigningKey};
+use agent_core::signature::{Signature, SigningKey};
 use agent_daemon::plugin_updates::offered_version::compress;
 use agent_local::plugin::trust::format_sig_file;
+use agent_node_rules::plugin::release::{PORTABLE_TARGET, Release};
 use agent_wasm::{CompileTarget, Host, PLATFORM, PluginDescription};
 
 use super::{block_on, read_plugin, read_signature, sign};

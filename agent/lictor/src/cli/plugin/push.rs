@@ -7,11 +7,11 @@ use agent_cli::command::{Failure, Invocation};
 use agent_compat::goflag::FlagSpec;
 use agent_compat::sort::CompactSort;
 use agent_core::digest::Digest;
-use agent_core::plugin::release::{Release, storage_name_for_releases};
-use agent_core::plugin::signature::SigningKey;
+use agent_core::signature::SigningKey;
 use agent_core::state::plugin::{VERSIONS_MAX, check_name};
 use agent_core::state::tables::PluginVersion;
 use agent_endpoints::plugin::fetch::{self, PublishedPlugin};
+use agent_node_rules::plugin::release::{Release, storage_name_for_releases};
 use agent_wasm::Host;
 
 use super::package::{self, KEY_FLAG, Package, SIG_FLAG, SignedFile, TARGET_FLAG};

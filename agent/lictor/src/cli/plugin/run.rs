@@ -13,18 +13,18 @@ use agent_cli::client::Client;
 use agent_cli::command::{Failure, Invocation, too_many_arguments_error};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
-use agent_core::plugin::discovery::DiscoveredService;
-use agent_core::plugin::notification::Notification;
-use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
 use agent_local::plugin::HttpApiCatalog;
 use agent_local::plugin::settings::{self, PluginSettings};
+use agent_node_rules::plugin::discovery::DiscoveredService;
+use agent_node_rules::plugin::notification::Notification;
+use agent_node_rules::plugin::tls::PluginTls;
 use agent_wasm::{Host, Limits, MetricKind, Plugin, RenderRequest, ResourceUsage, RunReport, WitWorld};
 use serde_json::{Map, Value, json};
 
-use super::run_secrets::hide;
+use super::run_secrets::{self, hide};
 use super::watch::{self, WatchedInputs};
-use super::{code_cache, run_secrets, run_state, script_file};
+use super::{code_cache, run_state, script_file};
 
 pub(super) const MEMORY_FLAG: FlagSpec = FlagSpec::value(
     "memory",

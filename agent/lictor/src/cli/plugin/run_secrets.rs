@@ -4,8 +4,8 @@ use std::sync::{PoisonError, RwLock};
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go::format_io_error;
-use agent_core::secret::Redactor;
-use agent_core::secret::reference::{SecretValues, TextOrReference, resolve_config_secrets, split_at_references};
+use agent_node_rules::secret::Redactor;
+use agent_node_rules::secret::reference::{SecretValues, TextOrReference, resolve_config_secrets, split_at_references};
 use agent_runtime::credential_file;
 
 /// Knows the secrets of the current run. The plugin's log is set up before them.

@@ -6,11 +6,11 @@ use agent_cli::client::{Call, Client};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::table;
 use agent_core::digest::Digest;
-use agent_core::plugin::release::{MANIFEST_BYTES_MAX, Manifest, storage_name_for_releases};
-use agent_core::plugin::report::NodePluginState;
 use agent_core::state::plugin::check_name;
 use agent_endpoints::plugin::fetch::{self, PublishedPlugin};
 use agent_endpoints::plugin::view::{NodeView, PluginStatusByNode, PluginView, VersionView};
+use agent_node_rules::plugin::release::{MANIFEST_BYTES_MAX, Manifest, storage_name_for_releases};
+use agent_node_rules::plugin::report::NodePluginState;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 

@@ -9,7 +9,7 @@ use agent_api::{Error, RawResponse};
 use agent_cli::client::{Call, Client};
 use agent_cli::command::Invocation;
 use agent_core::digest::Digest;
-use agent_core::plugin::signature::Signature;
+use agent_core::signature::Signature;
 use agent_core::state::plugin::CHUNK_BYTES;
 use agent_endpoints::plugin::fetch::PublishedPlugin;
 use agent_endpoints::plugin::view::{PublishRequest, UploadProgressView};

@@ -6,10 +6,12 @@ use std::path::Path;
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::goflag::ParsedFlags;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{Encoding, Manifest, Package, PlatformBuild, ReleaseFile, ReleaseKey, SignedRelease};
-use agent_core::plugin::signature::SigningKey;
+use agent_core::signature::SigningKey;
+use agent_core::state::blob::BlobRef;
 use agent_daemon::{config, release_package};
+use agent_fleet_records::release::{
+    Encoding, Manifest, Package, PlatformBuild, ReleaseFile, ReleaseKey, SignedRelease,
+};
 use agent_runtime::env::{Clock, SystemClock};
 
 use super::dist::{Distribution, read_text};

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use agent_cli::command::Failure;
 use agent_compat::go;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{ReleaseFile, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
+use agent_core::state::blob::BlobRef;
 use agent_daemon::release_package::unpack_bytes;
+use agent_fleet_records::release::{ReleaseFile, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
 use agent_runtime::durable_file::replace_secret;
 
 use super::ContentStore;

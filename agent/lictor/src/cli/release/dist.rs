@@ -6,9 +6,9 @@ use std::io::{self, Read};
 use agent_cli::command::Failure;
 use agent_compat::{go, text};
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{FILE_BYTES_MAX, PlatformBuild};
-use agent_core::plugin::release::PORTABLE_TARGET;
 use agent_daemon::release_package::elf_architecture;
+use agent_fleet_records::release::{FILE_BYTES_MAX, PlatformBuild};
+use agent_node_rules::plugin::release::PORTABLE_TARGET;
 use flate2::read::GzDecoder;
 
 use super::ContentStore;

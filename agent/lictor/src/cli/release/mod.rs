@@ -15,8 +15,8 @@ use agent_cli::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORM
 use agent_cli::options::RequestScope;
 use agent_cli::terminal::escape_list_item;
 use agent_compat::goflag::FlagSpec;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{ReleaseFile, ReleaseKey};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::release::{ReleaseFile, ReleaseKey};
 
 use super::plugin::sign::write_new_key;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::terminal::escape_list_item;
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{Manifest, ReleaseFile, ReleaseKey};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::release::{Manifest, ReleaseFile, ReleaseKey};
 use serde_json::json;
 
 use super::directory;

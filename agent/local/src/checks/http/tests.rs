@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, TlsOptions};
 use agent_core::state::tables::Status;
+use agent_node_rules::health::spec::{CheckKind, CheckOutcome, CheckSpec, TlsOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

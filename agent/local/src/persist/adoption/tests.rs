@@ -1,8 +1,8 @@
 //! Tests of the takeover of Consul's data directory.
 
-use agent_core::health::spec::CheckKind;
-use agent_core::local::PersistedState;
 use agent_core::state::tables::Status;
+use agent_node_rules::health::spec::CheckKind;
+use agent_node_rules::local::PersistedState;
 use tempfile::TempDir;
 
 use super::*;

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
-use agent_core::fleet::desired::Bundle;
-use agent_core::fleet::failover::failover_address;
-use agent_core::fleet::wire::{HandshakeResponse, Hello, ServerInfo, SiteInvitationCredential};
+use agent_fleet_records::desired::Bundle;
+use agent_fleet_records::wire::{HandshakeResponse, Hello, ServerInfo, SiteInvitationCredential};
 use agent_fleet_rules::dial::{HubDialOutcome, HubDialSchedule};
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
 use agent_tls::issue::{CertificateNames, SigningCa, Validity, create_ca};
 use agent_uplink::{DialOptions, Dialer, QuicEndpoint, TrafficCounters, Transport, Uplink, reset_key};
+use agent_wan_rules::failover::failover_address;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};

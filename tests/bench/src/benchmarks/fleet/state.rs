@@ -6,11 +6,13 @@ use std::io;
 use std::time::Duration;
 
 use agent_core::encoding::EncodeError;
-use agent_core::fleet::delivery::{BundleUpdate, BundleVersion};
-use agent_core::fleet::desired::{Bundle, RevisionId};
-use agent_core::fleet::report::{Problem, ProblemKind, Report, ServiceHealth};
-use agent_core::fleet::wire::SiteRequest;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::delivery::{BundleUpdate, BundleVersion};
+use agent_fleet_records::desired::Bundle;
+use agent_fleet_records::report::{Report, ServiceHealth};
+use agent_fleet_records::wire::SiteRequest;
 use agent_fleet_rules::report::{PacingDecision, ReportPacer, ReportUpdate};
+use agent_monitor_rules::node_status::problem::{Problem, ProblemKind};
 use agent_runtime::env::Env;
 use agent_uplink::Uplink;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

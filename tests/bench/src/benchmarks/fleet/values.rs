@@ -4,10 +4,10 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use agent_core::fleet::desired::Bundle;
-use agent_core::fleet::trailer;
-use agent_core::fleet::values::KEY_PREFIX;
-use agent_core::fleet::wire::SiteRequest;
+use agent_core::trailer;
+use agent_fleet_records::desired::Bundle;
+use agent_fleet_records::values::KEY_PREFIX;
+use agent_fleet_records::wire::SiteRequest;
 use agent_fleet_rules::values::wire::{
     BatchEncoder, BatchHead, BatchPurpose, BatchTiming, Receipt, ValueStreamRequest,
 };

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::rollout::{Phase, RolloutHead};
 use agent_core::state::State;
+use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::Index;
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::rollout::{Phase, RolloutHead, RolloutRecords};
 
 use super::super::Fleet;
 use super::super::model::site_name;

@@ -11,17 +11,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
-use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
-use agent_core::fleet::release::{
-    Encoding, KEY_PREFIX, Manifest, Package, ReleaseFile, ReleaseKey, ReleasePart, SignedRelease,
-};
-use agent_core::fleet::rollout::Phase;
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
-use agent_core::plugin::signature::SigningKey;
+use agent_core::signature::SigningKey;
+use agent_core::state::blob::{BlobRef, CHUNK_BYTES};
+use agent_core::state::bundle::RevisionId;
 use agent_daemon::release::{ReleaseInstaller, UpdaterDependencies};
 use agent_endpoints::Api;
 use agent_endpoints::fleet::release::download;
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::applied::confirmation::ConfirmationRecord;
+use agent_fleet_records::desired::{Assignment, Item, ItemKind, Revision};
+use agent_fleet_records::release::{
+    Encoding, KEY_PREFIX, Manifest, Package, ReleaseFile, ReleaseKey, ReleasePart, SignedRelease,
+};
+use agent_fleet_records::rollout::{Phase, RolloutRecords};
 use agent_fleet_rules::release::{
     AcceptedReleases, LaunchParameters, NodeProperties, ReleaseRecord, StagingError, Supervisor, SupportedDataFormats,
 };

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::applied::confirmation::BundleConfirmation;
-use agent_core::fleet::desired::RevisionId;
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::applied::confirmation::{BundleConfirmation, ConfirmationRecord};
 use serde_json::json;
 
 use super::super::model::{Node, site_name};

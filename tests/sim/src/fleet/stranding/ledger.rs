@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::rollout::{Phase, Rollout};
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::rollout::{Phase, Rollout};
 
 use super::revisions::{FILE_NAME, Version};
 use super::{FirstRolloutStage, RevisionFlaw, SITE_COUNT, STAGE_WAIT_TIME};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::rollout::{Phase, RolloutHead};
+use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::rollout::{Phase, RolloutHead, RolloutRecords};
 use agent_runtime::env::Clock;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -3,8 +3,8 @@
 
 use std::path::PathBuf;
 
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::{Assignment, AssignmentTier, Definition, Item, ItemKind, Revision};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::desired::{Assignment, AssignmentTier, Definition, Item, ItemKind, Revision};
 use serde_json::{Value, json};
 
 use super::RevisionFlaw;

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use agent_fleet_records::applied::confirmation::ConfirmationRecord;
 use serde_json::json;
 use tempfile::TempDir;
 

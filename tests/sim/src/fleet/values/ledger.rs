@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use agent_core::health::spec::{CheckOutcome, CheckSpec};
 use agent_local::checks::Prober;
 use agent_local::plugin::PluginMetric;
+use agent_node_rules::health::spec::{CheckOutcome, CheckSpec};
 use agent_runtime::env::{BoxFuture, Clock as _, Random};
 use serde_json::{Value, json};
 

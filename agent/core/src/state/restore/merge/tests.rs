@@ -59,7 +59,10 @@ fn a_replaced_ca_is_not_reactivated_by_restoring_a_backup_from_before_the_rotati
     restore(&mut own, &backup);
     assert!(own.state.agent_ca() == Some(ca("next")) && !own.state.former_ca_records()[0].is_trusted(1));
 
-    let removal = remove_former_ca(&own.state, &ca("stolen").fingerprint(), 1, &|_| true).unwrap();
+    let removal = remove_former_ca(&own.state, &ca("stolen").fingerprint(), &|former| {
+        own.state.local_dependents_of_former_ca(former, 1)
+    })
+    .unwrap();
     write(&mut own, removal);
     restore(&mut own, &backup);
     assert!(own.state.agent_ca() == Some(ca("next")) && own.state.former_cas().is_empty());

@@ -1,9 +1,10 @@
 //! Tests how the hub handles reports and agent API responses from a compromised site. Such a site skips the checks that
 //! an honest site makes.
 
-use agent_core::fleet::report::{Problem, ProblemKind, Report};
 use agent_fleet::RefreshError;
+use agent_fleet_records::report::Report;
 use agent_fleet_rules::report::{ReportDelta, ReportUpdate};
+use agent_monitor_rules::node_status::problem::{Problem, ProblemKind};
 use agent_runtime::env::Stream;
 
 use super::*;

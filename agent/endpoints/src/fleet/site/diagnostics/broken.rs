@@ -1,10 +1,10 @@
 //! The diagnostics of servers that cannot start or have no leader. They travel on repair connections.
 
-use agent_core::doctor::{Problem, Severity, SkippedCheck};
-use agent_core::fleet::diagnostics::{DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, RESPONSE_BYTES_MAX};
-use agent_core::fleet::wire::ServerInfo;
+use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::repair::RequestToServer;
 use agent_http::message::{ApiError, Request, Response};
+use agent_monitor_rules::diagnostics::{DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, RESPONSE_BYTES_MAX};
+use agent_monitor_rules::doctor::{Problem, Severity, SkippedCheck};
 use agent_runtime::crash_log;
 use futures_util::future::join_all;
 

@@ -2,7 +2,7 @@
 //!
 //! Client agents accept no connections, so each node that sets `fleet.allow_diagnostics` keeps one request open at the
 //! leader (see [`node`]). The leader sends a diagnostic query as the response to that request, and the node sends its
-//! reply in its next request. The messages are in [`agent_core::fleet::diagnostics`].
+//! reply in its next request. The messages are in [`agent_monitor_rules::diagnostics`].
 
 pub(crate) mod broken;
 pub(crate) mod node;
@@ -12,15 +12,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::fleet::diagnostics::{
-    DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, QUERIED_NODES_MAX, RESPONSE_BYTES_MAX,
-};
-use agent_core::fleet::wire::AclRuleSet;
+use agent_core::sites::caller::AclRuleSet;
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::fold_case;
 use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource, permission_denied_error};
 use agent_http::message::{ApiError, Request, Response};
+use agent_monitor_rules::diagnostics::{
+    DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, QUERIED_NODES_MAX, RESPONSE_BYTES_MAX,
+};
 use agent_runtime::silence;
 use futures_util::future::join_all;
 use hyper::StatusCode;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::diagnostics::{DiagnosticsQuery, NodeDiagnostics};
+use agent_monitor_rules::diagnostics::{DiagnosticsQuery, NodeDiagnostics};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::timeout;
@@ -124,7 +124,7 @@ impl DiagnosticsState {
 
 #[cfg(test)]
 mod tests {
-    use agent_core::fleet::diagnostics::DiagnosticsKind;
+    use agent_monitor_rules::diagnostics::DiagnosticsKind;
 
     use super::*;
 

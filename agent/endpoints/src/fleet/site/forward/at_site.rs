@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::fleet::forward::{ForwardRequest, Refusal};
 use agent_fleet::forward::{PortForwardSlot, write_reply};
+use agent_fleet_records::forward::{ForwardRequest, Refusal};
 use agent_runtime::dial::is_local;
 use agent_runtime::env::{Env, Stream};
 use tokio::time::timeout;

@@ -15,9 +15,11 @@ use std::sync::Arc;
 
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::{PortForwardRequest, TunnelTarget};
-use agent_core::fleet::forward::{CONNECTION_TIME_LIMIT_DEFAULT, Refusal, Target, UPGRADE_PROTOCOL, parse_time_limit};
 use agent_core::forwarding::Policy;
 use agent_fleet::forward::read_reply;
+use agent_fleet_records::forward::{
+    CONNECTION_TIME_LIMIT_DEFAULT, Refusal, Target, UPGRADE_PROTOCOL, parse_time_limit,
+};
 use agent_http::message::request::UpgradeHandler;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::{BoxFuture, Stream};

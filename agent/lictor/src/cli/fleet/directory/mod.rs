@@ -20,10 +20,10 @@ use std::path::{Path, PathBuf};
 
 use agent_compat::hcl::outline::{self, Node};
 use agent_compat::hcl::{ParseError, SIZE_BYTES_MAX};
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::check::{LabelsBySite, Violation, check, check_name_and_selector};
-use agent_core::fleet::desired::placeholder::PlaceholderValues;
-use agent_core::fleet::desired::{Assignment, AssignmentTier, Definition, ExpandedItem, Item, ItemKind, Revision};
+use agent_core::state::blob::BlobRef;
+use agent_fleet_records::desired::check::{LabelsBySite, Violation, check, check_name_and_selector};
+use agent_fleet_records::desired::placeholder::PlaceholderValues;
+use agent_fleet_records::desired::{Assignment, AssignmentTier, Definition, ExpandedItem, Item, ItemKind, Revision};
 
 use super::format_site_list;
 use items::{AssignmentDraft, ContentStore, UsedPlugins};

@@ -1,11 +1,11 @@
 //! Decides which `plugin` block a definition uses if a site gets several blocks for one plugin. See
-//! [`agent_core::fleet::desired::plugin_scope`].
+//! [`agent_fleet_records::desired::plugin_scope`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent_core::fleet::desired::check::{LabelsBySite, Violation, distinct_selections};
-use agent_core::fleet::desired::plugin_scope::{DIFFERENT_PLUGIN_SOURCES_MESSAGE, ScopedPlugin};
-use agent_core::fleet::desired::{Assignment, Definition, ItemKind};
+use agent_fleet_records::desired::check::{LabelsBySite, Violation, distinct_selections};
+use agent_fleet_records::desired::plugin_scope::{DIFFERENT_PLUGIN_SOURCES_MESSAGE, ScopedPlugin};
+use agent_fleet_records::desired::{Assignment, Definition, ItemKind};
 
 use super::items::to_json;
 use super::{Diagnostic, Directory};

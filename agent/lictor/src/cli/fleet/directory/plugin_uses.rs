@@ -5,9 +5,9 @@
 //! substituted label value would run as code.
 
 use agent_compat::hcl::outline::{Node, NodeContent};
-use agent_core::fleet::desired::ItemKind;
-use agent_core::fleet::desired::limits::item_bytes_max;
-use agent_core::fleet::desired::placeholder::mentions_placeholder;
+use agent_fleet_records::desired::ItemKind;
+use agent_fleet_records::desired::limits::item_bytes_max;
+use agent_fleet_records::desired::placeholder::mentions_placeholder;
 use agent_wasm::{Problem, WitWorld};
 use serde_json::Value;
 

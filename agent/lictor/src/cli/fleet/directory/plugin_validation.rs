@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::ItemKind;
+use agent_core::state::blob::BlobRef;
 use agent_daemon::plugin_updates::bundled;
+use agent_fleet_records::desired::ItemKind;
 use agent_wasm::{Host, PLATFORM};
 
 use super::plugin_uses::PluginUse;

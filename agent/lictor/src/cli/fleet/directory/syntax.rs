@@ -1,7 +1,7 @@
 //! Reads blocks and attributes from a parsed file. Each error has a line number.
 
 use agent_compat::hcl::outline::{Node, NodeContent};
-use agent_core::fleet::Labels;
+use agent_core::labels::Labels;
 use serde_json::Value;
 
 /// An error in the file that is being read.

@@ -5,12 +5,12 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::Labels;
-use agent_core::fleet::release::{Manifest, ReleasePart, SignedRelease};
-use agent_core::plugin::release::Release;
-use agent_core::plugin::signature::SigningKey;
+use agent_core::labels::Labels;
+use agent_core::signature::SigningKey;
 use agent_endpoints::fleet::content::check_revision;
+use agent_fleet_records::release::{Manifest, ReleasePart, SignedRelease};
 use agent_local::plugin::trust::format_sig_file;
+use agent_node_rules::plugin::release::Release;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -99,7 +99,7 @@ fn the_hub_accepts_a_fleet_directory_that_uses_every_block_type() {
     let at_hub =
         |trusted| check_revision(&directory.revision, |blob| Some(directory.content(blob)?.to_vec()), &[trusted]);
     assert_eq!(at_hub(key.sign(&Digest::of(b"")).key), [""; 0]);
-    assert_eq!(at_hub(agent_core::plugin::signature::PublicKey([2; 32])).len(), 2);
+    assert_eq!(at_hub(agent_core::signature::PublicKey([2; 32])).len(), 2);
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn equivalent_fleet_directories_produce_the_same_revision() {
 
 fn site_definition(directory: &Directory, kind: ItemKind, name: &str) -> Value {
     let content = site_item_content(directory, "shop", kind, name);
-    serde_json::from_slice::<agent_core::fleet::desired::Definition>(&content).unwrap().body
+    serde_json::from_slice::<agent_fleet_records::desired::Definition>(&content).unwrap().body
 }
 
 #[test]
@@ -259,9 +259,9 @@ fn placeholders_are_expanded_in_script_config_but_not_in_script_source() {
     let root = temp_dir_with_files(&[("fleet.hcl", fleet), ("a.js", script.as_bytes())]);
     let directory = load(&root);
     let stored = directory.content(&directory.revision.items().next().unwrap().content).unwrap();
-    let pattern = agent_core::fleet::desired::placeholder::PlaceholderText::parse(ItemKind::Check, stored).unwrap();
+    let pattern = agent_fleet_records::desired::placeholder::PlaceholderText::parse(ItemKind::Check, stored).unwrap();
     let expanded = pattern.expand(PlaceholderValues { name: "shop", labels: &Labels::new() }).unwrap();
-    let definition: agent_core::fleet::desired::Definition = serde_json::from_slice(&expanded).unwrap();
+    let definition: agent_fleet_records::desired::Definition = serde_json::from_slice(&expanded).unwrap();
     assert_eq!(definition.body["config"], json!({"name": "shop", "source": script}));
     let warnings = format_diagnostics(&root, &directory.warnings);
     assert!(warnings.iter().any(|warning| warning.starts_with("fleet.hcl:3: placeholders are not")), "{warnings:?}");
@@ -394,7 +394,7 @@ fn a_site_gets_a_scoped_block_only_while_it_has_two_blocks_that_no_override_repl
         };
         let blocks = bundle.items.iter().filter(|((kind, _), _)| *kind == ItemKind::Plugin);
         assert_eq!(Value::from_iter(blocks.map(|((_, name), blob)| (name, url(blob)))), expected);
-        let plan = agent_core::fleet::desired::plan::Plan::new(&Revision::default(), &directory.revision, &sites);
+        let plan = agent_fleet_records::desired::plan::Plan::new(&Revision::default(), &directory.revision, &sites);
         assert_eq!(plan.changes.values().filter(|sites| sites.count > 0).count(), bundle.items.len());
     }
 }

@@ -2,7 +2,7 @@
 
 use agent_compat::duration;
 use agent_compat::hcl::outline::Node;
-use agent_core::fleet::values::{RuleError, ValueRule};
+use agent_fleet_records::values::{RuleError, ValueRule};
 use agent_fleet_rules::values::pacer::minimum_megabytes_per_month;
 use serde_json::Value;
 

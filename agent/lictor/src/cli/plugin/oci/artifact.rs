@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 
 use agent_core::digest::Digest;
-use agent_core::plugin::release::Release;
 use agent_local::plugin::trust::{format_sig_file, parse_sig_file};
+use agent_node_rules::plugin::release::Release;
 use agent_wasm::{COMPONENT_BYTES_MAX, FileKind};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

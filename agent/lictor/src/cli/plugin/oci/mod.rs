@@ -12,7 +12,7 @@ use std::path::Path;
 use agent_cli::command::{Failure, Invocation, too_many_arguments_error};
 use agent_compat::goflag::FlagSpec;
 use agent_core::digest::Digest;
-use agent_core::plugin::oci::Reference;
+use agent_node_rules::plugin::oci::Reference;
 use agent_wasm::COMPONENT_BYTES_MAX;
 
 use super::package::{KEY_FLAG, Package, SIG_FLAG, TARGET_FLAG};

@@ -3,7 +3,7 @@
 //! Credentials go only to the registry and to the token service that the registry itself names.
 
 use agent_core::digest::Digest;
-use agent_core::plugin::oci::{AuthChallenge, Reference, token_scopes};
+use agent_node_rules::plugin::oci::{AuthChallenge, Reference, token_scopes};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;

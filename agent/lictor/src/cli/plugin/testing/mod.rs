@@ -17,7 +17,7 @@ use std::sync::Arc;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
-use agent_core::plugin::notification::Notification;
+use agent_node_rules::plugin::notification::Notification;
 use agent_wasm::{
     CheckOutcome, FailureKind, File, Grants, Limits, LookupFuture, NameResolver, Plugin, RenderRequest, RunReport,
     Status, WitWorld,
