@@ -22,7 +22,8 @@ fn generate_asset_table(folder: &Path, out: &Path) -> io::Result<String> {
     let mut names = Vec::new();
     collect_served_files(folder, "", &mut names)?;
     names.sort();
-    let (mut files, mut all) = (String::new(), DefaultHasher::new());
+    let mut files = String::new();
+    let mut all = DefaultHasher::new();
     for (place, name) in names.iter().enumerate() {
         let mut bytes = fs::read(folder.join(name))?;
         if name.ends_with(".js") && !name.starts_with("vendor/") {
@@ -50,7 +51,8 @@ fn generate_asset_table(folder: &Path, out: &Path) -> io::Result<String> {
 ///
 /// This does not parse JavaScript, so no line of a template literal may start with `//` or `/*`.
 fn strip_comment_lines(script: &str) -> String {
-    let (mut code, mut is_in_block) = (String::new(), false);
+    let mut code = String::new();
+    let mut is_in_block = false;
     for line in script.lines() {
         if is_in_block || line.trim_start().starts_with("/*") {
             let after_block = line.split_once("*/").map(|(_, rest)| rest);

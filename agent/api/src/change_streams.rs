@@ -144,7 +144,8 @@ impl ChangeStreams {
             spawn(Arc::clone(self).keep_stream_open(Arc::downgrade(&members), members.subscribe()));
             members
         });
-        let (id, (tx, rx)) = (self.next_id.fetch_add(1, Ordering::Relaxed), watch::channel(index));
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (tx, rx) = watch::channel(index);
         members.send_modify(|members| _ = members.insert(id, StreamQuery { query, bytes, index: tx }));
         Some(Subscription { id, members, index: rx })
     }

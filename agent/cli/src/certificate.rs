@@ -114,7 +114,8 @@ fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
     } else if !run.flags.all("additional-name-constraint").is_empty() {
         return Err(Failure::new("-additional-name-constraint needs -name-constraint"));
     }
-    let (certificate, key) = (format!("{domain}-agent-ca.pem"), format!("{domain}-agent-ca-key.pem"));
+    let certificate = format!("{domain}-agent-ca.pem");
+    let key = format!("{domain}-agent-ca-key.pem");
     for file in [&certificate, &key] {
         if Path::new(file).exists() {
             return Err(Failure::new(format!("{file} already exists.")));
@@ -134,7 +135,8 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     let kinds: Vec<&str> = ["server", "client", "cli"].into_iter().filter(|kind| run.flags.bool(kind)).collect();
     let [kind] = kinds[..] else { return Err(Failure::new("Please provide either -server, -client, or -cli")) };
     let text = |flag: &str, default: &str| run.flags.last(flag).unwrap_or(default).to_owned();
-    let (domain, datacenter) = (text("domain", "consul"), text("dc", "dc1"));
+    let domain = text("domain", "consul");
+    let datacenter = text("dc", "dc1");
     let node = run.flags.last("node").filter(|node| !node.is_empty());
     if node.is_some() && kind != "server" {
         return Err(Failure::new("-node requires -server"));

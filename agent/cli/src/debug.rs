@@ -66,7 +66,8 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         let parsed = duration::parse_ms(text).map(Duration::from_millis);
         parsed.map_err(|error| Failure::new(format!("-{name}={text}: {error}")))
     };
-    let (total, interval) = (length("duration", "2m")?, length("interval", "30s")?.max(Duration::from_secs(1)));
+    let total = length("duration", "2m")?;
+    let interval = length("interval", "30s")?.max(Duration::from_secs(1));
     let asked = run.flags.all("capture").iter().map(|part| if part == "members" { "cluster" } else { part });
     let asked: Vec<String> = asked.map(str::to_owned).collect();
     if let Some(unknown) = asked.iter().find(|asked| !CAPTURE_TARGETS.iter().any(|(part, _)| part == asked)) {
@@ -117,7 +118,8 @@ async fn record_logs_and_metrics(
     (metrics, logs): (bool, bool),
 ) -> Result<CapturedFiles, Failure> {
     let mut signals = Signals::listen()?;
-    let (mut files, mut log) = (CapturedFiles::new(), Vec::new());
+    let mut files = CapturedFiles::new();
+    let mut log = Vec::new();
     let end = Instant::now() + total;
     let measure = async {
         let mut next = Instant::now();

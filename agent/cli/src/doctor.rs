@@ -70,7 +70,8 @@ pub(crate) fn exit_code<'a>(problems: impl Iterator<Item = &'a Problem>) -> u8 {
 
 /// Returns the names in `-skip`, which must be known checks.
 pub(crate) fn skipped_checks(run: &Invocation) -> Result<Vec<String>, Failure> {
-    let (omitted, known) = (run.flags.all("skip"), all_check_names());
+    let omitted = run.flags.all("skip");
+    let known = all_check_names();
     match omitted.iter().find(|name| !known.contains(&name.as_str())) {
         Some(name) => {
             Err(Failure::new(format!("unknown check {name:?} in -skip: expected one of {}", known.join(", "))))
@@ -108,7 +109,8 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
 }
 
 fn format_ended_finding(Finding { problem, since_ms, ended_ms, count, .. }: &Finding) -> String {
-    let (since, until) = (timestamp(*since_ms), ended_ms.map_or("just now".to_owned(), timestamp));
+    let since = timestamp(*since_ms);
+    let until = ended_ms.map_or("just now".to_owned(), timestamp);
     let times = if *count > 1 { format!(", {count} times") } else { String::new() };
     let title = format!("ENDED {}: {}", problem.check, problem.message).replace(char::is_control, " ");
     format!("{title}\n  From {since} until {until}{times}\n\n")

@@ -108,7 +108,8 @@ pub fn run(run: &mut Invocation, client: &Client) -> Result<(), Failure> {
         .map_err(|reason| Failure::new(format!("Error reading {file}: {reason}")))?;
     drop(line);
     run.eprint_line(&describe_age(&id, UNIX_EPOCH.elapsed().unwrap_or_default()));
-    let (is_dry, (progress, line)) = (run.flags.bool("dry-run"), Progress::start_drawing());
+    let is_dry = run.flags.bool("dry-run");
+    let (progress, line) = Progress::start_drawing();
     let (destination, report) = import(client, (&id, &saved), run.flags.bool("force"), &progress)?;
     drop(line);
     if report.is_repetition {

@@ -34,7 +34,8 @@ pub const COMMANDS: &[Command] = &[Command {
 
 /// Runs `maint`.
 fn maint(run: &mut Invocation) -> Result<(), Failure> {
-    let (enable, disable) = (run.flags.bool("enable"), run.flags.bool("disable"));
+    let enable = run.flags.bool("enable");
+    let disable = run.flags.bool("disable");
     let reason = run.flags.last("reason").unwrap_or_default().to_owned();
     let service = run.flags.last("service").unwrap_or_default().to_owned();
     if enable && disable {

@@ -74,7 +74,8 @@ fn member_status_name(member: &Value) -> &'static str {
 }
 
 fn member_address(member: &Value) -> String {
-    let (host, port) = (json_field_text(member, "Addr"), json_field_text(member, "Port"));
+    let host = json_field_text(member, "Addr");
+    let port = json_field_text(member, "Port");
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
@@ -101,7 +102,8 @@ fn member_row(member: &Value) -> Vec<String> {
         "node" => "client",
         _ => "unknown",
     };
-    let (name, status) = (json_field_text(member, "Name"), member_status_name(member).to_owned());
+    let name = json_field_text(member, "Name");
+    let status = member_status_name(member).to_owned();
     vec![
         name,
         member_address(member),

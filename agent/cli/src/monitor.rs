@@ -46,7 +46,8 @@ pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
 /// Prints the log until a shutdown signal arrives. Fails if the agent closes the stream first.
 async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
-    let (out, mut pending) = (&mut run.out, Vec::new());
+    let out = &mut run.out;
+    let mut pending = Vec::new();
     let printing = client.stream_response_chunks(call, |bytes| {
         // Buffer the bytes, because a chunk may end in the middle of a UTF-8 character.
         pending.extend_from_slice(bytes);

@@ -32,7 +32,8 @@ impl Progress {
     pub fn start_drawing() -> (Progress, ProgressLine) {
         let progress = Progress::default();
         let drawing = io::stderr().is_terminal().then(|| {
-            let ((tx, rx), progress) = (sync_channel(0), progress.clone());
+            let (tx, rx) = sync_channel(0);
+            let progress = progress.clone();
             (tx, std::thread::spawn(move || progress.draw(&rx)))
         });
         (progress, ProgressLine(drawing))
@@ -63,7 +64,8 @@ impl Progress {
     /// Redraws the progress line until `stop` is closed. Write errors are ignored: a closed terminal must not stop the
     /// command.
     fn draw(&self, stop: &Receiver<()>) {
-        let (mut elapsed, mut width) = (Duration::ZERO, 0);
+        let mut elapsed = Duration::ZERO;
+        let mut width = 0;
         while stop.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             elapsed += REDRAW_INTERVAL;
             let line = self.phase().format_progress_line(elapsed);

@@ -249,7 +249,9 @@ impl Replication {
         let replicate = |leader: Leader| {
             let mut copying = JoinSet::new();
             for place in 0..self.copies.len() {
-                let (all, deps, leader) = (Arc::clone(&self), Arc::clone(&deps), leader.clone());
+                let all = Arc::clone(&self);
+                let deps = Arc::clone(&deps);
+                let leader = leader.clone();
                 copying.spawn_boxed(async move { all.copies[place].run_with_restarts(&deps, &leader).await });
             }
             copying.join_all()

@@ -110,7 +110,8 @@ pub fn format(nanoseconds: i64) -> String {
         return format!("{sign}{}{unit}", format_decimal(length, digits));
     }
     let seconds_total = length / SECOND.unsigned_abs();
-    let (hours, minutes) = (seconds_total / 3600, seconds_total / 60 % 60);
+    let hours = seconds_total / 3600;
+    let minutes = seconds_total / 60 % 60;
     let seconds = format_decimal(length - (seconds_total - seconds_total % 60) * SECOND.unsigned_abs(), 9);
     match (hours, minutes) {
         (0, 0) => format!("{sign}{seconds}s"),

@@ -231,7 +231,8 @@ fn find_flag_spec<'a>(specs: &'a [FlagSpec], name: &str) -> Result<&'a FlagSpec,
 }
 
 fn validate_flag_value(spec: &FlagSpec, value: &str) -> Result<String, FlagError> {
-    let (value, name) = (value.to_owned(), spec.name.to_owned());
+    let value = value.to_owned();
+    let name = spec.name.to_owned();
     match spec.takes {
         FlagArgument::Value => Ok(value),
         FlagArgument::Bool => match parse_bool(&value) {

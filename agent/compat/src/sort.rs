@@ -68,7 +68,9 @@ mod tests {
         for (length, digits) in (0..=5).flat_map(|length| (0..5u32.pow(length)).map(move |digits| (length, digits))) {
             // The second field shows whether equal keys keep their order.
             let items: Vec<_> = (0..length).map(|place| (digits / 5u32.pow(place) % 5, place)).collect();
-            let (mut expected, mut by_key, mut by_cached_key) = (items.clone(), items.clone(), items);
+            let mut expected = items.clone();
+            let mut by_key = items.clone();
+            let mut by_cached_key = items;
 
             expected.sort_by_key(|item| item.0);
             by_key.compact_sort_by_key(|item| item.0);

@@ -24,7 +24,8 @@ mod tests {
     #[test]
     fn a_cache_that_is_a_little_too_small_still_serves_most_lookups() {
         for stride in [1, 37] {
-            let (mut cache, mut misses) = (BTreeMap::new(), 0);
+            let mut cache = BTreeMap::new();
+            let mut misses = 0;
             for key in (0..11_000).map(|turn| turn * stride % 110) {
                 misses += usize::from(!cache.contains_key(&key));
                 insert_bounded(&mut cache, 100, key, ());

@@ -27,7 +27,8 @@ pub fn interpolate_variables<'a>(
     template: &str,
     value: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<String, InterpolationError> {
-    let (mut filled, mut rest) = (String::new(), template);
+    let mut filled = String::new();
+    let mut rest = template;
     while let Some((before, behind)) = rest.split_once("${") {
         filled.push_str(before);
         let at = template.len() - behind.len() + 1;

@@ -178,7 +178,8 @@ mod tests {
 
     #[test]
     fn a_signature_is_valid_only_for_its_file_and_key() {
-        let (file, other) = (Digest::of(b"file"), Digest::of(b"other"));
+        let file = Digest::of(b"file");
+        let other = Digest::of(b"other");
         let good = key(1).sign(&file);
         let mut bent = good;
         bent.halves[1][0] ^= 1;

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn a_bucket_is_refilled_at_the_configured_rate_up_to_the_burst_size() {
-        let (mut bucket, rate) = (TokenBucket::default(), Rate { per_second: 2.0, burst: 5.0 });
+        let mut bucket = TokenBucket::default();
+        let rate = Rate { per_second: 2.0, burst: 5.0 };
         let allowed = [0, 250, 1_000, 500, 60_000].map(|ms| {
             let now = Instant::from_start(Duration::from_millis(ms));
             (0..100).filter(|_| bucket.try_take(rate, now)).count()

@@ -38,7 +38,8 @@ impl MemoryMonitor {
             )
             .ok()?;
         let meminfo = host_memory::read().commit_limit.and_then(|_| File::open("/proc/meminfo").ok());
-        let (pressure, budget) = (MemoryPressure::new(limit_bytes), CommitBudget::default());
+        let pressure = MemoryPressure::new(limit_bytes);
+        let budget = CommitBudget::default();
         let mut monitor = MemoryMonitor { limit_bytes, status, meminfo, pressure, budget };
         monitor.measure(api);
         Some(monitor)

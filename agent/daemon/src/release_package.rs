@@ -55,7 +55,8 @@ pub fn unpack_bytes(
     base: Option<&[u8]>,
     bytes_max: u64,
 ) -> io::Result<Vec<u8>> {
-    let (mut base, mut content) = (base.map(Cursor::new), Vec::new());
+    let mut base = base.map(Cursor::new);
+    let mut content = Vec::new();
     decode(
         &mut package,
         encoding,
@@ -209,7 +210,8 @@ mod tests {
             (Encoding::Lzma2Arm64, "4ABHABtdADYaSI6LWGpPk4SerygTE18XriuXawn2sMYAAAA=", &code[..]),
             (Encoding::Delta, "4AAgABpdAG+sPBoBCAIFYIqCPFBdS8BbAsI/tOKvSgAAAA==", &b"version 2 (new) old"[..]),
         ] {
-            let (package, mut out) = (STANDARD.decode(package).unwrap(), Vec::new());
+            let package = STANDARD.decode(package).unwrap();
+            let mut out = Vec::new();
             unpack(file_with(&package), encoding, Some(file_with(b"version 1, old")), 100, &mut out).unwrap();
             assert_eq!(out, content, "{encoding:?}");
         }
@@ -220,7 +222,8 @@ mod tests {
     fn packing_selects_the_compression_filter_by_elf_architecture() {
         for (machine, expected) in [(0x3e, Encoding::Lzma2X86), (0xb7, Encoding::Lzma2Arm64), (0xf3, Encoding::Lzma2)] {
             let content = [&b"\x7fELF"[..], &[0; 14], &[machine, 0], &incompressible_bytes(200_001)].concat();
-            let ((encoding, package), mut out) = (pack_whole_file(&content).unwrap(), Vec::new());
+            let (encoding, package) = pack_whole_file(&content).unwrap();
+            let mut out = Vec::new();
             unpack(file_with(&package), encoding, None, content.len() as u64, &mut out).unwrap();
             assert!(encoding == expected && out == content, "{expected:?}");
         }
@@ -229,9 +232,11 @@ mod tests {
 
     #[test]
     fn a_delta_unpacks_to_the_new_content_even_for_empty_or_identical_files() {
-        let (old, zeros) = (incompressible_bytes(200_000), vec![0; 300_000]);
+        let old = incompressible_bytes(200_000);
+        let zeros = vec![0; 300_000];
         let edited = [&old[100_000..], &b"inserted"[..], &old[..90_000]].concat();
-        let (old_run, new_run) = ([&zeros[..], &old[..99]].concat(), [&zeros[5..], &old[..99]].concat());
+        let old_run = [&zeros[..], &old[..99]].concat();
+        let new_run = [&zeros[5..], &old[..99]].concat();
         let cases: [(&[u8], &[u8]); 7] = [
             (b"", b""),
             (b"", b"new"),
@@ -251,7 +256,8 @@ mod tests {
 
     #[test]
     fn a_truncated_or_oversized_package_is_an_error() {
-        let (base, content) = (incompressible_bytes(1000), incompressible_bytes(1100));
+        let base = incompressible_bytes(1000);
+        let content = incompressible_bytes(1100);
         let delta = pack_delta(&base, &content).unwrap();
         assert!(unpack_bytes(&delta, Encoding::Delta, None, 1100).is_err());
         assert!(unpack_bytes(&delta, Encoding::Delta, Some(&base[..500]), 1100).is_err());

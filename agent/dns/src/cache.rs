@@ -264,7 +264,8 @@ impl CachedAnswer {
     /// answer record is identical to one that was already picked.
     fn pick_random_instances(&mut self, most: usize, seed: u64) {
         let mut sequence = SplitMix64::new(seed);
-        let (mut drawn, mut at) = (0, 0);
+        let mut drawn = 0;
+        let mut at = 0;
         while drawn < most {
             let other = at + sequence.next_below(self.order.len() - at);
             self.order.swap(at, other);
@@ -313,7 +314,8 @@ impl CachedAnswer {
         for at in &self.order[..count] {
             out.extend_from_slice(self.pieces[*at].answer_bytes());
         }
-        let (mut answer_at, mut additionals) = (answers_at, 0);
+        let mut answer_at = answers_at;
+        let mut additionals = 0;
         for (at, piece) in self.order[..count].iter().map(|at| &self.pieces[*at]).enumerate() {
             if whole || self.has_new_srv_target(at) {
                 additionals += piece.write_additional_records(whole, answer_at, out);

@@ -91,7 +91,9 @@ impl cases::dns::DnsTarget for ClientAgentDnsTarget {
     }
 
     fn ask(&mut self, packet: &[u8], tcp: bool) -> Vec<u8> {
-        let (nothing, resolved, config) = (State::default(), BTreeMap::new(), &self.0.config);
+        let nothing = State::default();
+        let resolved = BTreeMap::new();
+        let config = &self.0.config;
         let view = AnswerInputs {
             state: &nothing,
             config,

@@ -57,7 +57,8 @@ impl LastKnownDns {
     pub fn new(store: Arc<LastKnownResults>, access: Arc<AccessControl>, datacenter: &str, node: Node) -> LastKnownDns {
         let permissions = store.handle_for(SavedResultKind::Restriction, &["DNS permissions"]);
         let (local, unsaved, looked_up, subjects_by_node) = Default::default();
-        let (datacenter, node) = (datacenter.to_owned(), Arc::new(node));
+        let datacenter = datacenter.to_owned();
+        let node = Arc::new(node);
         LastKnownDns { store, access, datacenter, node, local, permissions, unsaved, looked_up, subjects_by_node }
     }
 
@@ -101,7 +102,8 @@ impl LastKnownDns {
 
     /// Saves the instances of the services that were looked up since the last call.
     pub async fn save_instances(&self, views: &Views) {
-        let (subjects, token) = (std::mem::take(&mut *self.unsaved.lock()), self.access.token(TokenPurpose::Dns));
+        let subjects = std::mem::take(&mut *self.unsaved.lock());
+        let token = self.access.token(TokenPurpose::Dns);
         for subject in subjects {
             let Some(reading) = views.peek(&view_key(subject.clone(), token.clone())) else { continue };
             let Some(view) = reading.contents.as_instances_view() else { continue };
@@ -337,7 +339,8 @@ fn healthy_instance(
         return None;
     }
     let check = |status: &Status| {
-        let (node, id) = (node.name.clone(), service.id.clone());
+        let node = node.name.clone();
+        let id = service.id.clone();
         Arc::new(Check { node, service_id: id.clone(), id, status: *status, ..Check::default() })
     };
     let checks = problems.first().map(check).into_iter().collect();

@@ -24,7 +24,9 @@ pub struct LeaderBackedResolver {
 
 impl ServerResolver for LeaderBackedResolver {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
-        let (leader, pool, token) = ((self.substitute)(), self.pool.clone(), self.access.token(TokenPurpose::Dns));
+        let leader = (self.substitute)();
+        let pool = self.pool.clone();
+        let token = self.access.token(TokenPurpose::Dns);
         Box::pin(async move { pool.forward_dns(leader?, question, &token).await.ok() })
     }
 }

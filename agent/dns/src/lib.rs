@@ -138,7 +138,8 @@ impl DnsServer {
 
     /// Answers a packet without a socket, as if it had arrived over TCP. Yields `None` if the packet gets no reply.
     pub fn answer(&self, request: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>> + use<> {
-        let (answers, mut reply) = (self.answers.clone(), Vec::new());
+        let answers = self.answers.clone();
+        let mut reply = Vec::new();
         async move { answers.answer(&request, &mut reply).await.then_some(reply) }
     }
 

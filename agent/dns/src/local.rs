@@ -61,7 +61,8 @@ impl ClientAgentResolver {
             resolved: &BTreeMap::new(),
             rights: None,
         };
-        let (transport, mut packet) = (if question.head.tcp { Transport::Tcp } else { Transport::Udp }, Vec::new());
+        let transport = if question.head.tcp { Transport::Tcp } else { Transport::Udp };
+        let mut packet = Vec::new();
         respond_with_recursion_flag(view, recursion, &question.packet, transport, &mut packet);
         Some(DnsAnswer { head: DnsReply::Whole, packet: packet.into() })
     }
@@ -83,7 +84,8 @@ pub(super) fn queried_service(packet: &[u8], config: &DnsConfig, local: &str) ->
 
 /// Whether a server of the datacenter `local` may need the WAN for its answer; `None` if the question is malformed.
 fn may_cross_wan(question: &DnsQuestion, local: &str) -> Option<bool> {
-    let (request, policy) = (decode(&question.packet).ok()?, policy::decode(&question.head.policy).ok()?);
+    let request = decode(&question.packet).ok()?;
+    let policy = policy::decode(&question.head.policy).ok()?;
     Some(match parse(&request.name, request.kind, &policy.config) {
         Question::Node { datacenter, .. }
         | Question::Service { datacenter, .. }

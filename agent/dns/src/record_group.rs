@@ -31,7 +31,8 @@ impl RecordGroup {
     /// `dedup_key` and `srv_target_id` are stored in the fields of the same names.
     pub(super) fn parse(packet: &[u8], start: usize, dedup_key: usize, srv_target_id: usize) -> Option<RecordGroup> {
         let bytes = packet.get(start..)?.to_vec();
-        let (mut ends, mut pointers) = (Vec::new(), Vec::new());
+        let mut ends = Vec::new();
+        let mut pointers = Vec::new();
         let mut at = 0;
         while at < bytes.len() {
             while let length @ 1..=63 = *bytes.get(at)? {

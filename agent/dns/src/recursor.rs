@@ -135,7 +135,8 @@ impl Recursors {
         transport: Transport,
         limit: Duration,
     ) -> Result<Vec<u8>, RecursorFailure> {
-        let (mut tried, mut cause) = (Vec::new(), "it has no usable address".to_owned());
+        let mut tried = Vec::new();
+        let mut cause = "it has no usable address".to_owned();
         for _ in 0..2 {
             let mut addresses = self.directory.addresses(recursor, limit).await;
             addresses.retain(|address| !tried.contains(address));

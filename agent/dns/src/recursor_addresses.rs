@@ -99,7 +99,9 @@ impl RecursorAddresses {
             return;
         }
         let Ok(turn) = Arc::clone(&place.lookup).try_acquire_owned() else { return };
-        let (directory, recursor, place) = (self.clone(), recursor.clone(), Arc::clone(place));
+        let directory = self.clone();
+        let recursor = recursor.clone();
+        let place = Arc::clone(place);
         spawn(async move {
             let (found, problem) = match directory.look_up(&recursor).await {
                 Ok(all) => directory.exclude_own_addresses(&recursor, all).await,

@@ -201,7 +201,9 @@ async fn a_service_with_an_external_name_resolves_through_its_cname_chain() {
 #[tokio::test]
 async fn a_cname_chain_too_large_for_udp_is_fetched_over_tcp() {
     let long = |letter: &str| [letter.repeat(60), letter.repeat(60), letter.repeat(60), "test".to_owned()].join(".");
-    let (first, second, third) = (long("a"), long("b"), long("c"));
+    let first = long("a");
+    let second = long("b");
+    let third = long("c");
     let zone = [
         format!("db.test CNAME {first}"),
         format!("{first} CNAME {second}"),

@@ -48,7 +48,8 @@ struct DatacenterResolver {
 impl ServerResolver for DatacenterResolver {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         let query = remote_query(self.datacenter.clone(), question, self.access.token(TokenPurpose::Dns), &self.access);
-        let (wan, nxdomain) = (Arc::clone(&self.wan), self.nxdomain.clone());
+        let wan = Arc::clone(&self.wan);
+        let nxdomain = self.nxdomain.clone();
         Box::pin(async move {
             match wan.query_dns_with_cache(query).await {
                 Err(RemoteError::NoPath) => Some(DnsAnswer { head: DnsReply::Whole, packet: nxdomain }),

@@ -173,7 +173,8 @@ pub(super) fn respond_with_recursion_flag(
         AnswerDecision::Answer(mut answer) => {
             let encoding =
                 EncodeOptions { recursion_available: !alone, compress: !config.disable_compression, edns: true };
-            let (names, failover) = (std::mem::take(&mut answer.unresolved), answer.failover.take());
+            let names = std::mem::take(&mut answer.unresolved);
+            let failover = answer.failover.take();
             write_answer_within_limit(bytes, &request, answer, encoding, config, transport, out);
             match failover {
                 Some(query) => NextStep::Failover(query),

@@ -103,8 +103,10 @@ impl DnsResponder {
         found: RemoteQueryResult,
     ) -> Result<DnsAnswer, String> {
         let Policy { config, recursion } = policy::decode(&head.policy)?;
-        let (state, resolved) = (self.store.snapshot(), BTreeMap::new());
-        let (seed, unix_s) = (self.env.random.u64(), self.now_unix_s());
+        let state = self.store.snapshot();
+        let resolved = BTreeMap::new();
+        let seed = self.env.random.u64();
+        let unix_s = self.now_unix_s();
         let datacenter = &self.datacenter;
         let view = AnswerInputs {
             state: &state,
@@ -154,7 +156,8 @@ impl DnsResponder {
                 (said.seed, known.map(|(name, reply)| (name.clone(), extract_reply_records(reply))).collect())
             }
         };
-        let (unix_s, datacenter) = (self.now_unix_s(), &self.datacenter);
+        let unix_s = self.now_unix_s();
+        let datacenter = &self.datacenter;
         let view =
             AnswerInputs { state: &state, config: &config, datacenter, unix_s, seed, resolved: &resolved, rights };
         let mut out = Vec::new();

@@ -192,7 +192,8 @@ fn damaged_packets_are_answered_or_dropped() {
     let mut world = TestCatalog::default();
     world.config.recursors = vec![([127, 0, 0, 1], 53).into()];
     world.register(r#"{"Node":"n1","Address":"10.1.0.1","NodeMeta":{"k":"v"},"Service":{"Service":"web","Port":80}}"#);
-    let (nothing, empty) = (BTreeMap::new(), State::default());
+    let nothing = BTreeMap::new();
+    let empty = State::default();
     let mut random = 1_u64;
     for question in ["web.service.consul SRV edns=1232", "n1.node.consul ANY", "x.y.in-addr.arpa PTR", "example.org A"]
     {
@@ -206,7 +207,8 @@ fn damaged_packets_are_answered_or_dropped() {
                 damaged.truncate(damaged.len() - usize::from(random >> 60 == 0));
             }
             let view = world.dns_view(&nothing);
-            let (mut reply, mut relayed) = (Vec::new(), Vec::new());
+            let mut reply = Vec::new();
+            let mut relayed = Vec::new();
             let next = respond(view, &damaged, Transport::Udp, &mut reply).next;
             let relayed_next = respond_or_defer_to_servers(
                 AnswerInputs { state: &empty, ..view },

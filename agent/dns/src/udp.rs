@@ -48,8 +48,11 @@ async fn answer_requests(socket: Socket, responder: Arc<Responder>, recursors: A
                     match try_acquire_query_permit(&recursors, &responder, &next) {
                         Some(permit) => {
                             while waiting.try_join_next().is_some() {}
-                            let (socket, responder, recursors) = (socket.clone(), responder.clone(), recursors.clone());
-                            let (bytes, mut reply) = (bytes.to_vec(), reply.clone());
+                            let socket = socket.clone();
+                            let responder = responder.clone();
+                            let recursors = recursors.clone();
+                            let bytes = bytes.to_vec();
+                            let mut reply = reply.clone();
                             waiting.spawn(async move {
                                 finish_pending_request(
                                     &recursors,

@@ -205,9 +205,11 @@ async fn replace_dns_token_at_primary(api: &ServerApi, request: &Request) -> Res
 }
 
 fn ca_list(api: &ServerApi) -> CaList {
-    let (state, now_ms) = (api.store.snapshot(), api.env.clock.wall_ms());
+    let state = api.store.snapshot();
+    let now_ms = api.env.clock.wall_ms();
     let Some(ca) = state.agent_ca() else { return CaList::default() };
-    let (fingerprint, nodes) = (ca.fingerprint(), state.nodes_with_certificate_from(&ca));
+    let fingerprint = ca.fingerprint();
+    let nodes = state.nodes_with_certificate_from(&ca);
     let current = CaView { fingerprint, status: "current".to_owned(), nodes, ..CaView::default() };
     let view = |former: FormerCa| {
         let CaDependents { nodes, sites, invitations } =

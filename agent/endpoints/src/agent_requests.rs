@@ -135,7 +135,9 @@ impl RpcHandlers for ServerRpcHandlers {
         }) {
             return Box::pin(std::future::ready(Err(error)));
         }
-        let (catalog, who, token) = (Arc::clone(&self.catalog), who.cloned(), token.to_owned());
+        let catalog = Arc::clone(&self.catalog);
+        let who = who.cloned();
+        let token = token.to_owned();
         let api = Arc::clone(&self.api);
         Box::pin(async move { handle_catalog_rpc(&api, &catalog, who.as_ref(), &token, head, payload).await })
     }
@@ -144,7 +146,8 @@ impl RpcHandlers for ServerRpcHandlers {
         if let Err(error) = self.admit_request(RateLimitKind::Read) {
             return Box::pin(std::future::ready(Err(error)));
         }
-        let (api, node) = (Arc::clone(&self.api), node.map(str::to_owned));
+        let api = Arc::clone(&self.api);
+        let node = node.map(str::to_owned);
         Box::pin(async move { crate::acl::node_tokens::handle_token_request(&api, node.as_deref(), &request).await })
     }
 
@@ -176,7 +179,9 @@ impl RpcHandlers for ServerRpcHandlers {
         if !must_wait && remote_dns_target(&self.api, &self.dns, token, head, packet).is_none() {
             return None;
         }
-        let (api, dns, token) = (Arc::clone(&self.api), self.dns.clone(), token.to_owned());
+        let api = Arc::clone(&self.api);
+        let dns = self.dns.clone();
+        let token = token.to_owned();
         let question = DnsQuestion { head: head.clone(), packet: packet.clone() };
         Some(with_request_id(
             RequestId::of_packet(packet),
@@ -225,12 +230,14 @@ impl RpcHandlers for ServerRpcHandlers {
         peer: Option<Arc<str>>,
         to: ProxyAddress<'_>,
     ) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
-        let (api, to) = (Arc::clone(&self.api), to.into_owned());
+        let api = Arc::clone(&self.api);
+        let to = to.into_owned();
         Box::pin(async move { crate::mesh::proxy::open_inbound_tunnel(api, peer, &to).await })
     }
 
     fn tunnel(&self, place: TunnelTarget, to: ProxyAddress<'_>) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
-        let (api, to) = (Arc::clone(&self.api), to.into_owned());
+        let api = Arc::clone(&self.api);
+        let to = to.into_owned();
         Box::pin(async move {
             let far = match &place {
                 TunnelTarget::Datacenter(name) => RemoteTarget::Datacenter(name),

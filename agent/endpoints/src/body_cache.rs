@@ -85,7 +85,8 @@ impl CachedBodies {
         if let Some((_, old, _)) = self.bodies.remove(key) {
             self.bytes -= key.len() + old.len();
         }
-        let (bytes, key) = (key.len() + body.len(), key.to_owned());
+        let bytes = key.len() + body.len();
+        let key = key.to_owned();
         while self.bytes + bytes > BODY_CACHE_BYTES_MAX
             && let Some((evicted, (_, old, _))) = evict_neighbor(&mut self.bodies, &key)
         {

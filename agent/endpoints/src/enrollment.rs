@@ -346,7 +346,8 @@ async fn sign_https_certificate(
     names.dns_names.extend_from_slice(&alternative.dns_names);
     names.addresses.push(std::net::Ipv6Addr::LOCALHOST.into());
     names.addresses.extend(&alternative.addresses);
-    let (now_ms, lifetime) = (api.env.clock.wall_ms(), api.limits.certificate_lifetime);
+    let now_ms = api.env.clock.wall_ms();
+    let lifetime = api.limits.certificate_lifetime;
     if api.mesh_authority.is_some() {
         let mesh = api.mesh_ca().get_or_create().await.map_err(unavailable_error)?.content.known;
         let root = mesh.active_root().ok_or(EnrollError::NoMeshRoot)?;
@@ -356,7 +357,8 @@ async fn sign_https_certificate(
         let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
         return Ok(signer.sign(public_key, &names, validity_from_now(now_ms, lifetime))? + root.cross_signed.as_str());
     }
-    let (former, validity) = (api.store.read(State::former_ca_records), validity_from_now(now_ms, lifetime));
+    let former = api.store.read(State::former_ca_records);
+    let validity = validity_from_now(now_ms, lifetime);
     let cross_signed = path_through_former_cas(&former, agent_ca, validity).map_err(unavailable_error)?;
     Ok(agent_ca.sign(public_key, &names, validity)? + cross_signed.as_str())
 }

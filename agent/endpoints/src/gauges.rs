@@ -169,7 +169,8 @@ pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<G
 pub(crate) fn certificate_gauges(api: &Api) -> Vec<Gauge> {
     let now_ms = api.env.clock.wall_ms();
     let gauge = |name, until_ms: UnixMs| unlabeled_gauge(name, ((until_ms as f64 - now_ms as f64) / 1000.0).floor());
-    let (agent, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
+    let agent = api.agent_tls.expiry();
+    let https = api.https_tls.expiry();
     let mesh_root_ms = match api {
         Api::Server(server) => server
             .store

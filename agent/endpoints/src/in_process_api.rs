@@ -72,7 +72,8 @@ impl InProcessApi {
         match access.settings.enabled {
             true if self.is_for_local_templates => {
                 let tokens = || (access.token(TokenPurpose::Default), access.node_tokens());
-                let (mut changes, before) = (access.token_changes(), tokens());
+                let mut changes = access.token_changes();
+                let before = tokens();
                 Box::pin(async move { while changes.changed().await.is_ok() && tokens() == before {} })
             }
             true if self.token.is_empty() => Box::pin(access.wait_for_token_change(TokenPurpose::Default)),

@@ -100,7 +100,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     }
     let authority = Digest::of(&server_ca(api).await?);
     let random = || api.env.random.u64();
-    let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
+    let id = random();
+    let secret = (u128::from(random()) << 64 | u128::from(random())).to_be_bytes();
     let until_ms = api.env.clock.wall_ms().saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     store_invitation(api, request, &wanted, extra, id, Digest::of(&secret), until_ms).await?;
     let accessor = request.authorizer.resolved_token().map(|token| token.accessor.clone());
@@ -113,7 +114,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         "created an invitation"
     );
     let membership = (!wanted.site).then(|| settings_for_invitee(api, &wanted, extra));
-    let (datacenter, mut addresses) = (api.identity.datacenter.clone(), wanted.addresses);
+    let datacenter = api.identity.datacenter.clone();
+    let mut addresses = wanted.addresses;
     if addresses.is_empty() && wanted.site {
         addresses.clone_from(&api.fleet.settings().addresses);
     }
@@ -177,7 +179,8 @@ async fn store_invitation(
     until_ms: u64,
 ) -> Result<(), ApiError> {
     if !wanted.site {
-        let (server, site) = (wanted.server, wanted.wan);
+        let server = wanted.server;
+        let site = wanted.wan;
         let replicates = settings_for_invitee(api, wanted, extra).primary == api.identity.datacenter;
         let stored = StoredInvitation { secret, server, site, replicates, until_ms, used_by: None, used_for: None };
         let op = store_invitation_op(id, &DocumentBody::new(stored), 0);
@@ -203,7 +206,8 @@ async fn store_invitation(
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     api.server().barrier().await?;
-    let (state, now_ms) = (api.store.snapshot(), api.env.clock.wall_ms());
+    let state = api.store.snapshot();
+    let now_ms = api.env.clock.wall_ms();
     let single =
         state.invitations().filter(|(_, stored)| stored.until_ms >= now_ms).map(|(id, stored)| InvitationView {
             id: id.to_owned(),
@@ -220,7 +224,9 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let single = single.map(|view| InvitationDetails::new(view, 0));
     let sites = state.site_invitations().filter(|(_, stored)| stored.until_ms >= now_ms).map(|(id, stored)| {
         let SiteInvitation { until_ms, uses, used, names, labels, approve, clients, secret: _ } = stored;
-        let (id, kind, expires) = (id.to_owned(), "site".to_owned(), timestamp(until_ms));
+        let id = id.to_owned();
+        let kind = "site".to_owned();
+        let expires = timestamp(until_ms);
         InvitationDetails::new(InvitationView { id, kind, expires, uses, used, names, labels, approve }, clients)
     });
     Ok(Response::json(request, api.limits.pretty, &single.chain(sites).collect::<Vec<_>>()))

@@ -196,7 +196,8 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     // result. Turn that off here. A single key is never filtered, and clients need its real index for check-and-set.
     let options = ReadOptions { index_min: 0, ..options };
     let names = RequestedKey::new(required_key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
-    let (is_raw, pretty) = (request.has_parameter("raw"), api.limits.pretty || request.has_parameter("pretty"));
+    let is_raw = request.has_parameter("raw");
+    let pretty = api.limits.pretty || request.has_parameter("pretty");
     let ask = |state: &State| {
         let QueryResult { index, value } =
             names.look_up_exact_or_normalized(|key| state.kv_get_ref(key), Option::is_none);

@@ -35,8 +35,8 @@ pub async fn save_dns_data(api: Arc<Api>, dns: Arc<LastKnownDns>) {
     let mut backoff = BACKOFF;
     loop {
         sleep(SAVE_DELAY_AFTER_LOOKUP).await;
-        let (token, token_changed) =
-            (api.access.token(TokenPurpose::Dns), api.access.wait_for_token_change(TokenPurpose::Dns));
+        let token = api.access.token(TokenPurpose::Dns);
+        let token_changed = api.access.wait_for_token_change(TokenPurpose::Dns);
         dns.save_instances(&api.subscriptions.views).await;
         if api.access.settings.enabled {
             let Some(permissions) = dns_permissions(&api, &token).await else {

@@ -187,7 +187,8 @@ pub fn respond_to_forwarded_request(api: Arc<ServerApi>, mut request: Request) -
 }
 
 async fn dispatch_within_budget(api: &ServerApi, request: &mut Request) -> Response {
-    let (budget, mut admission) = (&api.shedding.responses, response_memory::ResponseAdmission::default());
+    let budget = &api.shedding.responses;
+    let mut admission = response_memory::ResponseAdmission::default();
     loop {
         let response = routes::dispatch_forwarded_request(api, request).await;
         if let Some((mut response, charge)) = admission.admit(budget, request, response) {

@@ -41,7 +41,8 @@ async fn show_notifier_status(api: &ServerApi, request: &Request) -> Result<Resp
 /// Sends a test notification. This runs on the server that receives the request, so that a follower can be tested
 /// before it becomes the leader.
 async fn send_test_notification(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (declared, server) = (api.notifiers.declarations(), &api.identity.node_name);
+    let declared = api.notifiers.declarations();
+    let server = &api.identity.node_name;
     let wanted = request.parameter("name").filter(|name| !name.is_empty());
     if let Some(name) = wanted.filter(|name| !declared.contains_key(*name)) {
         let message = format!("server {server} has no notify block named {name:?}: see `lictor notify status`");

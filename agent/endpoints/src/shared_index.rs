@@ -27,7 +27,8 @@ pub(crate) async fn wait_for_new_inputs<T: PartialEq>(
     let Some(seen) = api.store.read(|state| is_current(state).then(|| inputs(state))) else {
         return wait_for_query_index(api, options, || api.store.read(&topics), &index).await;
     };
-    let (deadline, mut options) = (Instant::now() + options.wait, options.clone());
+    let deadline = Instant::now() + options.wait;
+    let mut options = options.clone();
     loop {
         let found = wait_for_query_index(api, &options, || api.store.read(&topics), &index).await?;
         options.wait = deadline.saturating_duration_since(Instant::now());

@@ -260,7 +260,8 @@ async fn send_multiplexed_events(
     let mut places: Vec<u64> = questions.iter().map(|question| question.index).collect();
     let mut asked = JoinSet::new();
     let ask = |asked: &mut JoinSet<_>, place: usize, mut question: StreamedQuery| {
-        let (api, asker) = (Arc::clone(&api), asker.clone());
+        let api = Arc::clone(&api);
+        let asker = asker.clone();
         asked.spawn(async move {
             let answered = fetch_next_result(&api, &mut question, &asker).await;
             (place, question, answered)

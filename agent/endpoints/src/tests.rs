@@ -244,8 +244,11 @@ pub(super) async fn api_with_catalog_sync() -> Arc<Api> {
 pub(super) async fn api_with_acls(access: Arc<AccessControl>) -> Arc<Api> {
     let catalog = |consensus: &Consensus, store: &Arc<Store>, metrics: &Arc<Metrics>| -> Arc<dyn Catalog> {
         let levels = Arc::new(FeatureLevels::new(store.clone()));
-        let (consensus, store, metrics) = (consensus.clone(), store.clone(), metrics.clone());
-        let (access, node) = (access.clone(), "n1".to_owned());
+        let consensus = consensus.clone();
+        let store = store.clone();
+        let metrics = metrics.clone();
+        let access = access.clone();
+        let node = "n1".to_owned();
         let pool = agent_cluster::rpc::Pool::new(Env::real(), test_peer_identity());
         Arc::new(RaftCatalog { consensus, levels, store, metrics, access, node, pool })
     };
@@ -296,7 +299,8 @@ async fn start_server(
     })
     .await
     .expect("no file defines anything");
-    let (control, limits) = (control::channel().0, ApiLimits::default());
+    let control = control::channel().0;
+    let limits = ApiLimits::default();
     let gossip = start_gossip_pool().await;
     let views = agent_cluster::views::Views::new(env.clone(), Arc::clone(&metrics), "n1", 16 << 20, Default::default());
     let agent = AgentApi {
@@ -333,7 +337,8 @@ async fn start_server(
         last_known: None,
         proxies: Arc::default(),
     };
-    let (wan, levels) = (Wan::disabled(Env::real()), Arc::new(FeatureLevels::new(Arc::clone(&store))));
+    let wan = Wan::disabled(Env::real());
+    let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
     let fleet = Fleet::new_attached_to_wan(
         &wan,
         FleetSettings::default(),

@@ -59,7 +59,9 @@ pub(super) fn require_unchanged_permissions(api: &ServerApi, request: &Request) 
 /// Returns a function that tells whether the request's token still has the permissions with which it was resolved.
 pub(super) fn permissions_check(api: &ServerApi, request: &Request) -> Option<impl Fn() -> bool + Send + use<>> {
     let before = permissions_fingerprint(&request.authorizer)?;
-    let (access, store, token) = (api.access.clone(), api.store.clone(), request.authorizer.token().to_owned());
+    let access = api.access.clone();
+    let store = api.store.clone();
+    let token = request.authorizer.token().to_owned();
     Some(move || access.resolve_cached(&store, &token).is_ok_and(|now| now.is_none_or(|now| now.mark == before)))
 }
 

@@ -94,8 +94,8 @@ async fn mesh_queries_return_only_for_changes_of_their_own_result() {
         server.consensus.write(raise).await.unwrap();
         let add = async |name: &str| {
             let gateway = format!("{name}-in");
-            let (listener, source) =
-                (json!({"Port": 80, "Services": [{"Name": name}]}), json!({"Name": name, "Action": "deny"}));
+            let listener = json!({"Port": 80, "Services": [{"Name": name}]});
+            let source = json!({"Name": name, "Action": "deny"});
             let instance = |service| json!({"Node": name, "Address": "127.0.0.1", "Service": service});
             for (to, body) in [
                 ("/v1/config", json!({"Kind": "ingress-gateway", "Name": gateway, "Listeners": [listener]})),
@@ -107,7 +107,8 @@ async fn mesh_queries_return_only_for_changes_of_their_own_result() {
                 assert_eq!(send(&api, Method::PUT, to, &[], body.to_string().as_bytes()).await.body_bytes(), b"true");
             }
         };
-        let (before, started) = (get(Arc::clone(&api), format!("/v1/{path}")).await, tokio::time::Instant::now());
+        let before = get(Arc::clone(&api), format!("/v1/{path}")).await;
+        let started = tokio::time::Instant::now();
         let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/{path}&index={}", index_of(&before))));
         add("other").await;
         add("web").await;

@@ -127,7 +127,8 @@ mod tests {
     async fn node_and_service_addresses_are_replaced_by_their_wan_addresses() {
         let node = |address: &str| json!({"Node": "n1", "Address": address, "TaggedAddresses": {"lan": "10.0.0.1", "wan": "198.51.100.1"}});
         let service = |address: &str, port: u16| json!({"ID": "web", "Address": address, "Port": port, "TaggedAddresses": {"wan": {"Address": "198.51.100.2", "Port": 8080}}});
-        let (near, far) = ((node("10.0.0.1"), service("", 80)), (node("198.51.100.1"), service("198.51.100.2", 8080)));
+        let near = (node("10.0.0.1"), service("", 80));
+        let far = (node("198.51.100.1"), service("198.51.100.2", 8080));
         assert_eq!(translated_json("/v1/catalog/nodes?dc=b", &json!([near.0])).await, json!([far.0]));
         let health = |(node, service): &(Value, Value)| json!([{"Node": node, "Service": service, "Checks": []}]);
         assert_eq!(translated_json("/v1/health/service/web?dc=b", &health(&near)).await, health(&far));

@@ -59,7 +59,9 @@ const CRITICAL_FAILURE: AlertCondition = AlertCondition::Failing(Severity::Criti
 const NO_LONGER_MONITORED_REMARK: &str = "no longer monitored";
 
 fn critical_check(id: &str, service: &str, output: String) -> AffectedCheck {
-    let (id, service, status) = (id.to_owned(), service.to_owned(), "critical".to_owned());
+    let id = id.to_owned();
+    let service = service.to_owned();
+    let status = "critical".to_owned();
     AffectedCheck { name: id.clone(), id, service, status, output }
 }
 

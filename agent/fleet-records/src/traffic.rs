@@ -99,7 +99,9 @@ mod tests {
     #[test]
     fn the_number_of_raft_writes_grows_much_more_slowly_than_the_counted_traffic() {
         let writes = [13, 1000].map(|megabytes| {
-            let (mut traffic, mut saved, mut writes) = (MonthlyTraffic::default(), MonthlyTraffic::default(), 0);
+            let mut traffic = MonthlyTraffic::default();
+            let mut saved = MonthlyTraffic::default();
+            let mut writes = 0;
             for _ in 0..megabytes * 10 {
                 traffic.add_bytes(100_000, NEW_YEAR_MS);
                 if traffic.is_worth_saving(saved) {

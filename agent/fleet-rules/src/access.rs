@@ -251,7 +251,8 @@ mod tests {
     }
 
     fn missing_permission(rules: &str, old: Vec<Assignment>, new: Vec<Assignment>) -> Option<RequiredPermission> {
-        let (old, new) = (Revision::new(1, old), Revision::new(2, new));
+        let old = Revision::new(1, old);
+        let new = Revision::new(2, new);
         match with_authorizer(rules, &old, |authorizer| authorizer.authorize_change(&old, &new)) {
             Err(ItemAccessError::Change { need, .. }) => Some(need),
             _ => None,

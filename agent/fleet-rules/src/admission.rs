@@ -114,7 +114,8 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
         return Err(Rejection::NameReserved);
     }
     let device = applicant.device(now_ms);
-    let (needs_labels, labels) = (labels.is_none(), labels.unwrap_or_default());
+    let needs_labels = labels.is_none();
+    let labels = labels.unwrap_or_default();
     if record.index == 0 {
         // Store the labels at once, so that the operator sees them before approving the device.
         site.labels.clone_from(&labels);
@@ -169,7 +170,8 @@ fn redeem_invitation(
         }
         invitation.used += 1;
     }
-    let (labels, needs_approval) = (Some(invitation.labels.clone()), invitation.approve);
+    let labels = Some(invitation.labels.clone());
+    let needs_approval = invitation.approve;
     // Write the invitation even if it is unchanged. The write is a check-and-set, so the admission fails if the
     // invitation is canceled concurrently.
     Ok(AdmissionTerms { labels, needs_approval, invitation_update: Some(invitation::put_invitation_op(id, &record)) })

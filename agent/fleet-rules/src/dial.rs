@@ -214,7 +214,8 @@ mod tests {
     use super::*;
 
     fn count_attempts_within(hours: u64, outcome: HubDialOutcome) -> usize {
-        let (mut schedule, mut now) = (HubDialSchedule::new(0), Instant::START);
+        let mut schedule = HubDialSchedule::new(0);
+        let mut now = Instant::START;
         let times = std::iter::repeat_with(|| {
             now = now + schedule.record_outcome(now, outcome, 250);
             now
@@ -242,7 +243,8 @@ mod tests {
 
     #[test]
     fn after_a_disconnect_a_site_dials_the_next_address_in_the_list() {
-        let (mut schedule, addresses) = (HubDialSchedule::new(0), ["a", "b", "c"].map(String::from));
+        let mut schedule = HubDialSchedule::new(0);
+        let addresses = ["a", "b", "c"].map(String::from);
         schedule.set_current_address(&addresses, "b");
         schedule.record_outcome(Instant::START, HubDialOutcome::Closed(MINUTE), 0);
         assert_eq!(schedule.next_address(&addresses), Some(&addresses[2]));
@@ -251,8 +253,8 @@ mod tests {
     #[test]
     fn a_site_slows_its_retries_if_the_hub_keeps_responding_that_it_has_no_leader() {
         let mut schedule = HubDialSchedule::new(0);
-        let (immediate, late) =
-            (HubDialOutcome::Unavailable(Duration::ZERO), HubDialOutcome::Unavailable(IMMEDIATE_REFUSAL_THRESHOLD));
+        let immediate = HubDialOutcome::Unavailable(Duration::ZERO);
+        let late = HubDialOutcome::Unavailable(IMMEDIATE_REFUSAL_THRESHOLD);
         let delays = [immediate, immediate, immediate, late, immediate, HubDialOutcome::Closed(MINUTE), immediate]
             .map(|outcome| schedule.record_outcome(Instant::START, outcome, 0).as_millis());
         assert_eq!(delays, [500, 1_000, 12_000, 2_500, 12_500, 500, 1_000]);
@@ -260,7 +262,8 @@ mod tests {
 
     #[test]
     fn failed_hub_servers_are_avoided_only_for_a_limited_time() {
-        let (mut avoided, later) = (AvoidedServers::default(), Instant::START + SERVER_AVOIDANCE_PERIOD);
+        let mut avoided = AvoidedServers::default();
+        let later = Instant::START + SERVER_AVOIDANCE_PERIOD;
         let server = |number: u8| IpAddr::from([192, 0, 2, number]);
         for address in [server(1), server(2), "::ffff:192.0.2.1".parse().unwrap()] {
             avoided.record_failure(Instant::START, address);
@@ -284,7 +287,8 @@ mod tests {
 
     #[test]
     fn a_brief_connection_after_a_week_offline_resets_the_backoff() {
-        let (mut schedule, later) = (HubDialSchedule::new(0), Instant::START + 7 * DAY);
+        let mut schedule = HubDialSchedule::new(0);
+        let later = Instant::START + 7 * DAY;
         schedule.record_outcome(Instant::START, HubDialOutcome::Closed(MINUTE), 0);
         (0..30).for_each(|_| _ = schedule.record_outcome(later, HubDialOutcome::Unreachable, 0));
         let delays =
@@ -294,7 +298,8 @@ mod tests {
 
     #[test]
     fn during_an_outage_every_second_attempt_dials_the_last_working_server() {
-        let (mut schedule, addresses) = (HubDialSchedule::new(7), ["a", "b", "c", "d"].map(String::from));
+        let mut schedule = HubDialSchedule::new(7);
+        let addresses = ["a", "b", "c", "d"].map(String::from);
         let mut attempt = |outcome| {
             let address = schedule.next_address(&addresses).unwrap();
             schedule.record_outcome(Instant::START, outcome, 0);

@@ -108,7 +108,8 @@ mod tests {
     use super::*;
 
     fn device(key: u32, host: u32) -> RejectedDevice {
-        let (ca, address) = (PinnedCa::new(&key.to_be_bytes()), IpAddr::from(host.to_be_bytes()));
+        let ca = PinnedCa::new(&key.to_be_bytes());
+        let address = IpAddr::from(host.to_be_bytes());
         let server = Device {
             ca,
             external_ca: false,
@@ -122,7 +123,8 @@ mod tests {
 
     #[test]
     fn a_flood_is_bounded_and_one_sender_displaces_only_its_own_devices() {
-        let (mut list, now) = (RejectedDevices::default(), Instant::START);
+        let mut list = RejectedDevices::default();
+        let now = Instant::START;
         list.record(device(0, 0), now);
         list.record(device(0, 0), now);
         (1..2000).for_each(|key| list.record(device(key, 1), now));

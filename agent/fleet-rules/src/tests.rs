@@ -25,7 +25,8 @@ use crate::ca_rotation;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 pub(super) fn apply_document_ops(state: &mut State, ops: impl FnOnce(&State) -> Vec<DocumentOp>) {
-    let (index, command) = (state.index + 1, Command::Documents(ops(state)));
+    let index = state.index + 1;
+    let command = Command::Documents(ops(state));
     assert_eq!(apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply, Reply::Bool(true));
 }
 
@@ -34,7 +35,8 @@ fn parse_label_pairs(pairs: &str) -> Labels {
 }
 
 pub(super) fn invitation(uses: u32) -> SiteInvitation {
-    let (secret, labels) = (Digest::of(&[7; 16]), parse_label_pairs("ring=2"));
+    let secret = Digest::of(&[7; 16]);
+    let labels = parse_label_pairs("ring=2");
     SiteInvitation { secret, until_ms: 1_000, uses, used: 0, names: "shop*".into(), labels, approve: false, clients: 0 }
 }
 
@@ -167,7 +169,8 @@ fn a_restored_hub_rejects_an_admission_ticket_issued_to_another_device() {
 
 #[test]
 fn a_restored_hub_recovers_the_labels_of_a_site_from_its_admission_ticket() {
-    let (restored, labels) = (&mut hub_state_with_invitation(1), parse_label_pairs("ring=0 country=ch"));
+    let restored = &mut hub_state_with_invitation(1);
+    let labels = parse_label_pairs("ring=0 country=ch");
     let ticket = restored.issue_admission_ticket("shop1", &pinned_ca_for_key(1), &labels).unwrap();
     let signature = ticket.split(' ').next().unwrap().to_owned();
     let results = [ticket.replace("\"ch\"", "\"de\""), signature, ticket]
@@ -216,7 +219,9 @@ fn a_site_policy_grants_access_only_to_sites_with_matching_labels() {
         SitePolicy { to: parse_label_pairs("name=depot-*"), services: vec!["stock".into()], ..SitePolicy::default() };
     apply_document_ops(state, |state| vec![policy::write_policy_op(state, "keys", own_keys).unwrap()]);
     apply_document_ops(state, |state| vec![policy::write_policy_op(state, "stock", stock).unwrap()]);
-    let (policies, ring, none) = (CompiledPolicies::compile(state), &parse_label_pairs("ring=2"), &Labels::new());
+    let policies = CompiledPolicies::compile(state);
+    let ring = &parse_label_pairs("ring=2");
+    let none = &Labels::new();
     let allows = |limits: &[&AclRuleSet], resource| {
         let caller = Caller { limits: limits.iter().copied().cloned().collect(), ..Caller::default() };
         caller.into_resolved_token(0).rights.allows(Access::Read, resource)
@@ -255,8 +260,12 @@ fn site_policies_with_overly_broad_or_invalid_rules_are_rejected() {
 #[test]
 fn a_site_with_a_wrong_clock_rejects_only_hub_certificates_that_certainly_expired() {
     let after = |hub_day: u64, site_day: u64| {
-        let (mut hub, server, ticket) = (hub::Hub::default(), ServerInfo::default(), String::new());
-        let (configured_addresses, server_addresses, wall_ms) = (Vec::new(), Vec::new(), hub_day * DAY_MS);
+        let mut hub = hub::Hub::default();
+        let server = ServerInfo::default();
+        let ticket = String::new();
+        let configured_addresses = Vec::new();
+        let server_addresses = Vec::new();
+        let wall_ms = hub_day * DAY_MS;
         let welcome = Welcome {
             server,
             wall_ms,
@@ -269,7 +278,8 @@ fn a_site_with_a_wrong_clock_rejects_only_hub_certificates_that_certainly_expire
         hub.update_from_handshake(&welcome, pinned_ca_for_key(0), ([192, 0, 2, 1], 1).into(), site_day * DAY_MS);
         hub
     };
-    let (current, expired) = (100 * DAY_MS..103 * DAY_MS, 90 * DAY_MS..93 * DAY_MS);
+    let current = 100 * DAY_MS..103 * DAY_MS;
+    let expired = 90 * DAY_MS..93 * DAY_MS;
     for hub in [after(100, 100), after(9_000, 100), after(100, 9_000)] {
         for now_ms in [0, 101 * DAY_MS, 9_000 * DAY_MS] {
             assert!(
@@ -284,7 +294,8 @@ fn a_site_with_a_wrong_clock_rejects_only_hub_certificates_that_certainly_expire
 /// Connects as `shop1` after a CA rotation. `former` is the key of the old CA, and `key` is the key of the new CA. The
 /// old CA has cross-signed the new one.
 fn connect_after_rotation(state: &mut State, former: u8, key: u8, ticket: &str) -> Result<Decision, Rejection> {
-    let (former, next) = (pinned_ca_for_key(former), pinned_ca_for_key(key));
+    let former = pinned_ca_for_key(former);
+    let next = pinned_ca_for_key(key);
     let hello = Hello { ticket: ticket.to_owned(), ..hello("shop1", key, None) };
     let known = match state.site("shop1").is_some_and(|site| site.content.known.admits_device(&former)) {
         true => former,

@@ -267,7 +267,8 @@ impl AcceptedSite {
     }
 
     async fn serve_connection(self, fleet: Arc<Fleet>, links: Arc<Links>, uplink: Uplink) {
-        let (AcceptedSite { name, ca, hub_ca, labels, servers, presence }, fleet) = (self, &fleet);
+        let AcceptedSite { name, ca, hub_ca, labels, servers, presence } = self;
+        let fleet = &fleet;
         let Some(presence) = presence else {
             return Box::pin(keep_open_while_awaiting_approval(fleet, &name, &ca, &uplink)).await;
         };

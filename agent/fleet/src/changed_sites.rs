@@ -86,7 +86,8 @@ mod tests {
     use crate::connections::Connections;
 
     fn commit(state: &mut State, op: DocumentOp) {
-        let (index, command) = (state.index + 1, Command::Documents(vec![op]));
+        let index = state.index + 1;
+        let command = Command::Documents(vec![op]);
         assert_eq!(apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply, Reply::Bool(true));
     }
 
@@ -107,7 +108,8 @@ mod tests {
     /// Returns a state with the sites `a`, `b` and `c`, and a tracker on which `ChangedSites::take_changes` has been
     /// called once.
     fn three_sites_with_tracker(names: Arc<SiteChangeSubscription>) -> (State, ChangedSites) {
-        let (mut state, mut changed) = (State::default(), ChangedSites { names, seen: None });
+        let mut state = State::default();
+        let mut changed = ChangedSites { names, seen: None };
         for id in ["site/a", "site/b", "site/c"] {
             write_changed_document(&mut state, Collection::Site, id);
         }

@@ -184,7 +184,8 @@ impl Fleet {
             return Ok(ApplicationOutcome::Rejected("a hub without ACLs cannot admit a server".to_owned()));
         }
         self.context.server().barrier().await?;
-        let (node, device) = (&application.node, application.device());
+        let node = &application.node;
+        let device = application.device();
         while let Some(op) =
             self.context.store.read(|state| registry::redeem_server_admission_op(state, site, node, &device))
         {
@@ -200,7 +201,8 @@ impl Fleet {
     async fn admit_client(&self, site: &str, application: &JoinApplication) -> Result<ApplicationOutcome, AdmitError> {
         // Catch up with the leader first, because a lagging server may not know about a removal.
         self.context.server().barrier().await?;
-        let (mut turn, mut is_new) = (None, false);
+        let mut turn = None;
+        let mut is_new = false;
         let is_admitted = loop {
             let decision =
                 self.context.store.read(|state| decide(state, site, application, self.context.env.clock.wall_ms()));
@@ -252,8 +254,8 @@ impl Fleet {
 
     /// On a hub: sends a connected site the revocations that the site has not confirmed yet.
     pub(super) async fn deliver_client_revocations(&self, site: &str, uplink: &Uplink) -> Infallible {
-        let (mut changed, mut backoff) =
-            (self.context.store.watch(&[registry::site_clients_topic(site)]), REVOCATION_DELIVERY_BACKOFF);
+        let mut changed = self.context.store.watch(&[registry::site_clients_topic(site)]);
+        let mut backoff = REVOCATION_DELIVERY_BACKOFF;
         loop {
             if self.context.store.read(|state| state.site_clients(site).revocations.is_empty()) {
                 backoff.reset();

@@ -143,7 +143,8 @@ pub(super) struct RouteRegistration<'a> {
 impl RouteRegistration<'_> {
     /// Adds, updates or removes the route to the named site or hub.
     pub fn set_route(&mut self, name: ServerName, presence: Option<ConnectionDetails>) {
-        let (owner, is_local) = (self.owner, self.is_local);
+        let owner = self.owner;
+        let is_local = self.is_local;
         let mut table = self.connections.table.lock();
         let mut routes = table.routes.remove(&name).unwrap_or_default();
         routes.retain(|route| route.owner != owner);

@@ -107,7 +107,8 @@ pub(super) async fn maintain_hub_connections(fleet: &Arc<Fleet>, links: &Arc<Lin
 }
 
 async fn connect_to_hubs(fleet: &Arc<Fleet>, links: &Arc<Links>, leader: Leader) {
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::<String, AbortHandle>::new();
     let mut changed = fleet.context.store.watch(&[Topic::documents(Collection::Site)]);
     loop {
         let wanted: BTreeSet<String> =
@@ -278,7 +279,8 @@ impl HubConnection {
 
     async fn dial(&self, dialer: &Dialer, hub: &Hub, address: &str, prefer: Transport) -> Result<Uplink, AttemptError> {
         let fleet = &self.fleet;
-        let (keep_alive, proxy) = (self.keep_alive_interval(), fleet.context.settings.proxy.clone());
+        let keep_alive = self.keep_alive_interval();
+        let proxy = fleet.context.settings.proxy.clone();
         let options = DialOptions { keep_alive, prefer, proxy };
         let avoided = self.avoided.list(fleet.context.env.now());
         let mut uplink =
@@ -331,7 +333,8 @@ impl HubConnection {
         uplink: Uplink,
         dialed: DialedHub,
     ) -> Result<HandshakeResult, AttemptError> {
-        let (fleet, DialedHub { ca, tls, .. }) = (&self.fleet, dialed);
+        let fleet = &self.fleet;
+        let DialedHub { ca, tls, .. } = dialed;
         let hello = Hello {
             site: fleet.context.identity.datacenter.clone(),
             server: fleet.context.server_info(),
@@ -342,7 +345,8 @@ impl HubConnection {
             ticket: hub.ticket.clone(),
             wall_ms: fleet.context.env.clock.wall_ms(),
         };
-        let (server, sent) = (uplink.address().ip(), Instant::now());
+        let server = uplink.address().ip();
+        let sent = Instant::now();
         let verdict = uplink
             .run_with_stall_detection(silence::timeout(SITE_ADMISSION_TIMEOUT, send_hello(&uplink, &hello)))
             .await?;
@@ -361,7 +365,8 @@ impl HubConnection {
         verified_by: PinnedCa,
         own_ca: Digest,
     ) -> Result<Option<(Uplink, DialedHub)>, AttemptError> {
-        let (fleet, name) = (&self.fleet, &self.name);
+        let fleet = &self.fleet;
+        let name = &self.name;
         if !welcome.server.is_valid() {
             return Err(failed_attempt_error("the hub sent an invalid node name or version"));
         }
@@ -400,7 +405,8 @@ impl HubConnection {
         tracing::info!(hub = name, address = %uplink.address(), transport = uplink.transport().name(), "site connection established");
         fleet.dialer.set_keep_alive_interval(name, uplink.effective_keep_alive_interval(self.keep_alive_interval()));
         let path = HubConnectionRef { hub: name, address: dialed, uplink };
-        let (mut replacement, announces_servers) = (None, welcome.configured_addresses.is_empty());
+        let mut replacement = None;
+        let announces_servers = welcome.configured_addresses.is_empty();
         let reason = tokio::select! {
             biased;
             reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub(name.clone())) => reason,

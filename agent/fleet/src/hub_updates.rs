@@ -61,7 +61,8 @@ impl Fleet {
     /// Sends a site the hub's server addresses whenever the hub has a new live server. `announced` lists the addresses
     /// that the site already knows. Nothing is sent when a known server fails or recovers.
     pub(super) async fn announce_new_servers(&self, mut announced: Vec<SocketAddr>, uplink: &Uplink) -> Infallible {
-        let (mut live, mut backoff) = (self.server_addresses.subscribe(), UPDATE_RESEND_BACKOFF);
+        let mut live = self.server_addresses.subscribe();
+        let mut backoff = UPDATE_RESEND_BACKOFF;
         loop {
             // This cannot fail, because `self` owns the sender.
             let _ = live.wait_for(|live| live.iter().any(|address| !announced.contains(address))).await;

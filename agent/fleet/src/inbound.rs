@@ -140,7 +140,8 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         downloading: Semaphore::new(1),
         values: tokio::sync::Mutex::default(),
     });
-    let (mut requests, mut bucket) = (JoinSet::new(), TokenBucket::default());
+    let mut requests = JoinSet::new();
+    let mut bucket = TokenBucket::default();
     loop {
         let (stream, class) = tokio::select! {
             biased;
@@ -429,7 +430,8 @@ impl Connection {
 
     /// Runs a call, or forwards it to another site. The call must already have passed through `restrict_permissions`.
     async fn execute(&self, call: RemoteCall, body: &Bytes) -> Reply {
-        let (fleet, handlers) = (&self.fleet, &self.handlers);
+        let fleet = &self.fleet;
+        let handlers = &self.handlers;
         if call.to != fleet.context.identity.datacenter {
             let forwarded = Box::pin(fleet.send(&call.to, &call, body, None)).await;
             return forwarded.unwrap_or_else(|error| error_reply(StatusCode::BAD_GATEWAY, error.to_string()));

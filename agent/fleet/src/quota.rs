@@ -92,7 +92,9 @@ mod tests {
 
     /// Returns how long throttling delays a sequence of requests, each given by its size in bytes.
     async fn total_throttle_delay(requests: impl IntoIterator<Item = usize>) -> Duration {
-        let (env, started, mut bucket) = (Env::real(), Instant::now(), TokenBucket::default());
+        let env = Env::real();
+        let started = Instant::now();
+        let mut bucket = TokenBucket::default();
         for bytes in requests {
             throttle(&mut bucket, 1, bytes, &env).await;
         }

@@ -64,7 +64,8 @@ impl Registry {
     }
 
     fn site_policies(&self, state: &State) -> Arc<CompiledPolicies> {
-        let (mut cached, index) = (self.policies.lock(), policy::last_change_index(state));
+        let mut cached = self.policies.lock();
+        let index = policy::last_change_index(state);
         if cached.0 != index {
             *cached = (index, Arc::new(CompiledPolicies::compile(state)));
         }
@@ -89,7 +90,8 @@ impl Registry {
     /// Returns the permissions of the site `from` in the datacenter `to`, or `None` if `to` must stay hidden from that
     /// site.
     pub(super) fn site_permissions_in_datacenter(&self, from: &str, to: &str) -> Option<AclRuleSet> {
-        let (policies, site) = (self.site_policies(&self.context.store.snapshot()), self.site(from)?);
+        let policies = self.site_policies(&self.context.store.snapshot());
+        let site = self.site(from)?;
         match to == self.context.identity.datacenter {
             true => Some(policies.site_to_hub_permissions((from, &site.labels))),
             false => policies.site_to_site_permissions((from, &site.labels), (to, &self.site(to)?.labels)),

@@ -21,10 +21,11 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 impl Fleet {
     /// Lists a rejected server, if an administrator can admit it. Returns whether that is so.
     pub(crate) fn record_rejected_server(&self, applicant: Applicant<'_>, rejection: Rejection) -> bool {
-        let (env, is_listed) = (&self.context.env, applicant.can_be_admitted_despite(rejection));
+        let env = &self.context.env;
+        let is_listed = applicant.can_be_admitted_despite(rejection);
         if is_listed {
-            let (site, role) =
-                (applicant.hello.site.clone(), DeviceRole::Server(applicant.device(env.clock.wall_ms())));
+            let site = applicant.hello.site.clone();
+            let role = DeviceRole::Server(applicant.device(env.clock.wall_ms()));
             let reason = reason(rejection == Rejection::Revoked);
             self.rejected
                 .lock()
@@ -70,7 +71,8 @@ impl Fleet {
     /// Returns the rejected devices that claim `site`, or all of them if `site` is empty. The flag says whether every
     /// server of the hub has responded.
     pub async fn rejected_devices(&self, site: &str) -> (Vec<RejectedDevice>, bool) {
-        let (mut devices, mut responses) = (self.rejected.lock().list(site, self.context.env.now()), 1);
+        let mut devices = self.rejected.lock().list(site, self.context.env.now());
+        let mut responses = 1;
         for sibling in self.releases.siblings() {
             let asking = async {
                 let mut stream =

@@ -133,7 +133,8 @@ impl ReceivedNodeStatuses {
 
     /// See [`NodeStatuses::findings`].
     pub(crate) fn findings(&self) -> Vec<SharedFinding> {
-        let (term, now) = (self.context.consensus.leadership().term, self.context.env.now());
+        let term = self.context.consensus.leadership().term;
+        let now = self.context.env.now();
         self.with_statuses_of_term(term, |table| table.findings(now)).unwrap_or_default()
     }
 
@@ -143,8 +144,8 @@ impl ReceivedNodeStatuses {
     /// Node statuses are stored for one Raft term at a time. Returns `None` if a new term has begun during this call,
     /// and its statuses have replaced the old ones.
     pub(super) fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
-        let (now, unheard) =
-            (self.context.env.now(), self.context.store.read(|state| agents_unknown_to_gossip(state, roster)));
+        let now = self.context.env.now();
+        let unheard = self.context.store.read(|state| agents_unknown_to_gossip(state, roster));
         self.with_statuses_of_term(self.context.consensus.leadership().term, |table| {
             let state = |member: &Member| {
                 let state = match member.status {
@@ -248,16 +249,21 @@ async fn send_reports(
         Topic::documents(Collection::Applied),
         Topic::documents(Collection::AclToken),
     ];
-    let (mut changed, mut statuses) = (fleet.context.store.watch(&topics), fleet.statuses.changed.subscribe());
-    let (mut limits, mut intervals) = (fleet.receiver.site_limits(), fleet.dialer.keep_alive_intervals.subscribe());
-    let (mut rejected, mut blocked) =
-        (fleet.receiver.watch_rejected_revision(), fleet.receiver.watch_new_connections_blocked());
+    let mut changed = fleet.context.store.watch(&topics);
+    let mut statuses = fleet.statuses.changed.subscribe();
+    let mut limits = fleet.receiver.site_limits();
+    let mut intervals = fleet.dialer.keep_alive_intervals.subscribe();
+    let mut rejected = fleet.receiver.watch_rejected_revision();
+    let mut blocked = fleet.receiver.watch_new_connections_blocked();
     let mut budget = fleet.outbox.is_over_budget.subscribe();
-    let (mut pacer, mut answered, complete_by) =
-        (ReportPacer::default(), 0, fleet.context.env.now() + SiteFacts::FIRST_NODE_STATUS_TIMEOUT);
+    let mut pacer = ReportPacer::default();
+    let mut answered = 0;
+    let complete_by = fleet.context.env.now() + SiteFacts::FIRST_NODE_STATUS_TIMEOUT;
     loop {
         statuses.mark_unchanged();
-        let (request, roster, now) = (*requests.borrow_and_update(), gossip.roster(), fleet.context.env.now());
+        let request = *requests.borrow_and_update();
+        let roster = gossip.roster();
+        let now = fleet.context.env.now();
         let snapshot = fleet.build_report(hub, &roster).ok_or_else(|| io::Error::other("the leader has changed"))?;
         let step = if request != std::mem::replace(&mut answered, request) {
             PacingDecision::Send(pacer.record_sent(now, snapshot.report))

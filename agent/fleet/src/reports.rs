@@ -112,10 +112,13 @@ impl ReportTable {
 
     /// Sets each site's report to the result of [`ReportTable::current_report`], using a single pass over the tables.
     fn fill_in_reports(&mut self, state: &State, sites: &mut [SiteOverview]) {
-        let (mut received, mut saved) = (SortedCursor::new(self.received.iter()), SortedCursor::new(self.saved.iter()));
-        let (mut documents, mut undecoded) = (SortedCursor::new(state.report_documents()), Vec::new());
+        let mut received = SortedCursor::new(self.received.iter());
+        let mut saved = SortedCursor::new(self.saved.iter());
+        let mut documents = SortedCursor::new(state.report_documents());
+        let mut undecoded = Vec::new();
         for site in sites {
-            let (received, saved) = (received.advance_to(&site.name), saved.advance_to(&site.name));
+            let received = received.advance_to(&site.name);
+            let saved = saved.advance_to(&site.name);
             match (documents.advance_to(&site.name), saved) {
                 (None, _) => site.report = newest_report(&site.record, received, None),
                 (Some(document), Some((index, saved))) if *index == document.modify_index => {
@@ -325,7 +328,8 @@ impl Reports {
             self.bundles.bundle_items_digest(name, &record, report.applied).await
         };
         // Read the site's record again, because the device may have been replaced during the `await` above.
-        let (site, state) = (self.registry.site(name)?, self.context.store.snapshot());
+        let site = self.registry.site(name)?;
+        let state = self.context.store.snapshot();
         let route = self.connections.local_route(name);
         let mut table = self.table.lock();
         let previous = table.current_report(&state, name, &site);
@@ -346,7 +350,8 @@ impl Reports {
     /// Adds a connection's traffic since the previous count to the monthly total that is stored with the site's report.
     pub(super) fn count_traffic(&self, name: &str, uplink: &Uplink) {
         let Some(site) = self.registry.site(name) else { return };
-        let (state, mut table) = (self.context.store.snapshot(), self.table.lock());
+        let state = self.context.store.snapshot();
+        let mut table = self.table.lock();
         let Some(mut stored) = table.current_report(&state, name, &site) else { return };
         stored.traffic.add_bytes(uplink.take_uncounted_bytes(), self.context.env.clock.wall_ms());
         let name = ServerName::from(name);
@@ -402,7 +407,8 @@ impl Reports {
 
     /// Evicts the reports of removed and replaced devices from memory.
     pub(super) async fn evict_reports(&self) {
-        let (mut changes, mut changed) = (self.connections.site_changes(), self.connections.changed_sites());
+        let mut changes = self.connections.site_changes();
+        let mut changed = self.connections.changed_sites();
         let mut records = self.context.store.watch(&[Topic::documents(Collection::Site)]);
         loop {
             sleep(REPORT_SCAN_INTERVAL).await;
@@ -420,7 +426,8 @@ impl Reports {
     pub(super) async fn save_reports_when_due(&self, leader: Leader) {
         let mut changes = self.connections.site_changes();
         let mut records = self.context.store.watch(&[Topic::documents(Collection::Site)]);
-        let (mut changed, mut due) = (self.connections.changed_sites(), ReportSaveDeadlines::new());
+        let mut changed = self.connections.changed_sites();
+        let mut due = ReportSaveDeadlines::new();
         loop {
             sleep(REPORT_SCAN_INTERVAL).await;
             changes.mark_unchanged();
@@ -472,7 +479,8 @@ impl Reports {
         if !is_needed {
             return self.table.lock().summaries.evict_unused();
         }
-        let (state, mut table) = (self.context.store.snapshot(), self.table.lock());
+        let state = self.context.store.snapshot();
+        let mut table = self.table.lock();
         table.streams.retain(|_, stream| stream.strong_count() > 0);
         table.saved.retain(|name, _| state.report_document(name).is_some());
         // Also keep the report of any connected site, because the site's registry record may not have been replicated
@@ -494,8 +502,10 @@ impl Reports {
         due: &mut ReportSaveDeadlines,
         is_final: bool,
     ) -> Vec<DocumentOp> {
-        let (state, now_ms) = (self.context.store.snapshot(), self.context.env.clock.wall_ms());
-        let (mut ops, mut traffic_ops) = (Vec::new(), Vec::new());
+        let state = self.context.store.snapshot();
+        let now_ms = self.context.env.clock.wall_ms();
+        let mut ops = Vec::new();
+        let mut traffic_ops = Vec::new();
         for SiteOverview { name, connection, desired, record, .. } in self.overviews_of_selected_sites(visit) {
             due.remove(&name);
             // Save the report as the site sent it, and not the copy in `SiteOverview`. The hub may have added a

@@ -45,11 +45,13 @@ pub(super) async fn run(fleet: &Arc<Fleet>) {
 async fn drive_rollouts(fleet: &Arc<Fleet>, leader: Leader) {
     let mut records =
         fleet.context.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
-    let (mut sites, mut controller, mut probes) =
-        (fleet.connections.site_changes(), Controller::default(), PendingReportRequests::default());
+    let mut sites = fleet.connections.site_changes();
+    let mut controller = Controller::default();
+    let mut probes = PendingReportRequests::default();
     loop {
         sites.mark_unchanged();
-        let (now, state) = (fleet.context.env.now(), fleet.context.store.snapshot());
+        let now = fleet.context.env.now();
+        let state = fleet.context.store.snapshot();
         let mut site_count = 0;
         let step = controller.step(now, fleet.context.env.clock.wall_ms(), &state, || {
             let facts = fleet.sites_for_rollout();
@@ -151,16 +153,16 @@ fn log_change(before: &Rollout, after: &Rollout) {
 impl Fleet {
     /// Returns the admitted sites in the form that the rollout controller uses.
     pub fn sites_for_rollout(&self) -> Sites {
-        let (sites, has_windows) =
-            (self.reports.basic_site_overviews(&self.context.store.snapshot()), self.windows.has_maintenance_windows());
+        let sites = self.reports.basic_site_overviews(&self.context.store.snapshot());
+        let has_windows = self.windows.has_maintenance_windows();
         let admitted = sites.into_iter().filter(|site| site.record.device.is_some());
         let facts = admitted.map(|SiteOverview { name, record, connection, report, .. }| {
             let stored = connection.and(report);
             let (report, attribution) = stored.map(|stored| (stored.report, stored.attribution)).unzip();
             let attribution = attribution.unwrap_or_default();
             let window = if has_windows { self.window_blocking_rollout(&name, &record) } else { None };
-            let (is_outside_window, window_opens_ms) =
-                (window.is_some(), window.and_then(|window| window.next_opening_ms()));
+            let is_outside_window = window.is_some();
+            let window_opens_ms = window.and_then(|window| window.next_opening_ms());
             (name, SiteFacts { record, report, attribution, is_outside_window, window_opens_ms })
         });
         facts.collect()

@@ -32,7 +32,8 @@ impl Fleet {
         mut announced: Digest,
         uplink: &Uplink,
     ) -> Infallible {
-        let (mut changed, mut backoff) = (self.context.store.watch(&[current_ca_topic()]), UPDATE_RESEND_BACKOFF);
+        let mut changed = self.context.store.watch(&[current_ca_topic()]);
+        let mut backoff = UPDATE_RESEND_BACKOFF;
         let current = || {
             let ca = self.context.store.read(State::agent_ca).filter(|_| !links.deps.tls.uses_certificate_files());
             ca.map(|ca| ca.der())

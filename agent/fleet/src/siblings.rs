@@ -144,7 +144,8 @@ impl Fleet {
 
     async fn watch_connections_of_sibling(self: &Arc<Self>, sibling: &Uplink) {
         let Ok(mut stream) = send_sibling_request(sibling, SiblingRequest::Subscribe).await else { return };
-        let (mut registration, mut conflicts) = (self.connections.track_sibling_routes(sibling), JoinSet::new());
+        let mut registration = self.connections.track_sibling_routes(sibling);
+        let mut conflicts = JoinSet::new();
         while let Ok(message) = read_message_up_to(&mut stream, MESSAGE_BYTES_MAX).await
             && let Ok(((name, presence), fault)) = split_message::<(ServerName, Option<ConnectionDetails>)>(&message)
         {

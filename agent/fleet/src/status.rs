@@ -34,7 +34,8 @@ pub(super) struct SiteStatusCache {
 
 impl SiteStatusCache {
     fn describe_device(&self, site: &SiteOverview) -> Option<DeviceView> {
-        let (mut devices, record) = (self.devices.lock(), Arc::downgrade(&site.record));
+        let mut devices = self.devices.lock();
+        let record = Arc::downgrade(&site.record);
         if let Some((_, view)) = devices.get(&site.name).filter(|(known, _)| known.ptr_eq(&record)) {
             return Some(view.clone());
         }
@@ -104,7 +105,8 @@ impl Fleet {
         let replicated = self.context.store.read(|state| {
             state.last_document_change_index(Collection::Site) + TargetRevisions::last_change_index(state)
         });
-        let (theirs, changes) = (of_client.saturating_sub(replicated), &self.connections.changes);
+        let theirs = of_client.saturating_sub(replicated);
+        let changes = &self.connections.changes;
         let is_plausible = theirs <= self.context.env.clock.wall_ms() + CLOCK_SKEW_MS_MAX;
         changes.send_if_modified(|count| {
             *count = if is_plausible && theirs > *count { theirs + 1 } else { *count };
@@ -132,7 +134,8 @@ impl Fleet {
     }
 
     fn describe_site(&self, site: &SiteOverview, is_listed: impl Fn(&str) -> bool) -> SiteDetails {
-        let (record, now_ms) = (&site.record, self.context.env.clock.wall_ms());
+        let record = &site.record;
+        let now_ms = self.context.env.clock.wall_ms();
         let mut view = SiteDetails {
             name: site.name.clone(),
             status: site.status(),
@@ -153,7 +156,8 @@ impl Fleet {
                 can_revert: true,
                 ..ReportDetails::default()
             });
-            let (node, detail) = (server.server.node.clone(), format!("{} (see `lictor site repair`)", server.fault));
+            let node = server.server.node.clone();
+            let detail = format!("{} (see `lictor site repair`)", server.fault);
             report.problems.insert(
                 0,
                 Problem { kind: ProblemKind::Node, node, service: String::new(), name: String::new(), detail },

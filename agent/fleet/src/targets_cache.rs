@@ -25,7 +25,8 @@ pub(super) struct TargetRevisionsCache(Mutex<VecDeque<(Index, Option<Arc<TargetR
 impl TargetRevisionsCache {
     /// Returns the cached result of [`TargetRevisions::load`] for `state`, and loads it if necessary.
     pub fn get(&self, state: &State) -> Option<Arc<TargetRevisions>> {
-        let (mut versions, index) = (self.0.lock(), TargetRevisions::last_change_index(state));
+        let mut versions = self.0.lock();
+        let index = TargetRevisions::last_change_index(state);
         if let Some((_, targets)) = versions.iter().find(|(cached, _)| *cached == index) {
             return targets.clone();
         }
@@ -60,7 +61,8 @@ mod tests {
         let documents = Revision::new(revision, Vec::new()).documents().into_iter();
         let ops = documents.map(|document| DocumentOp::Put { document: Box::new(document), cas: None });
         commit(&mut state, ops.collect());
-        let (base, policy) = (revision - 1, Policy::default());
+        let base = revision - 1;
+        let policy = Policy::default();
         let request = StartRequest { revision, base, stages: Vec::new(), policy, is_emergency: false };
         let ops = start(&state, &request, &Sites::new(), 0).expect("a valid rollout");
         commit(&mut state, ops);

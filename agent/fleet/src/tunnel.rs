@@ -56,7 +56,8 @@ pub(super) fn open(remote: Box<dyn Stream>, window: ReceiveWindow) -> Box<dyn St
 
 /// Copies between the stream of a tunnel and a local connection, until both directions have ended or one fails.
 pub(super) async fn copy(remote: Box<dyn Stream>, local: Box<dyn Stream>, window: ReceiveWindow) -> io::Result<()> {
-    let ((from_remote, to_remote), (from_local, to_local)) = (tokio::io::split(remote), tokio::io::split(local));
+    let (from_remote, to_remote) = tokio::io::split(remote);
+    let (from_local, to_local) = tokio::io::split(local);
     let tunnel = Tunnel {
         to_remote: to_remote.into(),
         credit: Semaphore::new(TUNNEL_WINDOW_MIN as usize),
@@ -221,7 +222,8 @@ mod tests {
     }
 
     async fn send_and_read_to_end(end: Box<dyn Stream>, data: &[u8]) -> Vec<u8> {
-        let ((mut reader, mut writer), mut received) = (tokio::io::split(end), Vec::new());
+        let (mut reader, mut writer) = tokio::io::split(end);
+        let mut received = Vec::new();
         let send = async {
             writer.write_all(data).await?;
             writer.shutdown().await
@@ -232,7 +234,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_direction_delivers_all_data_and_closes_independently() {
-        let ((first, second), data) = (tunnel(), (0..1_000_003).map(|n| (n % 251) as u8).collect::<Vec<_>>());
+        let (first, second) = tunnel();
+        let data = (0..1_000_003).map(|n| (n % 251) as u8).collect::<Vec<_>>();
         let (at_first, at_second) =
             tokio::join!(send_and_read_to_end(first, &data), send_and_read_to_end(second, &data[..70_001]));
         assert!(at_first == data[..70_001] && at_second == data);
@@ -240,19 +243,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_reader_blocks_only_its_own_direction() {
-        let ((mut sender, mut stalled), mut sent) = (tunnel(), 0);
+        let (mut sender, mut stalled) = tunnel();
+        let mut sent = 0;
         while let Ok(written) = timeout(LONG_WAIT, sender.write(&[0; 1_000])).await {
             sent += written.unwrap();
         }
         assert!(sent <= TUNNEL_WINDOW_MIN as usize + 3 * CHUNK_BYTES, "{sent}");
-        let (data, mut received) = (vec![7; 100_000], vec![0; 100_000]);
+        let data = vec![7; 100_000];
+        let mut received = vec![0; 100_000];
         tokio::try_join!(stalled.write_all(&data), sender.read_exact(&mut received)).unwrap();
         assert!(received == data);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_blocked_sender_fails_when_the_reader_disconnects() {
-        let ((mut sender, stalled), data) = (tunnel(), vec![0; 1 << 20]);
+        let (mut sender, stalled) = tunnel();
+        let data = vec![0; 1 << 20];
         assert!(timeout(LONG_WAIT, sender.write_all(&data)).await.is_err());
         drop(stalled);
         assert!(timeout(LONG_WAIT, sender.write_all(&data)).await.unwrap().is_err());
@@ -262,7 +268,8 @@ mod tests {
     async fn a_tunnel_fails_if_the_peer_violates_flow_control() {
         let full_frame = [&0x7fff_u16.to_be_bytes()[..], &[0; 0x7fff]].concat();
         for frames in [full_frame.repeat(3), (CREDIT_FRAME_FLAG + 1_000).to_be_bytes().to_vec()] {
-            let ((remote, mut other_side), (local, _stalled)) = (duplex(1 << 20), duplex(1));
+            let (remote, mut other_side) = duplex(1 << 20);
+            let (local, _stalled) = duplex(1);
             other_side.write_all(&frames).await.unwrap();
             let copied = copy(Box::new(remote), Box::new(local), window()).await;
             assert_eq!(copied.unwrap_err().kind(), io::ErrorKind::InvalidData);

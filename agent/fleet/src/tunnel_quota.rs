@@ -146,7 +146,8 @@ mod tests {
         server: &Arc<TotalWindowGrowth>,
         interval: Duration,
     ) -> ReceiveWindow {
-        let (mut window, start) = (quota.admit(TUNNELS_FROM_HUB_MAX, server).unwrap(), Instant::now());
+        let mut window = quota.admit(TUNNELS_FROM_HUB_MAX, server).unwrap();
+        let start = Instant::now();
         for step in 1..=128 {
             window.consume(8 << 10, start + interval * step);
         }
@@ -165,7 +166,8 @@ mod tests {
 
     #[test]
     fn tunnels_on_one_connection_share_a_memory_budget_for_receive_windows() {
-        let (quota, server) = (Arc::default(), Arc::default());
+        let quota = Arc::default();
+        let server = Arc::default();
         let windows: Vec<_> = (0..200).map(|_| window_after_simulated_reads(&quota, &server, Duration::ZERO)).collect();
         assert!(total_window_growth(&windows) <= GROWTH_PER_QUOTA_BYTES_MAX);
         assert_eq!([windows[15].size, windows[199].size], [RECEIVE_WINDOW_BYTES_MAX, TUNNEL_WINDOW_MIN]);
@@ -185,7 +187,8 @@ mod tests {
 
     #[test]
     fn a_new_tunnel_is_rejected_while_the_tunnel_quota_is_used_up() {
-        let (quota, server) = (Arc::<TunnelQuota>::default(), Arc::default());
+        let quota = Arc::<TunnelQuota>::default();
+        let server = Arc::default();
         let first = quota.admit(1, &server).unwrap();
         assert!(quota.admit(1, &server).is_err());
         drop(first);

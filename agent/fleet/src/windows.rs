@@ -116,7 +116,8 @@ impl MaintenanceWindows {
 
     /// Returns the site's maintenance window if it is closed and keeps some nodes from restarting with a new release.
     fn window_blocking_restart(&self, site: &SiteOverview) -> Option<WindowStatus> {
-        let (report, now_ms) = (site.last_report()?, self.context.env.clock.wall_ms());
+        let report = site.last_report()?;
+        let now_ms = self.context.env.clock.wall_ms();
         let closed = self.window_status(&site.name, &site.record).filter(WindowStatus::is_closed);
         closed.filter(|_| self.restart_rules().is_site_waiting_to_restart(&site.name, &site.record, report, now_ms))
     }
@@ -169,7 +170,8 @@ impl Fleet {
     pub(super) fn window_blocking_rollout(&self, name: &str, site: &Site) -> Option<WindowStatus> {
         let closed = self.windows.window_status(name, site).filter(WindowStatus::is_closed)?;
         let targets = self.registry.current_target_revisions(&self.context.store.snapshot())?;
-        let (rollout, now_ms) = (targets.rollout(), self.context.env.clock.wall_ms());
+        let rollout = targets.rollout();
+        let now_ms = self.context.env.clock.wall_ms();
         let waits = match self.reports.report(name).map(|stored| stored.report) {
             Some(report) if report.applied == rollout.to => {
                 self.windows.restart_rules().is_site_waiting_to_restart(name, site, &report, now_ms)

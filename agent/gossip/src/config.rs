@@ -210,7 +210,8 @@ mod tests {
     #[test]
     fn suspicion_timeouts_match_consuls_documented_values() {
         let seconds = |members| {
-            let (min, max) = (Timing::LAN.suspicion_timeout_min(members), Timing::LAN.suspicion_timeout_max(members));
+            let min = Timing::LAN.suspicion_timeout_min(members);
+            let max = Timing::LAN.suspicion_timeout_max(members);
             (min.as_secs_f64().round() as u64, max.as_secs_f64().round() as u64)
         };
         let table = [3, 10, 32, 100, 500, 1000, 5000].map(seconds);

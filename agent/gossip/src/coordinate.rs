@@ -254,7 +254,8 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(7);
         let side = 5;
         let true_time = |a: usize, b: usize| {
-            let (dx, dy) = ((a % side).abs_diff(b % side) as f64, (a / side).abs_diff(b / side) as f64);
+            let dx = (a % side).abs_diff(b % side) as f64;
+            let dy = (a / side).abs_diff(b / side) as f64;
             Duration::from_secs_f64(0.001 + 0.010 * dx.hypot(dy))
         };
         let mut members = vec![CoordinateTracker::default(); side * side];

@@ -249,7 +249,9 @@ impl Gossip {
     /// Rejects a conflicting sender with Consul's error message. The sender's state is not merged.
     pub(super) fn refuse_sender(&mut self, request: RequestId, theirs: &StateSnapshot, conflict: AdmissionConflict) {
         let Some(sender) = theirs.members.iter().find(|known| known.profile.name == theirs.sender) else { return };
-        let (name, id, address) = (&sender.profile.name, sender.profile.id, sender.profile.address);
+        let name = &sender.profile.name;
+        let id = sender.profile.id;
+        let address = sender.profile.address;
         let reason = match &conflict {
             AdmissionConflict::Name { holder } => {
                 format!("Member '{name}' has conflicting name with the member at {holder}")
@@ -358,9 +360,11 @@ impl Gossip {
     fn handle_join_success(&mut self, now: Instant, ticket: CommandTicket) {
         // Announce this member to the pool, with a join intent that overrides any earlier leave.
         self.broadcast_alive(now, LOCAL_SLOT, true);
-        let (name, time) = (self.my_name(), self.clock.tick());
+        let name = self.my_name();
+        let time = self.clock.tick();
         self.table.local_entry_mut().time = time;
-        let (leaves, prune) = (false, false);
+        let leaves = false;
+        let prune = false;
         self.broadcast(
             now,
             BroadcastSubject::Intent(Arc::clone(&name)),
@@ -405,7 +409,8 @@ impl Gossip {
         let events = self.events.recent().rev().take(EVENTS_PER_SYNC_MAX).map(|event| (**event).clone());
         let events = if join { Vec::new() } else { events.collect() };
         let members = self.table.iter().map(|entry| member_record(now, entry)).collect();
-        let (time, event_time) = (self.clock.time(), self.events.lamport_time());
+        let time = self.clock.time();
+        let event_time = self.events.lamport_time();
         StateSnapshot { join, sender: self.my_name(), time, event_time, members, events }
     }
 
@@ -467,6 +472,8 @@ fn member_record(now: Instant, entry: &Entry) -> MemberRecord {
         (MemberState::Failed, _) => SyncedMemberState::Failed,
     };
     let age_s = now.saturating_since(entry.since).as_secs().try_into().unwrap_or(u32::MAX);
-    let (profile, incarnation, time) = (Arc::clone(&entry.profile), entry.incarnation, entry.time);
+    let profile = Arc::clone(&entry.profile);
+    let incarnation = entry.incarnation;
+    let time = entry.time;
     MemberRecord { profile, incarnation, state, time, age_s }
 }

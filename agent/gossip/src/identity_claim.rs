@@ -96,7 +96,8 @@ impl Gossip {
         let Some(known) = theirs.members.iter().find(|known| known.profile.name == theirs.sender) else {
             return Some(theirs);
         };
-        let (incarnation, claimant) = (known.incarnation, Arc::clone(&known.profile));
+        let incarnation = known.incarnation;
+        let claimant = Arc::clone(&known.profile);
         let seq = self.probe_conflicting_member(now, conflict, incarnation, &claimant);
         match seq.and_then(|seq| self.claims.get_mut(&seq)) {
             Some(claim) if claim.waiting.len() < WAITING_SYNC_REQUESTS_MAX => {
@@ -224,7 +225,8 @@ impl Gossip {
             return;
         }
         self.mark_conflicting_member_missing(now, &holder, incarnation, &claimant);
-        let (name, revision) = (Arc::clone(&claimant.name), claimant.revision);
+        let name = Arc::clone(&claimant.name);
+        let revision = claimant.revision;
         self.handle_alive(now, &name, incarnation, revision, Some(claimant), spreads);
         for (request, theirs) in waiting {
             self.respond_to_state_sync(now, request, theirs);
@@ -246,7 +248,8 @@ impl Gossip {
     ) {
         let Some(entry) = self.table.find(name).and_then(|slot| self.table.get_mut(slot)) else { return };
         entry.is_missing = true;
-        let (is_living, known) = (entry.is_alive_or_suspect(), entry.incarnation);
+        let is_living = entry.is_alive_or_suspect();
+        let known = entry.incarnation;
         let is_outbid = claimant.name == *name && incarnation >= known && claimant.revision > entry.profile.revision;
         if is_living && !is_outbid {
             let accuser = self.my_name();
@@ -272,7 +275,8 @@ impl Gossip {
     /// match too.
     pub(super) fn retire_former_name(&mut self, now: Instant, profile: &MemberProfile) {
         let Some(former) = self.table.find_by_node_id(profile.id) else { return };
-        let (name, incarnation) = (Arc::clone(&former.profile.name), former.incarnation);
+        let name = Arc::clone(&former.profile.name);
+        let incarnation = former.incarnation;
         let is_here = former.profile.address == profile.address && former.profile.revision < profile.revision;
         if name == profile.name || self.is_me(&name) {
             return;

@@ -245,7 +245,8 @@ impl Gossip {
 
     /// Removes failed and left members whose retention has expired.
     pub(super) fn reap_departed_members(&mut self, now: Instant) {
-        let (failed, left) = (self.config.reconnect_timeout, self.config.tombstone_timeout);
+        let failed = self.config.reconnect_timeout;
+        let left = self.config.tombstone_timeout;
         let end = |entry: &Entry| match entry.state {
             MemberState::Failed => Some(entry.since + failed),
             MemberState::Left => Some(entry.since + left),
@@ -268,9 +269,11 @@ impl Gossip {
         me.time = me.time.max(time);
         if leaves && !is_old && !self.is_leaving() {
             // Another member broadcast a leave intent for the local member. Override it with a newer join intent.
-            let (name, time) = (self.my_name(), self.clock.tick());
+            let name = self.my_name();
+            let time = self.clock.tick();
             self.table.local_entry_mut().time = time;
-            let (leaves, prune) = (false, false);
+            let leaves = false;
+            let prune = false;
             self.broadcast(
                 now,
                 BroadcastSubject::Intent(Arc::clone(&name)),

@@ -78,8 +78,10 @@ impl Gossip {
             let report = KeyOperationReport { members: 1, errors, ..KeyOperationReport::default() };
             return self.emit(Event::KeysAnswered { ticket, report });
         }
-        let (id, time) = (self.rng.random(), self.key_queries.clock.tick());
-        let (origin, answer_to) = (self.my_name(), self.config.address);
+        let id = self.rng.random();
+        let time = self.key_queries.clock.tick();
+        let origin = self.my_name();
+        let answer_to = self.config.address;
         let query = KeyQuery { time, id, origin, answer_to, again: false, operation };
         let living = self.table.iter().filter(|entry| entry.is_alive_or_suspect());
         let waiting = living.map(|entry| Arc::clone(&entry.profile.name)).collect();
@@ -143,7 +145,8 @@ impl Gossip {
     }
 
     fn respond_to_key_query(&mut self, query: &KeyQuery, error: Option<String>) {
-        let (ring, hidden) = (&self.envelope.ring, &mut self.key_queries.hidden);
+        let ring = &self.envelope.ring;
+        let hidden = &mut self.key_queries.hidden;
         hidden.retain(|key| ring.keys().any(|installed| installed == key));
         // The primary key encrypts the response, so any member that can read the response has that key.
         let is_hidden = |key: &Key| hidden.contains(key) && ring.primary() != Some(key);

@@ -179,8 +179,10 @@ impl Gossip {
             }
             return;
         }
-        let (timing, members) = (self.config.timing, self.table.live_count());
-        let (min, max) = (timing.suspicion_timeout_min(members), timing.suspicion_timeout_max(members));
+        let timing = self.config.timing;
+        let members = self.table.live_count();
+        let min = timing.suspicion_timeout_min(members);
+        let max = timing.suspicion_timeout_max(members);
         let confirmations = timing.expected_confirmations(members);
         let suspicion = Suspicion::new(now, Arc::clone(accuser), min, max, confirmations);
         let deadline = suspicion.deadline();
@@ -210,7 +212,8 @@ impl Gossip {
         if let Some(later) = deadline.filter(|at| *at > now) {
             return self.timers.set(Timer::Suspect(slot), later);
         }
-        let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
+        let name = Arc::clone(&entry.profile.name);
+        let incarnation = entry.incarnation;
         let accuser = self.my_name();
         self.handle_dead(now, &name, incarnation, &accuser);
     }
@@ -224,7 +227,8 @@ impl Gossip {
         entry.suspicion = None;
         self.timers.cancel(Timer::Suspect(slot));
         self.table.set_state(slot, if leaves { MemberState::Left } else { MemberState::Failed }, now);
-        let (name, accuser) = (Arc::clone(name), Arc::clone(accuser));
+        let name = Arc::clone(name);
+        let accuser = Arc::clone(accuser);
         self.broadcast(now, BroadcastSubject::Member(Arc::clone(&name)), &Message::Dead { name, incarnation, accuser });
         self.handle_departure(now, slot, leaves);
     }
@@ -285,7 +289,8 @@ impl Gossip {
     /// does this one.
     pub(super) fn broadcast_alive(&mut self, now: Instant, slot: MemberSlot, is_new: bool) {
         let Some(entry) = self.table.get(slot) else { return };
-        let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
+        let name = Arc::clone(&entry.profile.name);
+        let incarnation = entry.incarnation;
         let subject = BroadcastSubject::Member(Arc::clone(&name));
         let carries = is_new || self.queue.has_queued_member_profile(&subject);
         let profile = carries.then(|| Arc::clone(&entry.profile));
@@ -295,7 +300,8 @@ impl Gossip {
 
     fn broadcast_suspicion(&mut self, now: Instant, slot: MemberSlot, accuser: &Arc<str>) {
         let Some(entry) = self.table.get(slot) else { return };
-        let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
+        let name = Arc::clone(&entry.profile.name);
+        let incarnation = entry.incarnation;
         let subject = BroadcastSubject::Member(Arc::clone(&name));
         self.broadcast(now, subject, &Message::Suspect { name, incarnation, accuser: Arc::clone(accuser) });
     }
@@ -306,7 +312,8 @@ impl Gossip {
             // Report a conflict only if the other node's incarnation is at least as high as the local one. A lower
             // incarnation belongs to a node that had this name earlier.
             if incarnation >= me.incarnation {
-                let (name, holder) = (self.my_name(), me.profile.address);
+                let name = self.my_name();
+                let holder = me.profile.address;
                 self.record_rejected_member(&name, theirs.address, AdmissionConflict::Name { holder });
             }
             return;
@@ -329,7 +336,9 @@ impl Gossip {
     /// incarnation. Returns `None` while the member is leaving.
     pub(super) fn refutation(&self) -> Option<Message> {
         let me = self.table.local_entry();
-        let (name, incarnation, revision) = (self.my_name(), me.incarnation, me.profile.revision);
+        let name = self.my_name();
+        let incarnation = me.incarnation;
+        let revision = me.profile.revision;
         (!self.is_leaving()).then_some(Message::Alive { name, incarnation, revision, profile: None })
     }
 

@@ -68,18 +68,24 @@ impl Gossip {
         self.evaluate_probe(now);
         let Some(slot) = self.table.next_to_probe(&mut self.rng) else { return };
         let Some(entry) = self.table.get(slot) else { return };
-        let (target, incarnation, to) = (Arc::clone(&entry.profile.name), entry.incarnation, entry.profile.address);
+        let target = Arc::clone(&entry.profile.name);
+        let incarnation = entry.incarnation;
+        let to = entry.profile.address;
         let mut messages: Vec<Message> = build_suspect_message(entry).into_iter().collect();
         let seq = self.next_sequence_number();
         messages.push(Message::Ping { seq, target, source: self.my_name() });
         self.counters.probes += 1;
-        let (is_indirect, helpers, nacks, by_stream) = (false, 0, 0, false);
+        let is_indirect = false;
+        let helpers = 0;
+        let nacks = 0;
+        let by_stream = false;
         let next_at = now + self.awareness.scale_by_health_score(self.config.timing.probe_interval);
         self.probe =
             Some(Probe { seq, slot, incarnation, sent_at: now, next_at, is_indirect, helpers, nacks, by_stream });
         self.send(to, &messages);
         self.pings.push(seq, slot, now);
-        let (timing, delay) = (self.config.timing, self.delay_of(slot));
+        let timing = self.config.timing;
+        let delay = self.delay_of(slot);
         self.timers
             .set(Timer::ProbeTimeout, now + self.awareness.scale_by_health_score(timing.probe_timeout) + delay * 3 / 2);
         self.timers.set(Timer::Probe, next_at + delay * ROUND_TRIPS_PER_PROBE);
@@ -90,7 +96,8 @@ impl Gossip {
     pub(super) fn probe_indirectly(&mut self, _now: Instant) {
         let Some(Probe { seq, slot, .. }) = self.probe else { return };
         let Some(entry) = self.table.get(slot) else { return };
-        let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
+        let target = Arc::clone(&entry.profile.name);
+        let to = entry.profile.address;
         let mut messages: Vec<Vec<u8>> = build_suspect_message(entry).iter().map(Message::encode).collect();
         let wanted = self.config.timing.indirect_probes;
         let helpers = self.table.choose_random_members(wanted, &mut self.rng, |candidate, entry| {
@@ -116,7 +123,8 @@ impl Gossip {
     /// TCP resends lost packets. `wait` is the time left until the suspicion times out.
     pub(super) fn notify_suspected_member(&mut self, slot: MemberSlot, wait: Duration) {
         let Some(entry) = self.table.get(slot) else { return };
-        let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
+        let target = Arc::clone(&entry.profile.name);
+        let to = entry.profile.address;
         let messages = build_suspect_message(entry).iter().map(Message::encode).collect();
         let request = Request::Ping { target, source: self.my_name(), messages };
         self.open_stream(to, StreamPurpose::Refutation(wait), &request);
@@ -196,7 +204,8 @@ impl Gossip {
             return;
         }
         relay.is_late = true;
-        let (asked_by, asked_seq) = (relay.asked_by, relay.seq);
+        let asked_by = relay.asked_by;
+        let asked_seq = relay.seq;
         self.send(asked_by, &[Message::Nack { seq: asked_seq }]);
         self.timers.set(Timer::Relay(seq), now + self.config.timing.probe_interval + 2 * self.longest_delay());
     }
@@ -225,7 +234,8 @@ impl Gossip {
         let Some(entry) = self.table.get_mut(slot) else { return };
         entry.by_stream = entry.by_stream.saturating_add(1);
         if entry.by_stream == UDP_FAILURES_THRESHOLD {
-            let (name, address) = (entry.profile.name.to_string(), entry.profile.address);
+            let name = entry.profile.name.to_string();
+            let address = entry.profile.address;
             self.emit_diagnostic(Diagnostic::DatagramsBlocked { name, address });
         }
     }
@@ -245,7 +255,8 @@ impl Gossip {
 
 /// Returns the `Suspect` message to send to a suspected member.
 fn build_suspect_message(entry: &Entry) -> Option<Message> {
-    let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
+    let name = Arc::clone(&entry.profile.name);
+    let incarnation = entry.incarnation;
     let accuser = Arc::clone(entry.suspicion.as_ref()?.accuser());
     Some(Message::Suspect { name, incarnation, accuser })
 }

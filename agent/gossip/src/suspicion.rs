@@ -68,7 +68,8 @@ mod tests {
     #[test]
     fn confirmations_from_other_members_shorten_the_suspicion_timeout() {
         let [a, b, c, d] = accuser_names();
-        let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
+        let min = Duration::from_secs(4);
+        let max = Duration::from_secs(24);
         let mut suspicion = Suspicion::new(Instant::START, Arc::clone(&a), min, max, 2);
         let seconds = |suspicion: &Suspicion| suspicion.deadline().since_start().as_secs_f64().round();
         assert_eq!(seconds(&suspicion), 24.0);

@@ -59,8 +59,13 @@ pub(super) struct Entry {
 
 impl Entry {
     pub(super) fn new(profile: Arc<MemberProfile>, incarnation: u64, state: MemberState, since: Instant) -> Entry {
-        let (time, delay) = (LamportTime::default(), Duration::ZERO);
-        let (leaving, suspicion, coordinate, by_stream, is_missing) = (false, None, None, 0, false);
+        let time = LamportTime::default();
+        let delay = Duration::ZERO;
+        let leaving = false;
+        let suspicion = None;
+        let coordinate = None;
+        let by_stream = 0;
+        let is_missing = false;
         Entry { profile, incarnation, state, leaving, time, since, suspicion, coordinate, by_stream, is_missing, delay }
     }
 
@@ -106,7 +111,8 @@ impl Table {
     /// Creates a table that contains only the local member.
     pub(super) fn new(me: Entry) -> Table {
         let by_id = BTreeMap::from([(me.profile.id, LOCAL_SLOT)]);
-        let (free, order) = (Vec::new(), Vec::new());
+        let free = Vec::new();
+        let order = Vec::new();
         let by_hash = vec![(hash(&me.profile.name), LOCAL_SLOT)];
         Table { slots: vec![Some(me)], free, by_hash, by_id, order, cursor: 0, living: 1 }
     }
@@ -214,7 +220,8 @@ impl Table {
     /// Replaces a member's profile with a new profile that has the same name.
     pub(super) fn set_profile(&mut self, slot: MemberSlot, profile: Arc<MemberProfile>) {
         let Some(entry) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else { return };
-        let (old, new) = (entry.profile.id, profile.id);
+        let old = entry.profile.id;
+        let new = profile.id;
         entry.profile = profile;
         if old != new {
             self.remove_from_id_index(old, slot);
@@ -314,7 +321,8 @@ mod tests {
     use crate::member::Tags;
 
     fn entry(number: u128) -> Entry {
-        let (name, address) = (format!("m{number}").into(), ([127, 0, 0, 1], 8301).into());
+        let name = format!("m{number}").into();
+        let address = ([127, 0, 0, 1], 8301).into();
         let profile = MemberProfile { name, id: NodeId(number), address, tags: Tags::default(), revision: 1 };
         Entry::new(Arc::new(profile), 1, MemberState::Alive, Instant::START)
     }

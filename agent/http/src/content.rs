@@ -74,7 +74,8 @@ impl Chunks {
 
     /// Creates a body whose source can fail. Up to `capacity` chunks are buffered.
     pub fn channel(capacity: usize) -> (ChunkSender, Chunks) {
-        let ((chunks, mut chunks_rx), (result, result_rx)) = (mpsc::channel(capacity), oneshot::channel());
+        let (chunks, mut chunks_rx) = mpsc::channel(capacity);
+        let (result, result_rx) = oneshot::channel();
         let end = stream::once(result_rx).flat_map(|result: Result<Result<(), BodyError>, _>| {
             let result = result.unwrap_or_else(|_| Err(BodyError("its source was lost".to_owned())));
             stream::iter(result.err().map(Err))
@@ -160,7 +161,8 @@ impl Content {
             Content::Stream(pieces) => pieces,
         };
         let too_large = || format!("the response is larger than {bytes_max} bytes: request less data at a time");
-        let (mut whole, announced) = (Vec::new(), pieces.length.unwrap_or(0));
+        let mut whole = Vec::new();
+        let announced = pieces.length.unwrap_or(0);
         if announced > bytes_max {
             return Err(too_large());
         }

@@ -291,7 +291,9 @@ async fn read_error_response(response: Response<Incoming>) -> EngineError {
 
 /// Reads the tail of a command's output. Each chunk has an 8-byte header whose last 4 bytes are its length.
 async fn read_exec_output(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8>, EngineError> {
-    let (mut output, mut read, mut left) = (Vec::new(), Vec::new(), 0);
+    let mut output = Vec::new();
+    let mut read = Vec::new();
+    let mut left = 0;
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(|error| EngineError::UnreadableBody(error.into()))?.into_data() else { continue };
         read.extend(data);

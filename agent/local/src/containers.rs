@@ -260,7 +260,8 @@ impl ContainerWatcher {
     /// Whether the service is registered as `spec` describes. Of the service's checks, only the check for the
     /// container's state is compared, because the other checks cannot change.
     fn is_registered(&self, spec: &ServiceSpec) -> bool {
-        let (view, id) = (self.local.view(), container_state_check_id(&spec.service.id));
+        let view = self.local.view();
+        let id = container_state_check_id(&spec.service.id);
         let wanted = spec.checks.iter().find(|check| check.id == id).map(|check| &check.notes);
         view.has_service(spec) && view.checks.get(&id).map(|check| &check.spec.notes) == wanted
     }
@@ -271,7 +272,8 @@ impl ContainerWatcher {
             return Ok(());
         }
         let add = |spec: ServiceSpec| {
-            let (spec, source) = (Box::new(spec), local::DefinitionSource::Api);
+            let spec = Box::new(spec);
+            let source = local::DefinitionSource::Api;
             self.local.send(Input::AddService { spec, source, replace_existing_checks: true })
         };
         let mut added = add(spec.clone()).await;

@@ -182,7 +182,9 @@ pub async fn start(deps: SyncDependencies) -> Result<(LocalHandle, JoinHandle<()
 
 fn log(line: &LogLine) {
     let LogLine { severity, message, service, check, status, error } = line;
-    let (service, check, error) = (service.as_deref(), check.as_deref(), error.as_deref());
+    let service = service.as_deref();
+    let check = check.as_deref();
+    let error = error.as_deref();
     let status = status.map(Status::as_str);
     match severity {
         LogSeverity::Debug => tracing::debug!(service, check, status, error, "{message}"),
@@ -306,7 +308,8 @@ impl SyncLoop {
     }
 
     fn spawn_catalog_read(&self) {
-        let (catalog, reports) = (self.catalog.clone(), self.reports.clone());
+        let catalog = self.catalog.clone();
+        let reports = self.reports.clone();
         let node = self.local.node_name().to_owned();
         spawn(async move {
             let remote = catalog.read(&node, 0).await;

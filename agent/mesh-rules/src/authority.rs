@@ -205,7 +205,8 @@ impl SpiffeId {
         let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
         let parts: Vec<&str> = path.split('/').collect();
         let ["ns", _, "dc", datacenter, "svc", service] = parts[..] else { return None };
-        let (datacenter, service) = (unescape_path(datacenter)?, unescape_path(service)?);
+        let datacenter = unescape_path(datacenter)?;
+        let service = unescape_path(service)?;
         let is_whole = ![trust_domain, &*datacenter, &*service].contains(&"");
         is_whole.then(|| SpiffeId { trust_domain: trust_domain.to_owned(), datacenter, service })
     }
@@ -218,7 +219,8 @@ mod tests {
     use super::*;
 
     fn root(serial: u64) -> Root {
-        let (certificate, private_key) = (format!("root {serial}"), "key".to_owned());
+        let certificate = format!("root {serial}");
+        let private_key = "key".to_owned();
         Root {
             certificate,
             private_key,
@@ -277,7 +279,8 @@ mod tests {
 
     #[test]
     fn a_root_is_due_for_renewal_near_its_expiry_but_not_right_after_creation() {
-        let (mut authority, day) = (MeshCaRecord::default(), 24 * 3_600_000);
+        let mut authority = MeshCaRecord::default();
+        let day = 24 * 3_600_000;
         authority.activate(root(1), 0);
         assert_eq!([34, 33, 0].map(|days| authority.root_needs_renewal(ROOT_TTL_MS - days * day)), [false, true, true]);
         authority.config.insert("RootCertTTL".to_owned(), "96h".into());

@@ -232,7 +232,8 @@ impl Compiler<'_> {
         };
         let mut routes = Vec::new();
         for route in ServiceRouter::of(&router.members).routes {
-            let (wanted, subset) = (route.destination.service, route.destination.subset);
+            let wanted = route.destination.service;
+            let subset = route.destination.subset;
             let wanted = if wanted.is_empty() { service } else { wanted };
             let next = match subset {
                 "" => self.add_splitter_node(wanted, &mut Vec::new())?,
@@ -308,7 +309,8 @@ impl Compiler<'_> {
             let mut next = target.clone();
             let ServiceResolver { redirect, default_subset, .. } = ServiceResolver::of(&entry.members);
             if let Some(redirect) = redirect {
-                let (service, datacenter) = (redirect.service, redirect.datacenter);
+                let service = redirect.service;
+                let datacenter = redirect.datacenter;
                 if !service.is_empty() && service != next.service {
                     next = TargetKey { service: service.to_owned(), subset: String::new(), ..next };
                 }

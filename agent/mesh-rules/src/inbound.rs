@@ -156,7 +156,8 @@ impl InboundRules {
     /// cluster, `verified_peer` is that peer's name. Otherwise it is empty.
     #[must_use]
     pub fn authorize_connection(&self, client: &SpiffeId, verified_peer: &str) -> ConnectionAccess {
-        let (service, datacenter) = (&self.service, &client.datacenter);
+        let service = &self.service;
+        let datacenter = &client.datacenter;
         let peer = self.peers.get(&client.trust_domain.to_ascii_lowercase());
         let name = peer.map_or("", |peer| &peer.name);
         match peer {

@@ -64,7 +64,8 @@ impl MeshInstances for State {
     }
 
     fn mesh_instances(&self, service: &str) -> Vec<HealthInstance> {
-        let (names, service) = (self.service_names_of_mesh_instances(service), fold_name_case(service));
+        let names = self.service_names_of_mesh_instances(service);
+        let service = fold_name_case(service);
         let found = names.iter().flat_map(|name| self.health_instances(name, &[]).value);
         let mut found: Vec<HealthInstance> =
             found.filter(|one| one.service.accepts_mesh_traffic_for(&service)).collect();

@@ -409,7 +409,8 @@ pub(super) fn check_entry(entry: &mut Entry) -> Result<(), ValidationError> {
     if sources.is_empty() {
         return Err(invalid!("At least one source is required: list the services to allow or deny in Sources"));
     }
-    let (mut checked, mut seen) = (Vec::new(), std::collections::BTreeSet::new());
+    let mut checked = Vec::new();
+    let mut seen = std::collections::BTreeSet::new();
     for (place, source) in sources.iter().enumerate() {
         if !matches!(source.source_type, "" | "consul") {
             return Err(invalid!("Sources[{place}].Type must be set to 'consul'"));
@@ -469,7 +470,8 @@ mod tests {
     }
 
     fn intention(source: &str, destination: &str, action: &str) -> Intention {
-        let (id, action) = (format!("{source}-{destination}"), action.to_owned());
+        let id = format!("{source}-{destination}");
+        let action = action.to_owned();
         Intention {
             id,
             source: parse_name(source),

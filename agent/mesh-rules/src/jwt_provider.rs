@@ -110,7 +110,8 @@ impl Provider {
         let mut locations: Vec<TokenLocation> =
             fields.locations.iter().map(TokenLocation::read).collect::<Result<_, _>>()?;
         if locations.is_empty() {
-            let (name, prefix) = ("authorization".to_owned(), "Bearer ".to_owned());
+            let name = "authorization".to_owned();
+            let prefix = "Bearer ".to_owned();
             locations.push(TokenLocation::Header { name, prefix, is_forwarded: false });
             locations.push(TokenLocation::Query("access_token".to_owned()));
         }

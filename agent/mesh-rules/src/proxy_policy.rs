@@ -92,7 +92,8 @@ impl TlsParameters {
         };
         let lowest = minor_version("TLSMinVersion", fields.min_version, 2)?;
         let allowed = lowest..=minor_version("TLSMaxVersion", fields.max_version, 3)?;
-        let (tls12, tls13) = (allowed.contains(&2), allowed.contains(&3));
+        let tls12 = allowed.contains(&2);
+        let tls13 = allowed.contains(&3);
         if !tls12 && !tls13 {
             return Err(invalid!("TLSMaxVersion must be TLSv1_2 or later and must not be lower than TLSMinVersion"));
         }

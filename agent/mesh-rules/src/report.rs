@@ -133,7 +133,8 @@ pub fn deletion_warnings(kind: Kind, name: &str, state: &State) -> Vec<(Entry, S
 /// proxy.
 #[must_use]
 pub fn registration_warnings(service: &Value) -> Vec<String> {
-    let (mut ineffective, mut warnings) = (BTreeSet::new(), Vec::new());
+    let mut ineffective = BTreeSet::new();
+    let mut warnings = Vec::new();
     for proxy in ["Proxy", "Connect.SidecarService.Proxy"].iter().flat_map(|path| values_at_path(service, path)) {
         for (path, listed) in [("Config", SUPPORTED_PROXY_FIELDS), ("Upstreams.Config", SUPPORTED_UPSTREAM_FIELDS)] {
             let patterns: Vec<&str> = listed.split_whitespace().collect();
@@ -176,7 +177,8 @@ fn supported_field_paths(shape: &Shape) -> Option<Vec<String>> {
         Shape::Map(item) => return supported_field_paths(item).map(|paths| below("*", paths)),
         Shape::Text | Shape::Flag | Shape::Integer | Shape::Number | Shape::Duration | Shape::Any => return None,
     };
-    let (mut paths, mut has_ineffective_field) = (Vec::new(), false);
+    let mut paths = Vec::new();
+    let mut has_ineffective_field = false;
     for field in *fields {
         let inner = match field.effect {
             FieldEffect::Applied => supported_field_paths(&field.shape),
@@ -270,7 +272,8 @@ fn invalid_source_warnings(entry: &Entry) -> Vec<String> {
 /// Checks the prerequisites of the HTTP conditions in an intentions entry. Returns a warning if the service does not
 /// use HTTP, or if a required JWT provider is missing.
 fn missing_prerequisite_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    let (name, mut warnings) = (&entry.name, Vec::new());
+    let name = &entry.name;
+    let mut warnings = Vec::new();
     let uses = [
         ("JWT", unsupported::requires_jwt(entry)),
         ("Permissions", !entry.values_at_path("Sources.Permissions").is_empty()),

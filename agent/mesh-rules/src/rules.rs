@@ -124,7 +124,8 @@ fn check_splitter(entry: &Entry) -> Result<(), ValidationError> {
     if splits.is_empty() {
         return Err(invalid!("no splits configured"));
     }
-    let (mut seen, mut sum) = (BTreeSet::new(), 0.0);
+    let mut seen = BTreeSet::new();
+    let mut sum = 0.0;
     for ServiceSplit { service, subset, weight, .. } in splits {
         let service = if service.is_empty() { &entry.name } else { service };
         if !seen.insert((service, subset)) {
@@ -225,7 +226,9 @@ fn check_ingress_gateway(entry: &mut Entry) -> Result<(), ValidationError> {
         if !listener.json.is_object() {
             return Err(invalid!("each item of Listeners must be an object"));
         }
-        let (port, protocol, services) = (listener.port, listener.protocol, &listener.services);
+        let port = listener.port;
+        let protocol = listener.protocol;
+        let services = &listener.services;
         if !ports.insert(port) {
             return Err(invalid!("port {port} declared on two listeners"));
         }

@@ -140,7 +140,8 @@ fn numeric_field_warnings(fields: &Value) -> Vec<String> {
 }
 
 fn retry_setting_warnings(fields: &Value) -> Vec<String> {
-    let (known, mut warnings) = (Vec::from_iter(RetryPolicy::known_conditions()), Vec::new());
+    let known = Vec::from_iter(RetryPolicy::known_conditions());
+    let mut warnings = Vec::new();
     for path in RETRY_BLOCK_PATHS {
         warnings.extend(unknown_enum_value_warnings(fields, &format!("{path}.RetryOn"), &known));
         for block in values_at_path(fields, path) {

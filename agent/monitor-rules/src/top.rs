@@ -204,7 +204,8 @@ impl LoadSummary {
     /// Counts a blocking query.
     pub fn open_watch(&mut self, names: RequestNames<'_>) -> OpenWatch {
         let find_or_admit = |table: usize| {
-            let (watched, Name { kind, text, .. }) = (&mut self.watched[table], names[table]);
+            let watched = &mut self.watched[table];
+            let Name { kind, text, .. } = names[table];
             if let Some(known) = watched.iter().find(|known| known.0 == kind && known.1 == text) {
                 return Arc::clone(known);
             }
@@ -310,7 +311,8 @@ mod tests {
             summary.record(if number % 20 == 19 { names("busy", "app/state") } else { names(&other, &other) }, READ);
         }
         let load = summary.read(Instant::START);
-        let (token, key) = (first_of(&load, NameKind::Token), first_of(&load, NameKind::KeyPrefix));
+        let token = first_of(&load, NameKind::Token);
+        let key = first_of(&load, NameKind::KeyPrefix);
         assert_eq!((&*token.name, token.usage.requests, load.total.requests), ("busy", 500, 10_000));
         assert_eq!((&*key.name, &*key.main_key), ("app/", "app/state"));
         assert_eq!(load.names.len(), 2 * ROWS_MAX + 1);

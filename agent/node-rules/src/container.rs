@@ -197,7 +197,9 @@ impl Container {
         if take("ignore").is_some() {
             return None;
         }
-        let (name, id, tags) = (take("name"), take("id"), take("tags").unwrap_or_default());
+        let name = take("name");
+        let id = take("id");
+        let tags = take("tags").unwrap_or_default();
         if rules.explicit && name.is_none() {
             return None;
         }
@@ -230,7 +232,8 @@ impl Container {
             is_service_setting_variable(name) || is_port_variable(name) && !may_be_credential(name, value)
         });
         let labels = self.config.labels.iter().flatten().map(|(name, value)| (name.as_str(), value.as_str()));
-        let (mut of_all, mut of_port) = (BTreeMap::new(), BTreeMap::new());
+        let mut of_all = BTreeMap::new();
+        let mut of_port = BTreeMap::new();
         for (name, value) in env.chain(labels) {
             let Some(name) = name.strip_prefix("SERVICE_").map(str::to_lowercase) else { continue };
             match name.split_once('_').filter(|(number, _)| number.parse::<u32>().is_ok()) {

@@ -255,7 +255,8 @@ mod tests {
 
     #[test]
     fn the_commit_budget_stops_growth_in_time_and_counts_freed_memory() {
-        let (mut budget, mut pressure) = (CommitBudget::default(), MemoryPressure::new(81));
+        let mut budget = CommitBudget::default();
+        let mut pressure = MemoryPressure::new(81);
         // The first figures are from a device that can commit 108 MiB, whose agent aborted with a heap of 50 MiB.
         for (used, mapped, uncommitted, rejects) in
             [(2, 24, 79, false), (12, 51, 52, false), (21, 64, 40, true), (9, 64, 40, false), (9, 45, 8, true)]

@@ -55,7 +55,8 @@ impl Context {
     pub fn start(host: &ProxyDependencies, service: &str) -> Arc<Context> {
         let mut tasks = JoinSet::new();
         let identity = ProxyIdentity::watch(&mut tasks, Arc::clone(&host.source), Arc::clone(&host.env.clock), service);
-        let ((tx, settings), (revoked_tx, revoked)) = (watch::channel(None), watch::channel(false));
+        let (tx, settings) = watch::channel(None);
+        let (revoked_tx, revoked) = watch::channel(false);
         tasks.spawn_boxed(publish_settings(Arc::clone(&host.source), service.to_owned(), tx, revoked_tx));
         Arc::new(Context {
             host: host.clone(),
@@ -119,7 +120,9 @@ impl AccessLogEntry {
     /// Writes the entry to the access log. The query string is omitted because it may contain secrets.
     pub fn write(&self, from: &str, to: &str, caller: &Caller, status: StatusCode) {
         let client = caller.address.map(|address| address.to_string()).unwrap_or_default();
-        let (method, path, status) = (self.method.as_str(), self.uri.path(), status.as_u16());
+        let method = self.method.as_str();
+        let path = self.uri.path();
+        let status = status.as_u16();
         let duration_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(from, to, client, method, path, status, duration_ms, "Proxy request");
     }
@@ -153,8 +156,8 @@ async fn publish_settings(
     revoked: watch::Sender<bool>,
 ) {
     let mut service_query = source.settings(Kind::ServiceDefaults, &name);
-    let (mut proxy_query, mut mesh_query) =
-        (source.settings(Kind::ProxyDefaults, "global"), source.settings(Kind::Mesh, "global"));
+    let mut proxy_query = source.settings(Kind::ProxyDefaults, "global");
+    let mut mesh_query = source.settings(Kind::Mesh, "global");
     let name = format!("service-defaults of {name}");
     let (service, proxy, mesh) = tokio::join!(
         next_value(&mut service_query, &name),

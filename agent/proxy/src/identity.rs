@@ -96,7 +96,8 @@ fn parse_service_spiffe_ids(names: &[String]) -> Vec<SpiffeId> {
 }
 
 async fn publish_tls_config(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<TlsConfigResult>>) {
-    let (mut leaf_query, mut roots_query) = (source.leaf(&service), source.roots());
+    let mut leaf_query = source.leaf(&service);
+    let mut roots_query = source.roots();
     let mut mesh_query = source.settings(Kind::Mesh, "global");
     let leaf_name = format!("leaf certificate of {service}");
     let (mut leaf, mut roots, mut mesh) = tokio::join!(

@@ -93,7 +93,8 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
     shutdown: Shutdown,
     connection: impl Fn(Box<dyn Stream>, Caller, Shutdown) -> F,
 ) {
-    let (address, for_connections) = (listener.local_address(), shutdown.clone());
+    let address = listener.local_address();
+    let for_connections = shutdown.clone();
     let admit = move |open: &mut JoinSet<()>, stream: Box<dyn Stream>, caller: Option<SocketAddr>| {
         if open.len() >= CONNECTIONS_MAX {
             tracing::warn!(%address, limit = CONNECTIONS_MAX, "connection rejected: the listener has too many connections");
@@ -110,7 +111,8 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
 }
 
 async fn bind_when_free(env: &Env, service: &str, address: &str) -> Box<dyn Listener> {
-    let (mut backoff, mut has_warned) = (Backoff::new(INITIAL_BIND_BACKOFF, BACKOFF_MAX), false);
+    let mut backoff = Backoff::new(INITIAL_BIND_BACKOFF, BACKOFF_MAX);
+    let mut has_warned = false;
     loop {
         match bind(env, address).await {
             Ok(listener) => return listener,

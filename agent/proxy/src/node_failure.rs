@@ -65,7 +65,8 @@ impl NodeFailureSignal {
     pub fn watch_for_failure(&self, mut failed: BlockingQuery<Vec<Endpoint>>, endpoint: &Endpoint) {
         // This method is also called from a `Drop` implementation, which may run while the runtime shuts down.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let (tx, Endpoint { host, port, .. }) = (self.tx.clone(), endpoint.clone());
+        let tx = self.tx.clone();
+        let Endpoint { host, port, .. } = endpoint.clone();
         runtime.spawn(async move {
             let is_instance = |other: &Endpoint| other.host == host && other.port == port;
             let listed = async { while !next_value(&mut failed, "failed instances").await.iter().any(is_instance) {} };

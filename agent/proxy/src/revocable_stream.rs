@@ -82,7 +82,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_revocable_stream_supports_vectored_writes_until_it_is_revoked() {
-        let ((near, _far), (revoke, revoked)) = (duplex(64), oneshot::channel::<()>());
+        let (near, _far) = duplex(64);
+        let (revoke, revoked) = oneshot::channel::<()>();
         let mut stream = RevocableStream::new(Box::new(near), async { _ = revoked.await }, "revoked");
         let records = [IoSlice::new(b"one"), IoSlice::new(b"two")];
         assert_eq!(stream.write_vectored(&records).await.unwrap(), 6);

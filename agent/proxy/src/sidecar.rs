@@ -215,10 +215,13 @@ impl Sidecar {
             }
             tracing::info!(service, address, to, "Proxy is listening for {purpose}");
         };
-        let ((tx, role), (guard, shutdown)) = (watch::channel(role), Shutdown::channel());
+        let (tx, role) = watch::channel(role);
+        let (guard, shutdown) = Shutdown::channel();
         let role = Arc::new(ListenerHandler(role));
         let connection = move |stream, caller, shutdown| Arc::clone(&role).serve_connection(stream, caller, shutdown);
-        let (env, service, address) = (self.context.host.env.clone(), self.context.service.clone(), address.to_owned());
+        let env = self.context.host.env.clone();
+        let service = self.context.service.clone();
+        let address = address.to_owned();
         match self.bound.remove(&address) {
             Some(bound) => {
                 opened(&address, &*bound);

@@ -149,7 +149,8 @@ async fn a_removed_ca_root_is_no_longer_trusted_after_a_leaf_certificate_renewal
         (json!({"RootCert": root.certificate}), signer.issue(&names, validity).unwrap())
     });
     let old_chain = [CertificateDer::from_pem_slice(old_leaf.certificate.as_bytes()).unwrap()];
-    let (agent, mut tasks) = (ScriptedAgent::default(), JoinSet::new());
+    let agent = ScriptedAgent::default();
+    let mut tasks = JoinSet::new();
     let identity = ProxyIdentity::watch(&mut tasks, agent.source(), Arc::new(SystemClock), "web");
     agent.set_response_and_wait("/v1/config/mesh/global", 404, 1, Value::Null).await;
     for (leaf_index, roots, is_trusted) in [(1, json!([new_root, old_root]), true), (2, json!([new_root]), false)] {

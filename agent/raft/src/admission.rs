@@ -78,14 +78,16 @@ impl WriteAdmission {
     /// Whether to transfer leadership. Returns true if another process has used up the disk space and there was no
     /// recent transfer. A transfer then helps, because another server probably has more free space.
     fn should_transfer_leadership(&self) -> bool {
-        let (usage, last) = (self.meter.disk_usage(), *self.last_transfer.lock());
+        let usage = self.meter.disk_usage();
+        let last = *self.last_transfer.lock();
         usage.free < usage.required_free_bytes(StateGrowth::Control, 0) / 2
             && last.is_none_or(|at| at.elapsed() >= LEADERSHIP_TRANSFER_INTERVAL_MIN)
     }
 
     fn disk_full_message(&self, growth: StateGrowth, bytes: u64) -> String {
         let usage = self.meter.disk_usage();
-        let (free, required) = (usage.free >> 10, usage.required_free_bytes(growth, bytes).div_ceil(1 << 10));
+        let free = usage.free >> 10;
+        let required = usage.required_free_bytes(growth, bytes).div_ceil(1 << 10);
         format!(
             "the server's disk is nearly full: {free} KiB are free, and new data needs {required} KiB, including a \
              reserve for compaction"
@@ -161,7 +163,8 @@ impl Inner {
     /// Returns `Ok(None)` if this server cannot store the write and is about to give up leadership. The caller should
     /// then send the write to the next leader.
     pub(crate) async fn admit(&self, command: &Command) -> Result<Option<DiskSpaceReservation<'_>>, WriteError> {
-        let (admission, bytes) = (&self.admission, command.encoded_bytes());
+        let admission = &self.admission;
+        let bytes = command.encoded_bytes();
         if self.disk_fault().is_none()
             && !admission.is_memory_short.load(Ordering::Relaxed)
             && let Some(reservation) = admission.reserve(StateGrowth::Data, bytes)
@@ -177,7 +180,8 @@ impl Inner {
         command: &Command,
         bytes: u64,
     ) -> Result<Option<DiskSpaceReservation<'_>>, WriteError> {
-        let (admission, growth) = (&self.admission, self.store.read(|state| command.state_growth(state)));
+        let admission = &self.admission;
+        let growth = self.store.read(|state| command.state_growth(state));
         let is_alone = self.alone.load(Ordering::Acquire);
         // Exempt restores from the memory check below, because a restore checks its own memory needs before it begins.
         let is_restore = matches!(command, Command::Restore(_) | Command::Recover(_));
@@ -226,9 +230,11 @@ impl Inner {
     /// Space is freed by a new snapshot, which replaces the old snapshot and the log. A snapshot wears the flash, so it
     /// is requested only if the state has shrunk enough.
     async fn reclaim_disk_space(&self) -> bool {
-        let (meter, _one_at_a_time) = (&self.admission.meter, self.admission.measuring.lock().await);
+        let meter = &self.admission.meter;
+        let _one_at_a_time = self.admission.measuring.lock().await;
         if !meter.is_due() && meter.take_data_deletion_flag() {
-            let (state, usage) = (self.store.snapshot(), meter.disk_usage());
+            let state = self.store.snapshot();
+            let usage = meter.disk_usage();
             let stored = usage.snapshot + usage.log;
             if run_blocking(move || snapshot::encoded_size(&state)).await.is_ok_and(|size| size < stored - stored / 16)
             {

@@ -60,7 +60,8 @@ impl CompactionMeter {
     }
 
     pub fn disk_usage(&self) -> DiskUsage {
-        let (snapshot, log) = (self.snapshot_bytes.load(Ordering::Relaxed), self.grown_bytes.load(Ordering::Relaxed));
+        let snapshot = self.snapshot_bytes.load(Ordering::Relaxed);
+        let log = self.grown_bytes.load(Ordering::Relaxed);
         DiskUsage { free: self.health.free_bytes(), snapshot, log }
     }
 

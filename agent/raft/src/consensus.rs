@@ -284,7 +284,8 @@ impl Consensus {
 
     /// Waits until [`Consensus::leadership`] differs from `seen`. Stays pending once Raft has stopped.
     pub async fn wait_for_leadership_change(&self, seen: &Leadership) -> Leadership {
-        let (mut metrics, mut hint) = (self.inner.raft.server_metrics(), self.inner.leader_hint.subscribe());
+        let mut metrics = self.inner.raft.server_metrics();
+        let mut hint = self.inner.leader_hint.subscribe();
         loop {
             drop(metrics.borrow_and_update());
             let now = self.leadership();

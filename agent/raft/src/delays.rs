@@ -115,7 +115,8 @@ mod tests {
 
     /// Measures the other voters at once, and returns the cluster's delay at server 0.
     fn delay_ms(round_trips_ms: &[u32]) -> u128 {
-        let (mut delays, now) = (Delays::new(RaftTiming::default()), Instant::now());
+        let mut delays = Delays::new(RaftTiming::default());
+        let now = Instant::now();
         delays.set_voters(0, (0..=round_trips_ms.len() as u64).collect());
         for _ in 0..100 {
             (1..).zip(round_trips_ms).for_each(|(server, ms)| delays.record(now, server, *ms * MS));
@@ -133,7 +134,8 @@ mod tests {
 
     #[test]
     fn a_slow_voter_counts_once_the_fast_one_is_gone() {
-        let (mut delays, now) = (Delays::new(RaftTiming::default()), Instant::now());
+        let mut delays = Delays::new(RaftTiming::default());
+        let now = Instant::now();
         delays.set_voters(0, vec![0, 1, 2]);
         delays.record(now, 1, MS);
         (0..20).for_each(|_| delays.record(now, 2, 2_000 * MS));

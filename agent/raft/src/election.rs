@@ -82,7 +82,8 @@ pub(crate) async fn run(weak: Weak<Inner>) {
 
 impl Inner {
     pub(crate) fn patience(&self) -> Patience {
-        let (heard, is_leader_an_outlier) = (*self.heard.lock(), self.links.is_leader_an_outlier());
+        let heard = *self.heard.lock();
+        let is_leader_an_outlier = self.links.is_leader_an_outlier();
         Patience {
             timing: self.timing,
             slack: self.links.election_slack(),
@@ -105,7 +106,8 @@ impl Inner {
 
     /// Answers whether this server would vote for a candidate.
     pub(crate) fn pre_vote(&self, request: &VoteMessage) -> VoteResponse<TypeConfig> {
-        let (own, last) = (self.raft.server_metrics().borrow_watched().vote, self.log.newest_log_id());
+        let own = self.raft.server_metrics().borrow_watched().vote;
+        let last = self.log.newest_log_id();
         let is_leader_gone = match self.term_as_leader() {
             Some(_) if self.proposals.is_blocked() => !self.has_current_contact(),
             Some(_) => !self.has_recent_leader_contact(),
@@ -122,8 +124,8 @@ impl Inner {
     /// Lets one of two simultaneous candidates go first, because a split vote costs seconds on a slow disk. Returns false
     /// if that is this server.
     fn yield_to_candidate(&self, term: u64, candidate_outranks: bool) -> bool {
-        let (turn, mut campaign) =
-            (self.timing.election_min + self.links.election_slack(), self.elections.campaign.lock());
+        let turn = self.timing.election_min + self.links.election_slack();
+        let mut campaign = self.elections.campaign.lock();
         if !candidate_outranks && campaign.polling_since.is_some_and(|since| since.elapsed() < turn) {
             return false;
         }
@@ -147,7 +149,8 @@ impl Inner {
         // Keep the slack of this moment. The pre-votes measure the delay, which must not cancel them.
         let slack = self.links.election_slack();
         let is_due = || {
-            let (now, not_before) = (Instant::now(), self.elections.campaign.lock().not_before);
+            let now = Instant::now();
+            let not_before = self.elections.campaign.lock().not_before;
             Patience { slack, ..self.patience() }.campaign_time(now, not_before, draw) <= now
                 && self.may_campaign()
                 && self.term_as_leader().is_none()
@@ -196,7 +199,8 @@ impl Inner {
 
     async fn request_pre_vote(&self, membership: &Membership, id: u64) -> bool {
         let Some(server) = self.server(membership, id) else { return false };
-        let (vote, sent) = (Vote::new(PRE_VOTE_TERM, self.raft_id), Instant::now());
+        let vote = Vote::new(PRE_VOTE_TERM, self.raft_id);
+        let sent = Instant::now();
         let request = VoteMessage { vote, last_log_id: self.log.newest_log_id(), is_transfer: false };
         let response = self.send_rpc::<VoteResponse<TypeConfig>>((id, &server), Rpc::PreVote, &request).await;
         response
@@ -207,7 +211,8 @@ impl Inner {
     /// Makes a leader that cannot commit pause its messages half of the time. The servers that it still reaches would
     /// otherwise never vote for another. Returns the time of the next call, or `None` for the only voter.
     fn mute_unless_committing(&self) -> Option<Instant> {
-        let (stored, timeout) = (self.membership(), self.links.contact_timeout());
+        let stored = self.membership();
+        let timeout = self.links.contact_timeout();
         let has_lost_quorum = self.time_without_leader_contact().is_some_and(|silence| silence >= timeout);
         let is_stuck = !has_lost_quorum && !self.can_replicate_to_quorum(stored.membership());
         let mutes = (has_lost_quorum || is_stuck) && !self.links.is_muted.load(Ordering::Relaxed);

@@ -128,7 +128,8 @@ impl Links {
     /// Measures the round trip on a follower. A leader sends a heartbeat only after the response to the previous one, so
     /// a gap beyond the interval is a round trip.
     pub fn record_heartbeat_arrival(&self, vote: Vote) {
-        let (now, mut state) = (Instant::now(), self.state.lock());
+        let now = Instant::now();
+        let mut state = self.state.lock();
         if let Some((_, previous)) = state.heartbeat.replace((vote, now)).filter(|(known, _)| *known == vote) {
             let gap = Some(now.saturating_duration_since(previous)).filter(|gap| *gap > self.timing.heartbeat * 5 / 4);
             state.delays.record(now, vote.leader_id.voted_for, gap.unwrap_or_default());
@@ -152,7 +153,8 @@ impl Links {
 
     /// Whether a quorum has stated leases for the leader of `term` that have not ended.
     pub fn has_stated_lease(&self, term: u64, membership: &Membership) -> bool {
-        let (now, state) = (Instant::now(), self.state.lock());
+        let now = Instant::now();
+        let state = self.state.lock();
         let has_granted = |id| state.followers.get(&id).is_some_and(|link| link.lease_until > Some(now));
         state.term == term && is_quorum(membership, |id| id == self.own_id || has_granted(id))
     }
@@ -198,7 +200,8 @@ impl Links {
 
     pub fn health(&self, follower: u64) -> LinkHealth {
         let state = self.state.lock();
-        let (round_trip, link) = (state.delays.to_server(follower), state.followers.get(&follower));
+        let round_trip = state.delays.to_server(follower);
+        let link = state.followers.get(&follower);
         LinkHealth {
             round_trip: round_trip.0,
             slack: round_trip.slack(),

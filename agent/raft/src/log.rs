@@ -292,7 +292,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let ((from, to), log) = (half_open_bounds(&range), &*self);
+        let (from, to) = half_open_bounds(&range);
+        let log = &*self;
         let batches = stream::try_unfold(from, move |from| async move {
             if from >= to {
                 return Ok(None);
@@ -345,7 +346,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let started = tokio::time::Instant::now();
         self.log().vote_writes.is_pending = true;
         write_durably(&*self.disk, Op::Vote(encode_vote(vote))).await?;
-        let (took, mut log) = (started.elapsed(), self.log());
+        let took = started.elapsed();
+        let mut log = self.log();
         let undecided = if vote.committed { 0 } else { log.vote_writes.undecided.saturating_add(1) };
         log.vote_writes = VoteWrites { is_pending: false, latest: Some((started + took, took)), undecided };
         log.vote = Some(*vote);

@@ -105,7 +105,9 @@ impl StateMachine {
                 Ok(ApplyResponse(None))
             }
             Payload::Normal(SharedProposal(proposal)) => {
-                let (index, now_ms, trace) = (entry.log_id.index, proposal.now_ms, TraceId(proposal.id));
+                let index = entry.log_id.index;
+                let now_ms = proposal.now_ms;
+                let trace = TraceId(proposal.id);
                 let is_restore = matches!(proposal.command, Command::Restore(_) | Command::Recover(_));
                 if is_restore {
                     self.restore_index = index;

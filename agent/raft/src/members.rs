@@ -171,7 +171,8 @@ impl Consensus {
 
     /// Runs `change`, such as [`Consensus::step_down`], for at most `limit` plus the time that slow links and disks need.
     pub async fn with_change_timeout<T>(&self, limit: Duration, change: impl Future<Output = T>) -> Option<T> {
-        let (started, mut change) = (Instant::now(), std::pin::pin!(change));
+        let started = Instant::now();
+        let mut change = std::pin::pin!(change);
         // A leaving leader drains its writes, transfers the leadership, and is then removed with two commits.
         let deadline = || started + limit + 3 * self.inner.patience().allowance();
         while deadline() > Instant::now() {
@@ -327,7 +328,8 @@ impl Inner {
     /// server would raise the quorum without adding a vote. Autopilot's `max_trailing_logs` check is not enough,
     /// because even a server with no entries passes it while the log is short.
     async fn wait_for_replication(&self, id: u64, name: &str) -> ChangeStepResult {
-        let (target, mut hold) = (self.log.newest_log_id(), LeaderWaitBackoff::new(self.links.contact_timeout_of(id)));
+        let target = self.log.newest_log_id();
+        let mut hold = LeaderWaitBackoff::new(self.links.contact_timeout_of(id));
         loop {
             let metrics = self.raft.metrics();
             let matched = metrics.borrow_watched().replication.as_ref().map(|all| all.get(&id).copied().flatten());
@@ -397,7 +399,8 @@ impl Inner {
 
     /// Waits until a server acknowledges a message that was sent after this call.
     async fn wait_for_heartbeat_response(&self, id: u64, name: &str) -> ChangeStepResult {
-        let (started, mut hold) = (Instant::now(), LeaderWaitBackoff::new(self.links.contact_timeout_of(id) / 2));
+        let started = Instant::now();
+        let mut hold = LeaderWaitBackoff::new(self.links.contact_timeout_of(id) / 2);
         loop {
             let metrics = self.raft.metrics();
             let heard = metrics.borrow_watched().heartbeat.as_ref().map(|all| all.get(&id).copied().flatten());

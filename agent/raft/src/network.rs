@@ -165,11 +165,13 @@ impl Peer {
     async fn append(&self, request: AppendRequest) -> AppendOutcome {
         self.reject_if_muted()?;
         let body = wire::encode_with_envelope(Envelope { from: ASKS_FOR_LEASE, ..self.envelope }, &request);
-        let (to, sent) = ((request.vote.leader_id.term, self.envelope.to), Instant::now());
+        let to = (request.vote.leader_id.term, self.envelope.to);
+        let sent = Instant::now();
         let response = if request.entries.is_empty() {
             self.send_heartbeat(body).await?
         } else {
-            let (bytes, transfer) = (body.len() as u64, send_rpc(&*self.transport, &self.server, Rpc::Append, body));
+            let bytes = body.len() as u64;
+            let transfer = send_rpc(&*self.transport, &self.server, Rpc::Append, body);
             self.links.track_transfer(to, bytes, transfer, |_| true).await?
         };
         if let AppendResponse::SuccessWithLease(ms) = response {
@@ -181,7 +183,8 @@ impl Peer {
 
     /// Sends a heartbeat. It has a time limit, because the next one waits for it.
     async fn send_heartbeat(&self, body: Vec<u8>) -> Result<AppendResponse, TransportError> {
-        let (sent, heartbeat) = (Instant::now(), send_rpc(&*self.transport, &self.server, Rpc::Heartbeat, body));
+        let sent = Instant::now();
+        let heartbeat = send_rpc(&*self.transport, &self.server, Rpc::Heartbeat, body);
         let response = timeout(self.links.contact_timeout_of(self.envelope.to), heartbeat).await;
         let response = response.map_err(|_| TransportError::Broken("timed out".to_owned()))??;
         self.links.record_round_trip(self.envelope.to, sent.elapsed());
@@ -196,7 +199,8 @@ impl Peer {
     ) -> Result<SnapshotResponse<TypeConfig>, TransportError> {
         let Snapshot { meta, snapshot } = snapshot;
         let mut chunk = Chunk { vote, meta, size_bytes: snapshot.size_bytes(), offset: 0, bytes: Vec::new() };
-        let (to, bytes) = ((vote.leader_id.term, self.envelope.to), chunk.size_bytes);
+        let to = (vote.leader_id.term, self.envelope.to);
+        let bytes = chunk.size_bytes;
         loop {
             self.reject_if_muted()?;
             let transfer = self.send_chunk(&snapshot, &mut chunk);

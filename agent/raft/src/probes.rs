@@ -56,7 +56,8 @@ impl Inner {
     }
 
     async fn probe(&self, voter: u64) -> Option<Duration> {
-        let (server, sent) = (self.server(self.membership().membership(), voter)?, Instant::now());
+        let server = self.server(self.membership().membership(), voter)?;
+        let sent = Instant::now();
         let request = probe_from(self.raft_id);
         self.send_rpc::<VoteResponse<TypeConfig>>((voter, &server), Rpc::PreVote, &request).await.ok()?;
         self.links.record_round_trip(voter, sent.elapsed());

@@ -101,7 +101,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn draining_ends_immediately_if_no_proposals_are_in_flight() {
         let proposals = ProposalTracker::default();
-        let (_one, _two) = (proposals.block_new_proposals(), proposals.block_new_proposals());
+        let _one = proposals.block_new_proposals();
+        let _two = proposals.block_new_proposals();
         proposals.wait_until_drained().await;
         assert!(proposals.begin().is_none());
     }

@@ -33,7 +33,8 @@ impl Inner {
                 }
             }
         });
-        let (started, mut round) = (Instant::now(), std::pin::pin!(round));
+        let started = Instant::now();
+        let mut round = std::pin::pin!(round);
         let mut result = timeout(self.hold_time(), &mut round).await;
         if result.is_err() && self.has_current_contact() {
             // The hold time limits only the wait for a leader to exist, and may be zero.

@@ -130,7 +130,8 @@ impl SurvivingServer {
     pub async fn without_data(disk: Arc<dyn Disk>, server: Server) -> io::Result<SurvivingServer> {
         let meter = Arc::new(CompactionMeter::default());
         let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await?;
-        let (log, last) = (LogStore::load(disk.clone(), meter).await?, log_id(1, 1));
+        let log = LogStore::load(disk.clone(), meter).await?;
+        let last = log_id(1, 1);
         Ok(SurvivingServer {
             server,
             others: Vec::new(),
@@ -161,7 +162,8 @@ impl SurvivingServer {
     /// # Errors
     /// Returns an error if the disk fails. In that case, run the recovery again.
     pub async fn recover(self, cluster: u128) -> io::Result<()> {
-        let (mut log, disk) = (self.log.clone(), self.disk.clone());
+        let mut log = self.log.clone();
+        let disk = self.disk.clone();
         let at = self.write_single_member_snapshot(cluster).await?;
         // A crash before this purge is harmless, because startup also discards a log that ends before the snapshot.
         log.purge(at).await?;

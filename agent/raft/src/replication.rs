@@ -101,7 +101,8 @@ mod tests {
 
     /// Offers each request at its time in ms. Returns the time and the number of entries of those that were sent.
     async fn sent(awaited: &AwaitedCommit, requests: Vec<(u64, AppendRequest)>) -> Vec<(u128, usize)> {
-        let (started, sent) = (Instant::now(), Mutex::new(Vec::new()));
+        let started = Instant::now();
+        let sent = Mutex::new(Vec::new());
         let requests = stream::iter(requests).then(|(at, request)| async move {
             sleep_until(started + Duration::from_millis(at)).await;
             request

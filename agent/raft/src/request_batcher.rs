@@ -131,10 +131,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_that_arrive_during_a_round_share_the_result_of_the_next_round() {
-        let (rounds, ask) = (Arc::new(RequestBatcher::default()), slow_request_fn());
+        let rounds = Arc::new(RequestBatcher::default());
+        let ask = slow_request_fn();
         let join = || {
             tokio::spawn({
-                let (rounds, ask) = (rounds.clone(), ask.clone());
+                let rounds = rounds.clone();
+                let ask = ask.clone();
                 async move { rounds.wait_for_next_result(ask).await }
             })
         };

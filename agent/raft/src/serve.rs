@@ -156,7 +156,9 @@ impl Inner {
         match rpc {
             Rpc::Append | Rpc::Heartbeat => {
                 let request: AppendEntriesRequest<TypeConfig> = decode_message(body)?;
-                let (vote, last, arrived) = (request.vote, request.last_log_id(), Instant::now());
+                let vote = request.vote;
+                let last = request.last_log_id();
+                let arrived = Instant::now();
                 let known = request.leader_commit.max(request.prev_log_id);
                 self.record_catch_up_target(known).await.map_err(disk_failure_rejection)?;
                 // Record contact with the leader before the append, so that the contact time is current when watchers
@@ -275,7 +277,8 @@ impl Inner {
 
     /// Receives a snapshot chunk, and installs the snapshot after the last chunk.
     async fn receive_snapshot_chunk(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<ChunkResponse, RpcRejection> {
-        let (vote, meta) = (chunk.vote, chunk.meta.clone());
+        let vote = chunk.vote;
+        let meta = chunk.meta.clone();
         if chunk.offset == 0 {
             self.disk.refresh().await;
         }

@@ -87,8 +87,8 @@ impl SnapshotStore {
     /// Fails if the snapshot would not fit on the disk. This check avoids a write that would fill the disk and then
     /// fail.
     fn check_space(&self, size_bytes: u64) -> io::Result<()> {
-        let (needed, free) =
-            (size_bytes.saturating_add(SNAPSHOT_ACTIVATION_RESERVE_BYTES), self.meter.health.free_bytes());
+        let needed = size_bytes.saturating_add(SNAPSHOT_ACTIVATION_RESERVE_BYTES);
+        let free = self.meter.health.free_bytes();
         if needed <= free {
             return Ok(());
         }
@@ -185,7 +185,8 @@ impl<'a> SnapshotDraft<'a> {
     }
 
     async fn append(&mut self, bytes: Bytes) -> io::Result<()> {
-        let (number, size) = (self.head.chunks, bytes.len() as u64);
+        let number = self.head.chunks;
+        let size = bytes.len() as u64;
         self.store.write(Op::SnapshotChunk { id: self.id, number, bytes }).await?;
         self.head.chunks += 1;
         self.head.size_bytes += size;
@@ -234,7 +235,8 @@ pub struct SnapshotBuilder {
 
 impl SnapshotBuilder {
     async fn write(&mut self) -> io::Result<()> {
-        let (state, store) = (std::mem::take(&mut self.state), &self.store);
+        let state = std::mem::take(&mut self.state);
+        let store = &self.store;
         store.disk.refresh().await;
         let usage = store.meter.disk_usage();
         if store.check_space(2 * (usage.snapshot + usage.log)).is_err() {

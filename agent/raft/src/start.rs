@@ -160,7 +160,8 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         log.assume_all_entries_committed();
     }
     let machine = StateMachine::new(store.clone(), snapshots.clone());
-    let (reached, lock_delays) = (machine.last_applied_handle(), Arc::clone(&machine.lock_delays));
+    let reached = machine.last_applied_handle();
+    let lock_delays = Arc::clone(&machine.lock_delays);
     let settings = Arc::new(build_openraft_config(timing)?);
     let links = Arc::new(Links::new(id, timing));
     let network = Network { id, links: links.clone(), snapshots, transport: transport.clone() };
@@ -302,7 +303,8 @@ async fn elect_self_after_disk_recovers(inner: Arc<Inner>) {
 
 /// Whether the log is complete and names this server as the only member.
 async fn is_sole_member_with_complete_log(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> io::Result<bool> {
-    let (stored, recovery_state) = (snapshots.meta(), log.initial_recovery_state);
+    let stored = snapshots.meta();
+    let recovery_state = log.initial_recovery_state;
     let in_log = log.summarize_unapplied(stored.last_log_id).await?.membership;
     let is_complete = !VotingRestrictions::new(recovery_state, false).is_log_incomplete(log.newest_log_id())
         && (recovery_state.integrity == LogIntegrity::Intact || recovery_state.has_other_voters != Some(true));

@@ -125,7 +125,8 @@ impl Consensus {
     async fn update_leader_term(&self) -> Option<Duration> {
         let inner = &self.inner;
         if let Some(term) = self.leader_term() {
-            let (extended, mut expires) = (inner.lease_expiry(), term.lease.expires.lock());
+            let extended = inner.lease_expiry();
+            let mut expires = term.lease.expires.lock();
             if expires.is_none_or(|at| Instant::now() < at) {
                 *expires = extended;
                 return extended.map(|_| inner.timing.election_max);
@@ -165,7 +166,8 @@ impl Inner {
     }
 
     fn lease_expiry(&self) -> Option<Instant> {
-        let (now, silence) = (Instant::now(), self.time_without_leader_contact().unwrap_or(Duration::MAX));
+        let now = Instant::now();
+        let silence = self.time_without_leader_contact().unwrap_or(Duration::MAX);
         let needs_others = !is_sole_voter(self.membership().membership(), self.raft_id);
         needs_others.then(|| now + self.links.contact_timeout().saturating_sub(silence))
     }

@@ -221,7 +221,8 @@ mod tests {
         let order = Arc::new(Mutex::new(Vec::new()));
         let tasks: Vec<_> = (0..20)
             .map(|number| {
-                let (mut receiver, order) = (receiver.clone(), order.clone());
+                let mut receiver = receiver.clone();
+                let order = order.clone();
                 tokio::spawn(async move {
                     receiver.changed().await.unwrap();
                     order.lock().push(number);

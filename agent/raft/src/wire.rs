@@ -283,7 +283,8 @@ mod tests {
 
     #[test]
     fn raft_messages_keep_the_layout_of_wire_version_1() {
-        let (vote, last) = (Vote::new_committed(2, 9), Some(log_id(2, 5)));
+        let vote = Vote::new_committed(2, 9);
+        let last = Some(log_id(2, 5));
         let members = Membership::new(vec![BTreeSet::from([9])], BTreeMap::from([(9, ServerNode::default())])).unwrap();
         let members_bytes: &[u8] = &[1, 1, 9, 1, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         let entries = vec![Entry { log_id: log_id(2, 6), payload: Payload::Membership(members.clone()) }];

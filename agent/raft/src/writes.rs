@@ -193,7 +193,8 @@ impl Inner {
 
     /// Waits until a server other than `leader` leads. Stays pending once Raft has stopped.
     pub(crate) async fn wait_for_another_leader(&self, leader: u64) {
-        let (mut metrics, mut hint) = (self.raft.server_metrics(), self.leader_hint.subscribe());
+        let mut metrics = self.raft.server_metrics();
+        let mut hint = self.leader_hint.subscribe();
         while self.current_leader(&metrics.borrow_and_update()).is_none_or(|now| now == leader) {
             tokio::select! {
                 biased;

@@ -331,7 +331,9 @@ struct Instance {
 
 impl From<Json> for Instance {
     fn from(entry: Json) -> Instance {
-        let (node, service, checks) = (&entry["Node"], &entry["Service"], &entry["Checks"]);
+        let node = &entry["Node"];
+        let service = &entry["Service"];
+        let checks = &entry["Checks"];
         let status = aggregate_check_status(checks);
         let own = service["Address"].as_str().unwrap_or_default();
         let address = if own.is_empty() { convert_string(&node["Address"]) } else { Value::from(own) };

@@ -176,7 +176,8 @@ impl Dependency {
         let mut statuses: Vec<String> = parts.filter.split(',').map(str::trim).map(str::to_owned).collect();
         statuses.retain(|status| !status.is_empty());
         if let Some(unknown) = statuses.iter().find(|status| !STATUSES.contains(&status.as_str())) {
-            let (unknown, written) = (go::quote(unknown), go::quote(written));
+            let unknown = go::quote(unknown);
+            let written = go::quote(written);
             return Err(format!("{what}: invalid filter: {unknown} in {written}").into());
         }
         if statuses.is_empty() {
@@ -249,7 +250,9 @@ impl fmt::Display for Dependency {
                 let what = if asked.is_mesh { "health.connect" } else { "health.service" };
                 let tag = if asked.tag.is_empty() { String::new() } else { format!("{}.", asked.tag) };
                 let near = if asked.near.is_empty() { String::new() } else { format!("~{}", asked.near) };
-                let (name, datacenter, statuses) = (&asked.name, at(&asked.datacenter), asked.statuses.join(","));
+                let name = &asked.name;
+                let datacenter = at(&asked.datacenter);
+                let statuses = asked.statuses.join(",");
                 let peer = if asked.peer.is_empty() { String::new() } else { format!("?peer={}", asked.peer) };
                 format!("{what}({tag}{name}{peer}{datacenter}{near}|{statuses})")
             }

@@ -76,15 +76,18 @@ pub fn secret_value(response: &Json) -> Value {
     let auth = response.get("auth").filter(|auth| auth.is_object()).map_or(Value::Nil, |auth| {
         let [duration, renewable] = lease(auth);
         let metadata = Value::map_with_default(to_map_entries(&auth["metadata"]), Value::from(""));
-        let (token, accessor) = (text(&auth["client_token"]), text(&auth["accessor"]));
+        let token = text(&auth["client_token"]);
+        let accessor = text(&auth["accessor"]);
         Value::record(
             &AUTH_SHAPE,
             vec![token, accessor, to_string_list(&auth["policies"]), metadata, duration, renewable],
         )
     });
     let [duration, renewable] = lease(response);
-    let (request_id, lease_id) = (text(&response["request_id"]), text(&response["lease_id"]));
-    let (data, warnings) = (Value::map(to_map_entries(&response["data"])), to_string_list(&response["warnings"]));
+    let request_id = text(&response["request_id"]);
+    let lease_id = text(&response["lease_id"]);
+    let data = Value::map(to_map_entries(&response["data"]));
+    let warnings = to_string_list(&response["warnings"]);
     Value::record(&SECRET_SHAPE, vec![request_id, lease_id, duration, renewable, data, warnings, auth, Value::Nil])
 }
 

@@ -146,8 +146,8 @@ pub fn check_not_quarantined(digest: Digest) -> Result<(), Quarantine> {
     else {
         return Ok(());
     };
-    let (minutes, until) =
-        (suspicion.quarantine_duration().as_secs() / 60, Instant::now() + (suspicion.quarantined_until() - now));
+    let minutes = suspicion.quarantine_duration().as_secs() / 60;
+    let until = Instant::now() + (suspicion.quarantined_until() - now);
     Err(Quarantine { crashes: suspicion.crashes, minutes, until })
 }
 

@@ -102,7 +102,8 @@ pub fn start(data_dir: &Path, may_create: bool) {
 /// counted as a crash, so do not call this function after an orderly exit. It may be called before or after [`start`].
 /// Blocks.
 pub fn set_exit_reason(reason: &str) {
-    let (file, mut memory) = (FILE.lock(), IN_MEMORY_LOG.lock());
+    let file = FILE.lock();
+    let mut memory = IN_MEMORY_LOG.lock();
     let Some(file) = &*file else {
         memory.previous_exit = Some(reason.to_owned());
         return;

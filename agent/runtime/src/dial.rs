@@ -109,7 +109,9 @@ mod tests {
         let closed = TcpSocket::new_v4().unwrap();
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let open = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (env, closed, open) = (Env::real(), closed.local_addr().unwrap(), open.local_addr().unwrap());
+        let env = Env::real();
+        let closed = closed.local_addr().unwrap();
+        let open = open.local_addr().unwrap();
         assert!(connect_to_any(&env, &[closed, open]).await.is_ok());
         assert!(connect_to_any(&env, &[open, closed]).await.is_ok());
         let error = connect_to_any(&env, &[closed, closed]).await.err().unwrap();

@@ -17,7 +17,8 @@ const RAFT_LOG_RESERVE_BYTES: u64 = 16 << 20;
 /// The file system has too little free space.
 pub fn check_free_space(directory: &Path, bytes: u64) -> io::Result<()> {
     let Some(stats) = rustix::fs::statvfs(directory).ok().filter(|stats| stats.f_blocks > 0) else { return Ok(()) };
-    let (free, needed) = (stats.f_bavail.saturating_mul(stats.f_frsize), bytes.saturating_add(RAFT_LOG_RESERVE_BYTES));
+    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+    let needed = bytes.saturating_add(RAFT_LOG_RESERVE_BYTES);
     if free >= needed {
         return Ok(());
     }

@@ -181,7 +181,8 @@ pub struct Env {
 impl Env {
     /// Creates an environment whose time starts now. Must be called inside a runtime.
     pub fn new(clock: Arc<dyn Clock>, random: Arc<dyn Random>, network: Arc<dyn Network>) -> Self {
-        let (started, started_wall_ms) = (tokio::time::Instant::now(), clock.wall_ms());
+        let started = tokio::time::Instant::now();
+        let started_wall_ms = clock.wall_ms();
         Env { clock, random, network, faults: Arc::new(Faults::new(started)), started, started_wall_ms }
     }
 

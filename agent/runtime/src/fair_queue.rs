@@ -341,7 +341,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_job_reserves_the_capacity_it_requested_in_its_previous_run() {
         let queue = FairQueue::new(8);
-        let (other, mut first) = (queue.acquire("other".into(), 5).await, queue.acquire("job".into(), 1).await);
+        let other = queue.acquire("other".into(), 5).await;
+        let mut first = queue.acquire("job".into(), 1).await;
         assert_eq!(
             [3, 4, 9].map(|units| first.grow_to(units)),
             [Ok(()), Err(GrowPermitError::Busy), Err(GrowPermitError::TooLarge)]

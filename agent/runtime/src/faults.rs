@@ -26,7 +26,8 @@ impl Faults {
 
     /// Counts a failure. Neither text may contain a secret. Returns whether it is the first of a series.
     pub fn record(&self, kind: FaultKind, subject: &dyn Display, cause: &dyn Display) -> bool {
-        let (subject, cause) = (subject.to_string(), cause.to_string());
+        let subject = subject.to_string();
+        let cause = cause.to_string();
         self.counts.lock().record(self.now(), kind, &subject, &cause)
     }
 

@@ -258,7 +258,8 @@ mod tests {
 
     /// Changes a file's content but not its modification time, as a failing disk would.
     fn damage(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
-        let (modified, mut bytes) = (fs::metadata(path).unwrap().modified().unwrap(), fs::read(path).unwrap());
+        let modified = fs::metadata(path).unwrap().modified().unwrap();
+        let mut bytes = fs::read(path).unwrap();
         change(&mut bytes);
         fs::write(path, bytes).unwrap();
         fs::File::open(path).unwrap().set_modified(modified).unwrap();

@@ -133,7 +133,8 @@ impl<'a> Line<'a> {
         let fields = Vec::from_iter(mount_point.split(' '));
         let [id, parent, device, root, path, mount_options, ref tags @ ..] = fields[..] else { return None };
         let mut fields = file_system.split(' ');
-        let (file_system, options) = (fields.next()?.to_owned(), fields.nth(1)?);
+        let file_system = fields.next()?.to_owned();
+        let options = fields.nth(1)?;
         let mount = Mount {
             path: unescape(path).into(),
             file_system,

@@ -62,7 +62,8 @@ impl From<StoreError> for FetchError {
 /// # Errors
 /// The content cannot be read.
 pub fn compute_blob_ref(content: impl Read) -> io::Result<BlobRef> {
-    let (mut reader, mut hasher) = (BufReader::with_capacity(64 << 10, content), BlobHasher::default());
+    let mut reader = BufReader::with_capacity(64 << 10, content);
+    let mut hasher = BlobHasher::default();
     loop {
         let chunk = reader.fill_buf()?;
         let length = chunk.len();
@@ -323,7 +324,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_download_resumes_after_a_restart_and_ignores_duplicate_bytes_and_out_of_order_chunks() {
-        let (disk, blob) = (tempfile::tempdir().unwrap(), BlobRef::of(CONTENT));
+        let disk = tempfile::tempdir().unwrap();
+        let blob = BlobRef::of(CONTENT);
         assert_eq!(FileStore::new(Some(disk.path())).append(blob, 0, CONTENT[..4].to_vec()).await.unwrap(), 4);
 
         let store = FileStore::new(Some(disk.path()));
@@ -343,7 +345,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_corrupt_release_file_is_deleted() {
-        let (store, blob) = (FileStore::default(), BlobRef::of(CONTENT));
+        let store = FileStore::default();
+        let blob = BlobRef::of(CONTENT);
         assert!(matches!(store.append(blob, 0, vec![0; 10]).await, Err(StoreError::Mismatch)));
         assert_eq!(store.stored_bytes(blob).await, 0);
         store.append(blob, 0, CONTENT.to_vec()).await.unwrap();
@@ -357,7 +360,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_oversized_file_is_rejected_before_any_data_is_written() {
-        let (store, blob) = (FileStore::default(), BlobRef { size: STORE_BYTES_MAX + 1, ..BlobRef::of(CONTENT) });
+        let store = FileStore::default();
+        let blob = BlobRef { size: STORE_BYTES_MAX + 1, ..BlobRef::of(CONTENT) };
         assert!(matches!(store.append(blob, 0, Vec::new()).await, Err(StoreError::Full)));
         assert!(store.digests().await.unwrap().is_empty());
     }

@@ -59,7 +59,8 @@ pub fn report(silent_from: Instant) {
 /// Calls `poll`, and returns the latest time that it reported. Enclosing timeouts get the report too.
 pub fn observe<T>(poll: impl FnOnce() -> T) -> (T, Option<Instant>) {
     let outer = REPORTED.take();
-    let (result, reported) = (poll(), REPORTED.get());
+    let result = poll();
+    let reported = REPORTED.get();
     REPORTED.set(outer.max(reported));
     (result, reported)
 }
@@ -215,7 +216,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_progress_of_other_work_counts_only_through_an_activity() {
-        let (started, activity) = (Instant::now(), Activity::default());
+        let started = Instant::now();
+        let activity = Activity::default();
         let (_, unrelated, waiting) = tokio::join!(
             timeout(2 * SECOND, activity.record(read_for_a_minute_and_hang(Duration::ZERO))),
             async { timeout(2 * SECOND, pending::<()>()).await.map_err(|_| started.elapsed()) },

@@ -41,7 +41,8 @@ fn socket_rows() -> impl Iterator<Item = String> {
 fn unresponsive_peer(row: &str) -> Option<SocketAddr> {
     let columns: Vec<&str> = row.split_ascii_whitespace().collect();
     let [_, _, peer, _, _, _, retransmissions, _, probes, ..] = columns[..] else { return None };
-    let (retransmissions, probes) = (u32::from_str_radix(retransmissions, 16).ok()?, probes.parse::<u32>().ok()?);
+    let retransmissions = u32::from_str_radix(retransmissions, 16).ok()?;
+    let probes = probes.parse::<u32>().ok()?;
     (retransmissions >= RETRANSMISSIONS_UNTIL_UNRESPONSIVE || probes >= PROBES_UNTIL_UNRESPONSIVE)
         .then(|| parse_address(peer))?
 }

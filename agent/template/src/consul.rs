@@ -103,7 +103,8 @@ pub fn parse_consul_block(mut block: ConfigBlock) -> Result<ConsulSettings, Stri
     let auth = match block.take_block("auth")? {
         Some(mut auth) => {
             let enabled = auth.take_bool("enabled")?.unwrap_or(true);
-            let (user, password) = (auth.take_string("username")?.unwrap_or_default(), auth.take_string("password")?);
+            let user = auth.take_string("username")?.unwrap_or_default();
+            let password = auth.take_string("password")?;
             auth.finish()?;
             (enabled && !user.is_empty()).then(|| match password {
                 Some(password) if !password.is_empty() => format!("{user}:{password}"),

@@ -102,7 +102,8 @@ mod tests {
                 Duration::ZERO,
             )
         };
-        let (mut errors, start) = (DataErrors::default(), Instant::now());
+        let mut errors = DataErrors::default();
+        let start = Instant::now();
         for (second, update, expected) in [
             (0, failed(false), None),
             (59, failed(false), None),

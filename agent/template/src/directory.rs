@@ -11,7 +11,9 @@ const VISITED_ENTRIES_MAX: usize = 10_000;
 /// Returns all files under a directory, sorted by path, and any read errors. If `path` is not a directory, returns
 /// `path` itself.
 pub fn files_below(path: &Path, follows_links: bool) -> (Vec<PathBuf>, Vec<String>) {
-    let (mut found, mut wrong, mut seen) = (Vec::new(), Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut wrong = Vec::new();
+    let mut seen = 0;
     if fs::metadata(path).is_ok_and(|found| !found.is_dir()) {
         return (vec![path.to_owned()], wrong);
     }

@@ -64,7 +64,8 @@ pub fn parse_exec_block(mut block: ConfigBlock, timeout: Duration) -> Result<Opt
             let mut both = |new: &'static str, old: &'static str| -> Result<Vec<String>, String> {
                 Ok([env.take_strings(new)?, env.take_strings(old)?].into_iter().flatten().flatten().collect())
             };
-            let (allowlist, denylist) = (both("allowlist", "whitelist")?, both("denylist", "blacklist")?);
+            let allowlist = both("allowlist", "whitelist")?;
+            let denylist = both("denylist", "blacklist")?;
             let found = Environment {
                 pristine: env.take_bool("pristine")?.unwrap_or(false),
                 custom: env.take_strings("custom")?.unwrap_or_default(),

@@ -56,7 +56,8 @@ impl FailureMark {
             (true, true) | (false, false) => Ok(()),
         });
         if let Err(error) = updated.await {
-            let (output, reason) = (self.output.display(), format_io_error(&error));
+            let output = self.output.display();
+            let reason = format_io_error(&error);
             report(Level::Warn, &format!("could not record the result of the command for {output}: {reason}"));
         }
     }

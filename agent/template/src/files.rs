@@ -331,7 +331,8 @@ mod tests {
     #[test]
     fn writing_to_a_symlink_updates_the_target_file_and_keeps_the_link() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let (real, link) = (folder.path().join("real"), folder.path().join("link"));
+        let real = folder.path().join("real");
+        let link = folder.path().join("link");
         fs::write(&real, "1").expect("a new file");
         symlink(&real, &link).expect("a new link");
         assert_eq!(write(&target_with_defaults(link.clone()), b"2"), Ok(true));
@@ -342,7 +343,8 @@ mod tests {
     #[test]
     fn a_dangling_link_is_followed_unless_it_leaves_the_sandbox() {
         let folder = tempfile::tempdir().unwrap();
-        let (sandbox, link) = (folder.path().join("in"), folder.path().join("in/link"));
+        let sandbox = folder.path().join("in");
+        let link = folder.path().join("in/link");
         fs::create_dir(&sandbox).unwrap();
         symlink("../out/real", &link).unwrap();
         symlink(folder.path().join("real"), sandbox.join("absolute")).unwrap();
@@ -357,7 +359,8 @@ mod tests {
     #[test]
     fn only_a_regular_file_is_replaced() {
         let folder = tempfile::tempdir().unwrap();
-        let (socket, link) = (folder.path().join("socket"), folder.path().join("link"));
+        let socket = folder.path().join("socket");
+        let link = folder.path().join("link");
         let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
         symlink(&socket, &link).unwrap();
         for path in [socket.clone(), link] {
@@ -382,7 +385,8 @@ mod tests {
     #[test]
     fn paths_outside_the_sandbox_are_rejected() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let (inside, outside) = (folder.path().join("in"), folder.path().join("out"));
+        let inside = folder.path().join("in");
+        let outside = folder.path().join("out");
         fs::create_dir(&inside).expect("a new folder");
         fs::create_dir(&outside).expect("a new folder");
         symlink(&outside, inside.join("link")).expect("a new link");

@@ -134,7 +134,8 @@ impl TemplateGroups {
         }
         running.is_busy = true;
         let settings = &runner.settings;
-        let (first, mut places) = (running.places[0], running.places.iter().copied());
+        let first = running.places[0];
+        let mut places = running.places.iter().copied();
         let with_token = places.find(|place| !settings.templates[*place].token.0.is_empty());
         let data = runner.data_of_template(with_token.unwrap_or(first));
         let work = FileReplacementTask {

@@ -64,7 +64,9 @@ impl RenderHost for SystemHost {
 
     fn issue_certificate(&self, request: &CertificateRequest) -> Result<String, String> {
         let CertificateRequest { common_name, addresses, dns_names, days, key, issuer } = request;
-        let (common_name, addresses, dns_names) = (common_name.clone(), addresses.clone(), dns_names.clone());
+        let common_name = common_name.clone();
+        let addresses = addresses.clone();
+        let dns_names = dns_names.clone();
         let names = CertificateNames { common_name, dns_names, addresses, uris: Vec::new() };
         let from_ms = SystemClock.wall_ms();
         let validity = Validity { from_ms, until_ms: from_ms + u64::from(*days) * 86_400_000 };
@@ -92,7 +94,8 @@ impl RenderHost for SystemHost {
         agent_runtime::open_files::restore_inherited_limit(Some(child.id()));
         let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         let (done, ended) = mpsc::channel();
-        let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
         // Drain both pipes while the plugin runs, or the plugin could block on a full pipe.
         let readers = Builder::new().spawn(move || read_plugin_pipe(stderr)).and_then(|errors| {
             // Ignore a failed send: the receiver has been dropped if the plugin timed out.

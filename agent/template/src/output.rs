@@ -78,7 +78,8 @@ impl<'a> Output<'a> {
                 owed_commands.insert(place);
             }
         }
-        let (groups, (rewrites, unwritten, repairs)) = (TemplateGroups::new(runner).await?, Default::default());
+        let groups = TemplateGroups::new(runner).await?;
+        let (rewrites, unwritten, repairs) = Default::default();
         let is_from_hub = runner.settings.templates.iter().any(|template| template.ledger.is_some());
         let first_outputs = is_from_hub.then(|| (Instant::now() + INITIAL_RENDER_WAIT_MAX, Outputs::new()));
         Ok(Output { runner, done, groups, retries, owed_commands, rewrites, unwritten, first_outputs, repairs })
@@ -215,7 +216,8 @@ impl<'a> Output<'a> {
     }
 
     async fn write(&mut self, made: Outputs) -> Result<bool, String> {
-        let (mut changed, mut writing) = (Vec::new(), JoinSet::new());
+        let mut changed = Vec::new();
+        let mut writing = JoinSet::new();
         let mut waiting = made.into_iter();
         loop {
             while writing.len() < CONCURRENT_WRITES_MAX
@@ -283,7 +285,8 @@ impl<'a> Output<'a> {
     /// A file gets back the content that was last written to it. A newer render or its check may have failed since
     /// then. That error stays in the template's status, because restoring the older content does not fix it.
     async fn restore_changed_files(&mut self) -> Result<(), String> {
-        let (runner, mut restored) = (self.runner, Vec::new());
+        let runner = self.runner;
+        let mut restored = Vec::new();
         let due = self.repairs.scan_for_changes(&runner.settings, |place| self.unwritten.contains_key(&place)).await;
         if runner.states.as_ref().is_some_and(|states| states.is_frozen()) {
             return Ok(());
@@ -325,7 +328,8 @@ impl<'a> Output<'a> {
     /// # Errors
     /// A template with `error_fatal` failed, as in [`Output::write_and_run_commands`].
     pub async fn retry_writes_and_commands(&mut self) -> Result<bool, String> {
-        let (mut single, runner) = (BTreeMap::new(), self.runner);
+        let mut single = BTreeMap::new();
+        let runner = self.runner;
         let is_frozen = runner.states.as_ref().is_some_and(|states| states.is_frozen());
         for place in self.rewrites.due_templates() {
             // The result of this retry is not known yet, because a group's files are written in the background. Record

@@ -170,7 +170,8 @@ fn to_template_dependency(read: &DataDependency) -> Dependency {
     match read.clone() {
         DataDependency::Instances { service: name, tag, passing, datacenter } => {
             let statuses = vec![if passing { "passing" } else { "any" }.to_owned()];
-            let (near, peer) = (String::new(), String::new());
+            let near = String::new();
+            let peer = String::new();
             Dependency::Service(Box::new(InstanceSelector {
                 name,
                 tag,

@@ -111,7 +111,8 @@ fn prepare_plugin_template(
              block to an agent's configuration file"
         ));
     };
-    let (config, template) = (settings.config.clone(), read_template_text(settings)?);
+    let config = settings.config.clone();
+    let template = read_template_text(settings)?;
     let request = RenderRequest { config, template, node, datacenter };
     Ok(PluginTemplate {
         place,

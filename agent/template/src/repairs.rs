@@ -146,7 +146,8 @@ impl FileChangeScanner {
         if self.next_scan.is_none_or(|at| Instant::now() < at) {
             return due;
         }
-        let (mut watched, scanned) = (std::mem::take(&mut self.watched), Arc::clone(settings));
+        let mut watched = std::mem::take(&mut self.watched);
+        let scanned = Arc::clone(settings);
         let scan = spawn_blocking(move || {
             watched.iter_mut().for_each(|(place, files)| files.check_for_changes(&scanned.templates[*place]));
             watched
@@ -171,7 +172,8 @@ mod tests {
 
     #[test]
     fn the_first_local_edit_of_a_rendered_file_is_undone_immediately() {
-        let (mut history, start) = (FileRestoreHistory::default(), Instant::now());
+        let mut history = FileRestoreHistory::default();
+        let start = Instant::now();
         assert_eq!(history.record_scan(true, start), (false, None));
         assert_eq!(history.record_scan(false, start), (true, Some(FILE_RESTORED_NOTICE)));
         assert_eq!(
@@ -183,7 +185,9 @@ mod tests {
 
     #[test]
     fn the_delay_between_repairs_grows_if_a_file_is_modified_repeatedly() {
-        let (mut history, mut now, mut repairs) = (FileRestoreHistory::default(), Instant::now(), 0);
+        let mut history = FileRestoreHistory::default();
+        let mut now = Instant::now();
+        let mut repairs = 0;
         for _ in 0..86_400 / SCAN_INTERVAL.as_secs() {
             now += SCAN_INTERVAL;
             let (is_due, problem) = history.record_scan(false, now);

@@ -179,7 +179,8 @@ impl Runner {
         let options = QueryOptions::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
         let _plugin_tasks = self.start_plugins(&mut prepared, &options.for_changes_only(), &results_tx);
         let mut followed = self.start_watches(prepared, options, tx);
-        let (mut is_changed, mut untold) = (false, self.manager.as_ref());
+        let mut is_changed = false;
+        let mut untold = self.manager.as_ref();
         let mut notices = ThrottledLog::new(&self.report, Arc::clone(&followed.key_names));
         loop {
             let mut products = self.render_due_templates(&mut followed, output, &mut notices).await?;
@@ -196,8 +197,8 @@ impl Runner {
                 }
             }
             let due = followed.renderer.next_step_deadline().map(|at| followed.begun + at.since_start());
-            let (reload_at, retry_at) =
-                (program.as_ref().and_then(SupervisedProcess::reload_deadline), output.next_retry());
+            let reload_at = program.as_ref().and_then(SupervisedProcess::reload_deadline);
+            let retry_at = output.next_retry();
             let mut next = tokio::select! {
                 biased;
                 control = controls.recv() => match handle_control(control, program.as_ref()) {
@@ -277,7 +278,8 @@ impl Runner {
         notices: &mut ThrottledLog,
     ) -> Result<Vec<(usize, RenderedOutput)>, String> {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
-        let (host, now) = (self.host.clone(), Instant::from_start(followed.begun.elapsed()));
+        let host = self.host.clone();
+        let now = Instant::from_start(followed.begun.elapsed());
         let mut quarantines = std::mem::take(&mut followed.quarantines);
         // Render on a blocking thread, because templates may run commands.
         let stepped = spawn_blocking(move || {
@@ -304,7 +306,8 @@ impl Runner {
                 Some((vault, _)) => {
                     // If the templates are rendered only once (`once`), do not reuse a certificate that is due for
                     // renewal, because no later render would replace it.
-                    let (files, accepts_due) = (step.certificate_files.remove(&*new), !self.settings.once);
+                    let files = step.certificate_files.remove(&*new);
+                    let accepts_due = !self.settings.once;
                     let reuse = files.map(|files| CertificateReuseOptions { files, accepts_due });
                     spawn(Arc::clone(vault).watch_secret(Arc::clone(&new), reuse, followed.tx.clone()))
                 }
@@ -378,8 +381,10 @@ impl Runner {
         let Some(renderers) = &self.renderers else { return Vec::new() };
         let templates = std::mem::take(&mut prepared.by_plugin);
         let start = |template: PluginTemplate| {
-            let (plugins, data) = (Arc::clone(&renderers.plugins), self.data_of_template(template.place));
-            let (states, key_names) = (self.states.clone(), Arc::clone(&prepared.key_names));
+            let plugins = Arc::clone(&renderers.plugins);
+            let data = self.data_of_template(template.place);
+            let states = self.states.clone();
+            let key_names = Arc::clone(&prepared.key_names);
             let task = render(template, plugins, data, Arc::clone(options), states, key_names, tx.clone());
             AbortOnDropTask(spawn(task).abort_handle())
         };

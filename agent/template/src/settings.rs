@@ -343,7 +343,8 @@ fn decode_wait(block: &mut ConfigBlock) -> Result<Option<DebounceSettings>, Stri
     }
     let Some(mut wait) = block.take_block("wait")? else { return Ok(None) };
     let enabled = wait.take_bool("enabled")?.unwrap_or(true);
-    let (min, max) = (wait.take_duration("min")?.unwrap_or_default(), wait.take_duration("max")?);
+    let min = wait.take_duration("min")?.unwrap_or_default();
+    let max = wait.take_duration("max")?;
     let max = max.unwrap_or(min.saturating_mul(4));
     if max < min {
         return Err(format!("{} must not be less than min in the same wait block", wait.full_key_name("max")));
@@ -419,7 +420,8 @@ fn decode_template(mut block: ConfigBlock, defaults: &TemplateDefaults) -> Resul
     // `uid` and `gid` are the older names of `user` and `group`. An ID of -1 means unchanged.
     let mut owner =
         |name, id| Ok::<_, String>(text(block.take_string(name)?.or(block.take_string(id)?.filter(|id| id != "-1"))));
-    let (user, owning_group) = (owner("user", "uid")?, owner("group", "gid")?);
+    let user = owner("user", "uid")?;
+    let owning_group = owner("group", "gid")?;
     let found = TemplateSettings {
         renderer: text(block.take_string("renderer")?),
         config: block.take_object_as_json("config")?,
@@ -458,9 +460,12 @@ fn decode_template(mut block: ConfigBlock, defaults: &TemplateDefaults) -> Resul
         command_name: String::new(),
         wait: if own_wait { decode_wait(&mut block)? } else { defaults.wait },
     };
-    let (source, contents) = (block.full_key_name("source"), block.full_key_name("contents"));
-    let (destination, for_each) = (block.full_key_name("destination"), block.full_key_name("for_each"));
-    let (command, check_config) = (block.full_key_name("command"), block.full_key_name("check_config"));
+    let source = block.full_key_name("source");
+    let contents = block.full_key_name("contents");
+    let destination = block.full_key_name("destination");
+    let for_each = block.full_key_name("for_each");
+    let command = block.full_key_name("command");
+    let check_config = block.full_key_name("check_config");
     block.finish()?;
     if !found.check_config.is_empty() && !found.check.as_ref().is_some_and(|check| check.contains(".config")) {
         return Err(format!("{check_config} is not used: pass {{{{.config}}}} to the check command"));

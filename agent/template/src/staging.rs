@@ -125,7 +125,8 @@ impl RenderedOutput {
 /// Merges all writes to the same path, so that each file is replaced at most once, and only if its final content
 /// differs from its current content.
 fn combine_writes(writes: Vec<FileToWrite>) -> Vec<FileToWrite> {
-    let (mut files, mut positions) = (Vec::<FileToWrite>::new(), BTreeMap::new());
+    let mut files = Vec::<FileToWrite>::new();
+    let mut positions = BTreeMap::new();
     for write in writes {
         let position = *positions.entry(write.path.clone()).or_insert(files.len());
         match files.get_mut(position) {
@@ -421,7 +422,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("log");
         fs::write(&path, "1").expect("a new file");
-        let (user, group) = (String::new(), String::new());
+        let user = String::new();
+        let group = String::new();
         let shown = path.display().to_string();
         let added = FileToWrite { path: shown, user, group, mode: None, appends: true, text: b"2".to_vec() };
         let all = stage_one_file_per_name(folder.path(), "services", &[], vec![added]);

@@ -155,7 +155,8 @@ impl SupervisedProcess {
             self.signal(self.exec.kill_signal);
         }
         let mut is_group_signaled = is_running && self.signals_group;
-        let (mut interruptions, mut is_open) = (ReceivedStopRequests::default(), true);
+        let mut interruptions = ReceivedStopRequests::default();
+        let mut is_open = true;
         let mut deadline = pin!(sleep(self.exec.kill_timeout));
         while self.child.id().is_some() || self.group.is_some_and(process_group_has_members) {
             let is_running = self.child.id().is_some();

@@ -121,7 +121,8 @@ pub async fn watch_dependency(
     updates: mpsc::Sender<DependencyUpdate>,
 ) {
     loop {
-        let (source, options) = (Arc::clone(&data), Arc::clone(&options));
+        let source = Arc::clone(&data);
+        let options = Arc::clone(&options);
         tokio::select! {
             biased;
             () = data.token_changed() => {}
@@ -136,7 +137,8 @@ async fn watch_using_current_token(
     options: Arc<QueryOptions>,
     updates: &mpsc::Sender<DependencyUpdate>,
 ) {
-    let (turns, saved) = (Arc::clone(&options), options.decodes.then(|| data.saved_response(&dependency)).flatten());
+    let turns = Arc::clone(&options);
+    let saved = options.decodes.then(|| data.saved_response(&dependency)).flatten();
     let mut watcher =
         Watcher { data, dependency, options, saved, has_value: false, failures: 0, next_change: NextChange::Unknown };
     loop {
@@ -306,7 +308,8 @@ impl Watcher {
     /// Removes the datacenters that do not respond.
     async fn reachable_datacenters(&self, all: Value) -> Value {
         let Value::List(names) = &all else { return all };
-        let (client, mut found) = (self.data.client(), Vec::new());
+        let client = self.data.client();
+        let mut found = Vec::new();
         for name in names.iter() {
             let Value::Text(text) = name else { continue };
             if client.catalog().services().datacenter(&text.chars()).consistent().await.is_ok() {
@@ -343,7 +346,8 @@ pub async fn build_dependency_request(
     let Some(endpoint) = api_query_for(dependency, &node) else {
         return Err(Error::Config("internal error: the template's query has no API endpoint".to_owned()));
     };
-    let (call, dependency) = (Call { query: endpoint.query, ..Call::get(endpoint.path) }, Arc::clone(dependency));
+    let call = Call { query: endpoint.query, ..Call::get(endpoint.path) };
+    let dependency = Arc::clone(dependency);
     Ok(client.request(call, move |raw| match raw.status {
         403 => Err(Error::from_status(raw.status, &raw.body)),
         200 if !decodes => Ok(Fetched { value: Value::Nil, response: raw }),

@@ -64,7 +64,8 @@ impl CertificateDefect {
         roots: &Arc<TrustedRoots>,
         settings: &AgentTlsSettings,
     ) -> Option<CertificateDefect> {
-        let ((sent, intermediates), now) = (own.chain.split_first()?, UnixTime::now());
+        let (sent, intermediates) = own.chain.split_first()?;
+        let now = UnixTime::now();
         let mut verified =
             TrustedClientVerifier::mandatory(Arc::clone(roots)).verify_client_cert(sent, intermediates, now).map(drop);
         if settings.is_server {

@@ -52,7 +52,8 @@ pub enum KeyError {
 
 impl KeyError {
     pub(super) fn new(error: Error, cert_file: &str, key_file: &str) -> KeyError {
-        let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
+        let cert_file = cert_file.to_owned();
+        let key_file = key_file.to_owned();
         match error {
             Error::InconsistentKeys(_) => KeyError::Mismatch { cert_file, key_file },
             Error::General(cause) => KeyError::Unusable { cert_file, key_file, cause },

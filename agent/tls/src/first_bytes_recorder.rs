@@ -33,7 +33,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstBytesRecorder<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
-        let (read, known) = (&into.filled()[before..], self.count);
+        let read = &into.filled()[before..];
+        let known = self.count;
         let taken = read.len().min(RECORDED_BYTES_MAX - known);
         self.bytes[known..known + taken].copy_from_slice(&read[..taken]);
         self.count += taken;

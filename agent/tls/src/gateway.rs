@@ -75,7 +75,8 @@ pub fn client_config(
     own: Option<&OwnCertificate>,
     alpn: Option<&str>,
 ) -> Result<Arc<ClientConfig>, ConfigError> {
-    let (mut roots, provider) = (TrustedRoots::none(), Arc::new(super::ciphers::provider()));
+    let mut roots = TrustedRoots::none();
+    let provider = Arc::new(super::ciphers::provider());
     roots.add_pem(ca_pem).map_err(ConfigError::GatewayRoots)?;
     let algorithms = provider.signature_verification_algorithms;
     let verifier = Arc::new(TrustedServerVerifier { roots: Arc::new(roots), verifies_name: true, algorithms });

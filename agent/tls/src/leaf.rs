@@ -51,7 +51,8 @@ impl LeafCertificate {
     pub fn select_issuer_chain(&self, candidates: &[String]) -> Vec<String> {
         let read = |pem: &str| Certificate::read(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?);
         let cas: Vec<_> = candidates.iter().filter_map(|pem| Some((pem, read(pem)?))).collect();
-        let (mut chain, mut issuers) = (Vec::new(), Vec::from_iter(Certificate::read(&self.0).map(|leaf| leaf.issuer)));
+        let mut chain = Vec::new();
+        let mut issuers = Vec::from_iter(Certificate::read(&self.0).map(|leaf| leaf.issuer));
         while let Some((pem, ca)) = cas
             .iter()
             .find(|(pem, ca)| (ca.is_ca || ca.version < 3) && issuers.contains(&ca.subject) && !chain.contains(*pem))

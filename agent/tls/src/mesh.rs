@@ -140,7 +140,8 @@ pub(super) fn protocol_versions(allowed: &TlsParameters) -> Vec<&'static Support
 }
 
 pub(super) fn crypto_provider(allowed: &TlsParameters) -> Arc<CryptoProvider> {
-    let (mut provider, names) = (super::ciphers::provider(), &allowed.cipher_suites);
+    let mut provider = super::ciphers::provider();
+    let names = &allowed.cipher_suites;
     provider.cipher_suites.retain(|suite| {
         suite.tls13().is_some() || names.is_empty() || names.iter().any(|name| suite.suite().as_str() == Some(name))
     });
@@ -157,7 +158,8 @@ mod tests {
 
     #[test]
     fn a_host_whose_clock_is_behind_still_accepts_current_certificates() {
-        let (now_ms, day_ms) = (SystemClock.wall_ms(), 86_400_000);
+        let now_ms = SystemClock.wall_ms();
+        let day_ms = 86_400_000;
         let days = |from: u64, until: u64| Validity {
             from_ms: now_ms + from * day_ms - day_ms,
             until_ms: now_ms + until * day_ms - day_ms,

@@ -98,7 +98,8 @@ fn matches_no_proxy_entry(entry: &str, target: &HostPort) -> bool {
         return target.ip().is_some_and(|ip| range.contains(ip));
     }
     let Some(pattern) = HostPort::parse(entry.trim_start_matches(['*', '.']), target.port) else { return entry == "*" };
-    let (name, domain) = (target.host.to_str(), pattern.host.to_str());
+    let name = target.host.to_str();
+    let domain = pattern.host.to_str();
     let prefix = name.trim_end_matches('.').strip_suffix(domain.trim_end_matches('.'));
     pattern.port == target.port && prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
 }
@@ -187,7 +188,8 @@ mod tests {
             ("2.1", "192.0.2.1", false),
             ("::1", "[::1]:443", true),
         ] {
-            let (settings, hub) = (ProxySettings::new("proxy:3128", no_proxy), HostPort::parse(hub, 8302).unwrap());
+            let settings = ProxySettings::new("proxy:3128", no_proxy);
+            let hub = HostPort::parse(hub, 8302).unwrap();
             assert_eq!(settings.proxy_for(&hub).unwrap().is_none(), is_direct, "{no_proxy:?} and {hub}");
         }
     }

@@ -119,7 +119,8 @@ impl TrustedRoots {
     /// self-signed certificate.
     pub fn read_cas(file: &str, folder: &str) -> Result<Option<TrustedRoots>, RootsError> {
         let Some(found) = read_files(file, folder)? else { return Ok(None) };
-        let (mut trusted, mut has_self_signed) = (TrustedRoots::none(), false);
+        let mut trusted = TrustedRoots::none();
+        let mut has_self_signed = false;
         for (file, certificate) in found {
             match Certificate::read(&certificate) {
                 Some(read) if !can_act_as_ca(&certificate) => {
@@ -209,7 +210,8 @@ impl TrustedRoots {
     ) -> Result<(), Error> {
         self.verify_in_time(sent, now, |now| {
             self.verify_pinned_or_v1_certificate(sent, now).unwrap_or_else(|| {
-                let (parsed, algorithms) = (ParsedCertificate::try_from(sent)?, webpki::ALL_VERIFICATION_ALGS);
+                let parsed = ParsedCertificate::try_from(sent)?;
+                let algorithms = webpki::ALL_VERIFICATION_ALGS;
                 verify_server_cert_signed_by_trust_anchor(&parsed, &self.authorities, intermediates, now, algorithms)
             })
         })

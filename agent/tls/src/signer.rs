@@ -38,13 +38,15 @@ pub fn verify_and_get_signer_names(
     signature: &[u8],
 ) -> Result<Vec<String>, SignerError> {
     let read = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).map_err(SignerError::InvalidPem);
-    let (authority, certificate) = (read(authority)?, read(pem)?);
+    let authority = read(authority)?;
+    let certificate = read(pem)?;
     let anchor = webpki::anchor_from_trusted_cert(&authority).map_err(SignerError::Untrusted)?;
     let signer = EndEntityCert::try_from(&certificate).map_err(SignerError::Untrusted)?;
     // Verify as of the start of the validity period, so that expiry is ignored.
     let (began_ms, _) = validity_of(pem).ok_or(SignerError::Malformed)?;
     let began = UnixTime::since_unix_epoch(Duration::from_millis(began_ms));
-    let (algorithms, anchors) = (webpki::ALL_VERIFICATION_ALGS, [anchor]);
+    let algorithms = webpki::ALL_VERIFICATION_ALGS;
+    let anchors = [anchor];
     signer
         .verify_for_usage(algorithms, &anchors, &[], began, KeyUsage::client_auth(), None, None)
         .map_err(SignerError::Untrusted)?;
@@ -63,7 +65,8 @@ mod tests {
     fn a_signature_is_verified_even_if_the_signers_certificate_has_expired() {
         let long = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
         let [ours, theirs] = [create_ca("ours", &[], long).unwrap(), create_ca("theirs", &[], long).unwrap()];
-        let (key, other_key) = (CertificateKeyPair::generate().unwrap(), CertificateKeyPair::generate().unwrap());
+        let key = CertificateKeyPair::generate().unwrap();
+        let other_key = CertificateKeyPair::generate().unwrap();
         let names = CertificateNames {
             common_name: "client.dc1.consul".to_owned(),
             dns_names: vec!["client.dc1.consul".to_owned()],

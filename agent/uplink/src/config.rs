@@ -193,7 +193,8 @@ fn generate_retry_token_key(env: &Env) -> Arc<hkdf::Prk> {
 }
 
 fn build_quic_client_config(env: &Env, tls: QuicClientConfig) -> ClientConfig {
-    let (mut config, random) = (ClientConfig::new(Arc::new(tls)), Arc::clone(&env.random));
+    let mut config = ClientConfig::new(Arc::new(tls));
+    let random = Arc::clone(&env.random);
     config.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&random_bytes::<20>(&*random))));
     config
 }

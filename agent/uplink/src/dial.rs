@@ -125,7 +125,8 @@ impl Dialer {
     }
 
     async fn connect_tcp(&self, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
-        let (started, limit) = (Instant::now(), TCP_RESPONSE_TIMEOUT + report_round_trip(self.round_trip));
+        let started = Instant::now();
+        let limit = TCP_RESPONSE_TIMEOUT + report_round_trip(self.round_trip);
         let connected = timeout(limit, self.config.env.network.connect(to)).await;
         let stream = connected.map_err(|_| ConnectError::NoResponse)?.map_err(ConnectError::Unreachable)?;
         report_round_trip(started.elapsed());
@@ -259,7 +260,8 @@ impl DialAttempt<'_> {
     }
 
     async fn quic_handshake(&mut self, to: SocketAddr, limit: Duration) -> Result<Uplink, ConnectError> {
-        let (config, responded) = (&self.dialer.config, PeerRespondedFlag::default());
+        let config = &self.dialer.config;
+        let responded = PeerRespondedFlag::default();
         let client = config.client_config(self.role, Transport::Quic, self.keep_alive, responded.clone());
         let connecting = self.dialer.endpoint_for(to)?.connect_with(client, to, &self.remote.host.to_str())?;
         self.finish_quic_handshake(to, (connecting, responded), limit).await

@@ -73,7 +73,8 @@ impl Uplink {
     /// interval that the connection was dialed with.
     pub async fn close_when_silent(&self, keep_alive: Duration) -> String {
         let interval = self.effective_keep_alive_interval(keep_alive);
-        let (mut received, mut silence) = (self.traffic_counters().bytes_received, Duration::ZERO);
+        let mut received = self.traffic_counters().bytes_received;
+        let mut silence = Duration::ZERO;
         while silence < interval + KEEPALIVE_RESPONSE_TIMEOUT.max(silence::ordinary_pause(self.rtt())) {
             sleep(CHECK_INTERVAL).await;
             let before = std::mem::replace(&mut received, self.traffic_counters().bytes_received);

@@ -48,10 +48,11 @@ impl Uplink {
     /// Tests whether the other side responds, within about a second. Sends nothing if a pending packet, such as a
     /// request, is acknowledged in time.
     async fn probe(&self) -> bool {
-        let (since, acknowledgments) =
-            (self.silent_since().unwrap_or_else(Instant::now), self.acknowledgments_received());
+        let since = self.silent_since().unwrap_or_else(Instant::now);
+        let acknowledgments = self.acknowledgments_received();
         let stream_frames = || self.shared.connection.stats().frame_rx.stream;
-        let (mut sent, mut queue_delay) = (0, Duration::ZERO);
+        let mut sent = 0;
+        let mut queue_delay = Duration::ZERO;
         while sent <= PROBE_PACKETS {
             let received = stream_frames();
             if sent > 0 {
@@ -98,7 +99,8 @@ impl Uplink {
     /// and when nothing has arrived for `keep_alive`.
     pub async fn monitor(&self, keep_alive: Duration, report: impl Fn(bool)) -> Infallible {
         loop {
-            let (mut received, mut silent_checks) = (self.datagrams_received(), 0);
+            let mut received = self.datagrams_received();
+            let mut silent_checks = 0;
             while silent_checks < CHECKS_PER_KEEP_ALIVE
                 && timeout(keep_alive / CHECKS_PER_KEEP_ALIVE, self.shared.reply_expected.notified()).await.is_err()
             {

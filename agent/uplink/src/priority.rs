@@ -365,7 +365,8 @@ impl AsyncRead for PrioritizedStream {
         let start = buffer.filled().len();
         let polled = AsyncRead::poll_read(Pin::new(&mut self.rx), context, buffer);
         ready!(self.report_progress(polled))?;
-        let (this, bytes) = (&mut *self, buffer.filled().len() - start);
+        let this = &mut *self;
+        let bytes = buffer.filled().len() - start;
         this.transfer.record_read(bytes);
         this.count_use(bytes);
         if let Some(response) = this.response.as_mut().filter(|response| !response.is_download()) {

@@ -91,7 +91,9 @@ mod tests {
         /// Simulates sending packets for a minute. Returns the longest round-trip time, and the throughput during the
         /// last round trip in bytes per second.
         fn send(&mut self, bytes_per_second: u64, latency: Duration) -> (Duration, u64) {
-            let (end, mut longest, mut rate) = (self.time + Duration::from_secs(60), Duration::ZERO, 0);
+            let end = self.time + Duration::from_secs(60);
+            let mut longest = Duration::ZERO;
+            let mut rate = 0;
             while self.time < end {
                 let in_flight = self.window.min(self.limit.max_window_bytes());
                 let rtt = latency.max(Duration::from_millis(in_flight * 1_000 / bytes_per_second));

@@ -68,7 +68,8 @@ impl QuicEndpoint {
     ) -> Result<QuicEndpoint, EndpointError> {
         let QuicSocket { socket, path_mtu } = env.network.quic_socket(address)?;
         let config = Config::new(env, AllowList(allowed.into()), path_mtu, tls)?;
-        let (settings, server) = (config.build_endpoint_config(reset_key, path_mtu)?, Some(config.server.clone()));
+        let settings = config.build_endpoint_config(reset_key, path_mtu)?;
+        let server = Some(config.server.clone());
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime));
         let (tcp_tx, tcp_rx) = mpsc::channel(PENDING_CONNECTIONS_MAX);
         Ok(QuicEndpoint {
@@ -89,7 +90,8 @@ impl QuicEndpoint {
     /// The address cannot be bound.
     pub async fn listen_tcp(&mut self, address: SocketAddr) -> io::Result<()> {
         let listener = self.config.env.network.listen(&ListenAddress::Tcp(address)).await?;
-        let (tx, allowed) = (self.tcp_tx.clone(), self.config.allowed.clone());
+        let tx = self.tcp_tx.clone();
+        let allowed = self.config.allowed.clone();
         let admit = move |_: &mut JoinSet<()>, stream, from: Option<SocketAddr>| {
             let Some(from) = from.map(unmapped) else { return };
             match allowed.check(from) {
@@ -151,7 +153,8 @@ impl QuicEndpoint {
     /// Returns the next connection attempt from an allowed and validated address, or `None` if the socket has failed.
     /// This is cancel-safe.
     pub async fn next(&self) -> Option<IncomingConnection> {
-        let (udp, tcp) = (self.next_udp_connection_attempt(), async { self.tcp_rx.lock().await.recv().await });
+        let udp = self.next_udp_connection_attempt();
+        let tcp = async { self.tcp_rx.lock().await.recv().await };
         let (attempt, address) = match self.is_tcp_first.load(Ordering::Relaxed) {
             true => tokio::select! { biased; next = tcp => next?, next = udp => next? },
             false => tokio::select! { biased; next = udp => next?, next = tcp => next? },

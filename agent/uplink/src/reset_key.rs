@@ -56,7 +56,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_stateless_reset_key_is_reused_unless_its_file_is_damaged() {
-        let (directory, env) = (tempfile::tempdir().expect("a directory"), Env::real());
+        let directory = tempfile::tempdir().expect("a directory");
+        let env = Env::real();
         let first = load(Some(directory.path()), &env).expect("a new one");
         assert_eq!(load(Some(directory.path()), &env).unwrap(), first);
         fs::write(directory.path().join("tls/links.key"), "short").expect("it is there");

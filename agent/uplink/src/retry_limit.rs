@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn a_retry_packet_is_sent_again_only_after_a_retransmission_timeout() {
-        let (mut limit, start) = (RetryLimiter::default(), Instant::now());
+        let mut limit = RetryLimiter::default();
+        let start = Instant::now();
         let allowed = [(0, 1), (50, 1), (50, 2), (999, 1)]
             .map(|(ms, id)| limit.try_acquire(start + Duration::from_millis(ms), attempt(id)));
         assert_eq!(allowed, [true, false, true, true]);
@@ -58,7 +59,8 @@ mod tests {
 
     #[test]
     fn memory_stays_bounded_during_a_flood_of_connection_attempts() {
-        let (mut limit, now) = (RetryLimiter::default(), Instant::now());
+        let mut limit = RetryLimiter::default();
+        let now = Instant::now();
         assert!((0..1_000).all(|id| limit.try_acquire(now, attempt(id))));
         assert_eq!(limit.0.len(), RECORDED_ATTEMPTS_MAX);
     }

@@ -54,7 +54,8 @@ impl Uplink {
     }
 
     async fn probe_until_unresponsive(&self) {
-        let (mut received, mut silence) = (self.acknowledgments_received(), Duration::ZERO);
+        let mut received = self.acknowledgments_received();
+        let mut silence = Duration::ZERO;
         // Never return once the connection is closed, because returning would report it as stalled. The caller's
         // request fails on its own in that case, with a more precise error.
         while self.has_ended() || silence < self.extend_timeout_for_rtt(SILENCE_MAX) {

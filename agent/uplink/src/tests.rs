@@ -73,14 +73,16 @@ async fn connected_pair(transport: Transport) -> (Uplink, Uplink) {
 async fn echo(client: &Uplink, server: &Uplink, bytes: usize) {
     let sent: Vec<u8> = (0..=250).cycle().take(bytes).collect();
     let request = async {
-        let (mut stream, mut received) = (client.open_stream().await.unwrap(), Vec::new());
+        let mut stream = client.open_stream().await.unwrap();
+        let mut received = Vec::new();
         stream.write_all(&sent).await.unwrap();
         stream.shutdown().await.unwrap();
         stream.read_to_end(&mut received).await.unwrap();
         assert!(received == sent);
     };
     let response = async {
-        let (mut stream, mut received) = (server.accept_stream().await.unwrap(), Vec::new());
+        let mut stream = server.accept_stream().await.unwrap();
+        let mut received = Vec::new();
         stream.read_to_end(&mut received).await.unwrap();
         stream.write_all(&received).await.unwrap();
     };
@@ -94,7 +96,8 @@ async fn start_proxy(response: String, to: SocketAddr) -> (DialOptions, JoinHand
     let task = tokio::spawn(async move {
         let expected = "CONNECT hub.invalid:443 HTTP/1.1\r\nHost: hub.invalid:443\r\n\
                         Proxy-Authorization: Basic bWU6cEBzcw==\r\n\r\n";
-        let (mut client, mut buffer) = (listener.accept().await.unwrap().0, [0; 1024]);
+        let mut client = listener.accept().await.unwrap().0;
+        let mut buffer = [0; 1024];
         client.read_exact(&mut buffer[..expected.len()]).await.unwrap();
         assert_eq!(String::from_utf8_lossy(&buffer[..expected.len()]), expected);
         client.write_all(response.as_bytes()).await.unwrap();
@@ -126,7 +129,8 @@ async fn one_port_accepts_both_sites_and_wan_pool_members() {
 #[tokio::test]
 async fn packet_batching_is_turned_off_once_a_hub_has_many_connections() {
     let (hub, address) = start_hub(&[]).await;
-    let (dialer, mut open) = (start_endpoint(&[]).dialer(), Vec::new());
+    let dialer = start_endpoint(&[]).dialer();
+    let mut open = Vec::new();
     for _ in 0..=PACKET_BATCHING_CONNECTIONS_MAX {
         let (dialed, accepted) = tokio::join!(dial_server(&dialer, address, Transport::Quic), accept(&hub));
         open.push((dialed.unwrap(), accepted));
@@ -148,7 +152,8 @@ async fn the_connectivity_check_succeeds_over_udp_and_tcp() {
 
 #[tokio::test]
 async fn both_transports_present_the_renewed_certificate() {
-    let ((mut hub, address), renewed) = (start_hub(&[]).await, new_wan_tls());
+    let (mut hub, address) = start_hub(&[]).await;
+    let renewed = new_wan_tls();
     hub.replace_certificate(&renewed).unwrap();
     for transport in TRANSPORTS {
         let (site, accepted) = connect(&hub, address, &dial_options_preferring(transport)).await;
@@ -175,7 +180,8 @@ async fn send_on_new_tunnel(uplink: &Uplink, bytes: usize) -> Box<dyn Stream> {
 
 /// Returns a site, a hub that accepts a backlog on `tunnels` of the site's tunnels, and streams that must stay open.
 async fn pair_for_backlog(transport: Transport, tunnels: usize) -> (Uplink, Uplink, Vec<Box<dyn Stream>>) {
-    let ((site, hub), mut streams) = (connected_pair(transport).await, Vec::new());
+    let (site, hub) = connected_pair(transport).await;
+    let mut streams = Vec::new();
     hub.set_stream_limit(2 * tunnels as u32);
     // A backlog needs a large receive window at the hub. Each open tunnel enlarges that window, so the hub opens 64
     // empty tunnels. The site must raise its stream limit to accept them. The round trip afterward ensures that the
@@ -192,7 +198,8 @@ async fn pair_for_backlog(transport: Transport, tunnels: usize) -> (Uplink, Upli
 /// has arrived by the time the hub has read those 100 KB.
 async fn percent_of_backlog_received(transport: Transport, bytes_each: usize, is_tunnel: bool) -> u64 {
     const TUNNELS: usize = 1_000;
-    let ((site, hub, mut streams), mut newest_data) = (pair_for_backlog(transport, TUNNELS).await, vec![0; 100_000]);
+    let (site, hub, mut streams) = pair_for_backlog(transport, TUNNELS).await;
+    let mut newest_data = vec![0; 100_000];
     for _ in 0..TUNNELS {
         streams.push(send_on_new_tunnel(&site, bytes_each).await);
     }
@@ -217,7 +224,8 @@ async fn a_new_100_kb_transfer_overtakes_earlier_downloads() {
 async fn a_small_page_stays_ahead_of_the_downloads_that_begin_just_after_it() {
     const DOWNLOADS: usize = 500;
     for transport in TRANSPORTS {
-        let ((site, hub, mut streams), mut page) = (pair_for_backlog(transport, DOWNLOADS).await, vec![0; 20_000]);
+        let (site, hub, mut streams) = pair_for_backlog(transport, DOWNLOADS).await;
+        let mut page = vec![0; 20_000];
         // Without yielding, so that nothing is sent before all data is queued.
         tokio::task::unconstrained(async {
             streams.push(send_on_new_tunnel(&site, page.len()).await);
@@ -298,16 +306,18 @@ async fn a_site_retries_udp_after_its_tcp_connection_to_the_hub_succeeds() {
             break (udp, tcp);
         }
     };
-    let (dialer, address) = (start_endpoint(&[]).dialer(), tcp.local_addr().unwrap().to_string());
+    let dialer = start_endpoint(&[]).dialer();
+    let address = tcp.local_addr().unwrap().to_string();
     let connection_id = async || {
         let mut packet = [0; 1500];
         udp.recv(&mut packet).await.unwrap();
         packet[6..14].to_vec()
     };
-    let (options, second_try) = (DialOptions::default(), async {
+    let options = DialOptions::default();
+    let second_try = async {
         let first = connection_id().await;
         while connection_id().await == first {}
-    });
+    };
     tokio::select! {
         biased;
         () = second_try => {}
@@ -318,7 +328,9 @@ async fn a_site_retries_udp_after_its_tcp_connection_to_the_hub_succeeds() {
 #[tokio::test]
 async fn a_site_does_not_fall_back_to_tcp_when_the_hub_postpones_the_quic_handshake() {
     let (hub, address) = start_hub(&[]).await;
-    let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), DialOptions::default());
+    let dialer = start_endpoint(&[]).dialer();
+    let address = address.to_string();
+    let options = DialOptions::default();
     let busy = async {
         hub.next().await.unwrap().ignore_attempt();
         accept(&hub).await
@@ -329,8 +341,10 @@ async fn a_site_does_not_fall_back_to_tcp_when_the_hub_postpones_the_quic_handsh
 
 #[tokio::test]
 async fn a_hub_does_not_keep_answering_an_abandoned_quic_handshake() {
-    let (hub, relay) = (start_endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
-    let (server, dialer) = (hub.local_address().unwrap(), start_endpoint(&[]).dialer());
+    let hub = start_endpoint(&[]);
+    let relay = UdpSocket::bind(ANY_PORT).await.unwrap();
+    let server = hub.local_address().unwrap();
+    let dialer = start_endpoint(&[]).dialer();
     let mut packet = [0; 1500];
     // Drop the client's first packet at the relay, and then abandon the attempt.
     let client = tokio::select! {
@@ -407,7 +421,9 @@ async fn a_proxy_error_includes_the_cause() {
 async fn allowed_cidrs_apply_to_both_transports_and_both_directions() {
     let others = [Cidr::parse("192.0.2.0/24").unwrap()];
     let (hub, address) = start_hub(&others).await;
-    let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), DialOptions::default());
+    let dialer = start_endpoint(&[]).dialer();
+    let address = address.to_string();
+    let options = DialOptions::default();
     tokio::select! {
         biased;
         _ = hub.next() => panic!("the address is not allowed"),
@@ -425,7 +441,8 @@ async fn an_invalid_packet_length_ends_the_tunnel() {
     let (hub, address) = start_hub(&[]).await;
     for length in [0, u16::MAX] {
         let site = async {
-            let (config, stream) = (hub.dialer().config, TcpStream::connect(address).await.unwrap());
+            let config = hub.dialer().config;
+            let stream = TcpStream::connect(address).await.unwrap();
             let mut stream = config.tunnel_connector.connect(address.ip().into(), stream).await.unwrap();
             stream.write_u16(length).await.unwrap();
             assert!(stream.read_u8().await.is_err());
@@ -437,11 +454,14 @@ async fn an_invalid_packet_length_ends_the_tunnel() {
 
 #[tokio::test]
 async fn a_restarted_hub_answers_a_site_keepalive_with_a_connection_reset() {
-    let (old, new, relay) = (start_endpoint(&[]), start_endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
+    let old = start_endpoint(&[]);
+    let new = start_endpoint(&[]);
+    let relay = UdpSocket::bind(ANY_PORT).await.unwrap();
     let hubs = [old.local_address().unwrap(), new.local_address().unwrap()];
     let current = std::cell::Cell::new(hubs[0]);
     let relaying = async {
-        let (mut packet, mut site) = ([0; 1500], None);
+        let mut packet = [0; 1500];
+        let mut site = None;
         loop {
             let (length, from) = relay.recv_from(&mut packet).await.unwrap();
             let site = *site.get_or_insert(from);
@@ -460,7 +480,8 @@ async fn a_restarted_hub_answers_a_site_keepalive_with_a_connection_reset() {
 
 #[tokio::test]
 async fn quic_stateless_resets_are_not_rate_limited() {
-    let (hub, socket) = (start_endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
+    let hub = start_endpoint(&[]);
+    let socket = UdpSocket::bind(ANY_PORT).await.unwrap();
     socket.connect(hub.local_address().unwrap()).await.unwrap();
     let keepalive = [0x40; 30];
     for _ in 0..200 {
@@ -473,7 +494,8 @@ async fn quic_stateless_resets_are_not_rate_limited() {
 #[tokio::test]
 async fn an_ipv4_endpoint_dials_an_ipv6_address_over_quic() {
     let remote = QuicEndpoint::listen(&Env::real(), "[::1]:0".parse().unwrap(), &[], &new_wan_tls(), &[7; 32]).unwrap();
-    let (dialer, address) = (start_endpoint(&[]).dialer(), remote.local_address().unwrap());
+    let dialer = start_endpoint(&[]).dialer();
+    let address = remote.local_address().unwrap();
     let dialing = async { dial_server(&dialer, address, Transport::Quic).await.unwrap() };
     let (dialed, accepted) = tokio::join!(dialing, accept(&remote));
     echo(&dialed, &accepted, 100).await;
@@ -498,8 +520,10 @@ async fn gossip_does_not_count_as_use_of_a_connection() {
 #[tokio::test]
 async fn a_knock_is_answered_over_either_transport_and_only_by_an_allowed_listener() {
     let [over_udp, over_both] = [false, true].map(|tries_tcp| Knock { repeats: true, tries_tcp });
-    let (server, tcp_only) = (start_endpoint(&[]), TcpListener::bind(ANY_PORT).await.unwrap());
-    let (udp, tcp) = (server.local_address().unwrap(), tcp_only.local_addr().unwrap());
+    let server = start_endpoint(&[]);
+    let tcp_only = TcpListener::bind(ANY_PORT).await.unwrap();
+    let udp = server.local_address().unwrap();
+    let tcp = tcp_only.local_addr().unwrap();
     let silent = UdpSocket::bind(ANY_PORT).await.unwrap();
     let [dialer, restricted] =
         [&[][..], &[Cidr::parse("192.0.2.0/24").unwrap()]].map(|cidrs| start_endpoint(cidrs).dialer());

@@ -97,7 +97,8 @@ mod tests {
     /// Simulates a write of 1 MiB, then `event`, then a delay of `wait`. Returns the resulting `TransferPhase`: `Start`
     /// if the next write begins a new transfer, and `Bulk` if it continues the first one.
     fn phase_after(event: impl FnOnce(&mut TransferTracker), wait: Duration) -> TransferPhase {
-        let (mut transfer, now) = (TransferTracker::default(), Instant::now());
+        let mut transfer = TransferTracker::default();
+        let now = Instant::now();
         transfer.record_write(1 << 20, now);
         event(&mut transfer);
         transfer.begin_new_transfer_if_idle(now + wait);

@@ -117,7 +117,8 @@ mod tests {
     /// Simulates a connection that uses the preferred transport and lasts for `seconds`. Returns the transport that is
     /// preferred afterward.
     fn simulate_connection(choice: &mut TransportChoice, seconds: u64, went_silent: bool) -> Transport {
-        let (transport, lasted) = (choice.preferred(), Duration::from_secs(seconds));
+        let transport = choice.preferred();
+        let lasted = Duration::from_secs(seconds);
         choice.record_connected(transport);
         choice.record_outcome(ConnectionOutcome { transport, lasted, keep_alive: KEEP_ALIVE_DEFAULT, went_silent });
         choice.preferred()

@@ -120,7 +120,8 @@ async fn supervise_tunnel(
     copying: impl Future<Output = io::Error>,
     established_rx: oneshot::Receiver<Weak<ConnectionState>>,
 ) {
-    let (mut copying, mut connection) = (pin!(copying), Weak::new());
+    let mut copying = pin!(copying);
+    let mut connection = Weak::new();
     let quic_ended = async {
         if let Ok(established) = established_rx.await {
             connection = established;

@@ -228,7 +228,8 @@ impl RemoteDatacenterCache {
             Some(previous) if previous.changed.is_some_and(|at| now < at + HOUR) => (WriteUrgency::Hourly, Some(now)),
             Some(_) => (WriteUrgency::Soon, Some(now)),
         };
-        let (size, is_storable) = (value.bytes.len(), value.fingerprint.is_some());
+        let size = value.bytes.len();
+        let is_storable = value.fingerprint.is_some();
         cache.insert(now, &key.bytes, Entry { value, saved_age_ms: 0, received_ms: None, changed }, size);
         if was_stored || (is_storable && cache.contains(&key.bytes)) {
             self.schedule.request_write(now, urgency);

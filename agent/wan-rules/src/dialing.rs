@@ -238,7 +238,8 @@ impl DialSchedule {
         self.entries.compact_sort_by_key(|entry| {
             (if let DialPhase::Waiting(until) = entry.phase { Some(until) } else { None }, !entry.is_proven)
         });
-        let (mut due, mut answered) = (Vec::new(), self.count_in_flight(Attempt::AfterKnock));
+        let mut due = Vec::new();
+        let mut answered = self.count_in_flight(Attempt::AfterKnock);
         let mut blind = self.count_in_flight(Attempt::Blind);
         for entry in self.entries.iter_mut().filter(|entry| !matches!(entry.phase, DialPhase::Trying(_))) {
             if entry.datacenter.as_deref().is_some_and(is_excluded) {
@@ -331,7 +332,8 @@ impl DialSchedule {
             }
             DialOutcome::Rejected(error) => (entry.backoff.delay_after_rejection(self.retry_interval), error),
             DialOutcome::Failed(error) => {
-                let (failing_for, is_watched) = (entry.failing_for(now), entry.is_watched());
+                let failing_for = entry.failing_for(now);
+                let is_watched = entry.is_watched();
                 entry.backoff.start_knocking(now, failing_for, is_watched);
                 (entry.delay_after_failure(now, self.retry_interval), error)
             }

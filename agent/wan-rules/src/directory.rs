@@ -282,7 +282,8 @@ impl ConnectionDirectory {
     /// Returns the servers that `me` can reach in any number of hops, if only the servers in `relays` forward traffic.
     pub fn reachable_servers(&self, me: &str, relays: &BTreeSet<&str>) -> BTreeSet<Arc<str>> {
         let Some(&me) = self.slots.get(me) else { return BTreeSet::new() };
-        let (is_reached, mut pending) = (vec![Cell::new(false); self.servers.len()], vec![me]);
+        let is_reached = vec![Cell::new(false); self.servers.len()];
+        let mut pending = vec![me];
         is_reached[me as usize].set(true);
         while let Some(from) = pending.pop() {
             for (to, _) in self.usable_links(me, from, relays, |to, _| !is_reached[to as usize].get()) {
@@ -299,7 +300,8 @@ impl ConnectionDirectory {
         let mut routes: Vec<Option<CompactRoute>> = vec![None; self.servers.len()];
         let Some(&me) = self.slots.get(me) else { return WanRoutes(routes) };
         routes[me as usize] = Some(CompactRoute { rtt_us: 0, hops: 0, through: [0; ROUTE_HOPS_MAX] });
-        let (mut reached, best) = (vec![me], Cell::from_mut(&mut routes[..]).as_slice_of_cells());
+        let mut reached = vec![me];
+        let best = Cell::from_mut(&mut routes[..]).as_slice_of_cells();
         for hops in 0..ROUTE_HOPS_MAX {
             // Extend copies of the previous round's routes, so that each round adds exactly one hop.
             let frontier: Vec<_> =
@@ -380,7 +382,8 @@ mod tests {
             copies.push(origin.clone());
         }
         for (base, (version, copy)) in (1..60).flat_map(|base| (1..59).zip(&copies).map(move |copy| (base, copy))) {
-            let (mut copy, change) = (copy.clone(), origin.change_since("a", base).unwrap());
+            let mut copy = copy.clone();
+            let change = origin.change_since("a", base).unwrap();
             match copy.store_change(change.clone()) {
                 ChangeOutcome::LacksBase => assert!(version < change.base),
                 _ => assert_eq!(copy.connection_list("a"), origin.connection_list("a"), "{base} {version}"),

@@ -256,7 +256,8 @@ mod tests {
 
     impl SimulatedNatPath {
         fn new(limit_s: u64, nat_timeout_s: u64) -> SimulatedNatPath {
-            let (search, now) = (KeepAliveTuner::new(Duration::from_secs(limit_s)), Instant::START);
+            let search = KeepAliveTuner::new(Duration::from_secs(limit_s));
+            let now = Instant::START;
             SimulatedNatPath { search, now, nat_timeout_s, changes_ports: true, has_conclusive_probes: true, probes: 0 }
         }
 
@@ -309,7 +310,8 @@ mod tests {
     #[test]
     fn occasional_packet_loss_and_address_changes_do_not_shorten_the_keepalive_interval() {
         let mut search = KeepAliveTuner::new(Duration::from_secs(25));
-        let (late, on_time) = (Some(NatProbeResult::Late), Some(NatProbeResult::OnTime));
+        let late = Some(NatProbeResult::Late);
+        let on_time = Some(NatProbeResult::OnTime);
         for (probe, has_new_address) in [(late, false), (late, false), (on_time, false), (None, true)].repeat(5) {
             assert!(!search.adjust_interval(Instant::START, probe, has_new_address));
         }
@@ -325,7 +327,8 @@ mod tests {
 
     #[test]
     fn a_busy_connection_sends_few_nat_timeout_probes() {
-        let (mut search, mut probes) = (KeepAliveTuner::new(Duration::from_secs(25)), 0);
+        let mut search = KeepAliveTuner::new(Duration::from_secs(25));
+        let mut probes = 0;
         for now in (0..24 * 3600).step_by(25).map(|seconds| Instant::START + Duration::from_secs(seconds)) {
             let probe = search.is_probe_due(now).then_some(NatProbeResult::Inconclusive);
             probes += u32::from(probe.is_some());
@@ -347,7 +350,8 @@ mod tests {
     #[test]
     fn the_tcp_fallback_is_disabled_for_a_day_if_the_tcp_connection_ends_quickly() {
         for (lasted, is_allowed) in [(Duration::from_secs(70), false), (HOUR, true)] {
-            let (mut tcp, ended) = (TcpFallback::default(), Instant::START + lasted);
+            let mut tcp = TcpFallback::default();
+            let ended = Instant::START + lasted;
             tcp.activate(Instant::START);
             tcp.record_disconnect(ended);
             assert_eq!((tcp.is_allowed(ended), tcp.is_allowed(ended + TRAFFIC_SAVING_RETRY_DELAY)), (is_allowed, true));

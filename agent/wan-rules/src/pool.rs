@@ -306,7 +306,8 @@ impl Pool {
         if self.has_left {
             return (Vec::new(), Ok(()));
         }
-        let (mut effects, life) = (StepEffects::default(), self.me().life);
+        let mut effects = StepEffects::default();
+        let life = self.me().life;
         self.has_updates |= match input {
             Input::Tick => false,
             Input::Delivered(_) => self.flood.blocked_until.is_some(),
@@ -468,7 +469,8 @@ impl Pool {
         is_excluded: DatacenterExclusionFn<'_>,
         effects: &mut StepEffects,
     ) -> Option<Member<Server>> {
-        let (server, is_down) = (update.id(), update.state() == State::Down);
+        let server = update.id();
+        let is_down = update.state() == State::Down;
         if server.name == self.me().name {
             return (server == self.me()).then_some(update);
         }
@@ -484,7 +486,8 @@ impl Pool {
             // would reach it, and it would respond by announcing that it is alive. So just ignore the update.
             return is_down.then(|| server.departure_update(true));
         }
-        let (is_stranger, is_known) = (known.is_none(), known.is_some_and(|known| known.id() == server));
+        let is_stranger = known.is_none();
+        let is_known = known.is_some_and(|known| known.id() == server);
         if is_down && is_stranger {
             self.record_hearsay(&update);
         }
@@ -512,7 +515,9 @@ impl Pool {
         // Other servers accept a connection list only if its version is higher than the last one, even after this
         // server restarts or rejoins. The `life` counter increases on both occasions, so use it as the high bits of the
         // version.
-        let (links, base, first_version) = (self.own_links.take_changes(now), self.own_version, self.me().life << 20);
+        let links = self.own_links.take_changes(now);
+        let base = self.own_version;
+        let first_version = self.me().life << 20;
         if !links.is_empty() || base < first_version {
             self.own_version = base.saturating_add(1).max(first_version);
             let of = Arc::clone(&self.me().name);
@@ -568,7 +573,8 @@ impl Pool {
     fn send_batch(&mut self, now: Instant, is_excluded: DatacenterExclusionFn<'_>, effects: &mut StepEffects) {
         // Send updates to every directly connected server, even one that is marked as failed, so that it can learn of
         // that status and refute it.
-        let (members, me) = (self.records_to_pass_on(), Arc::clone(&self.me().name));
+        let members = self.records_to_pass_on();
+        let me = Arc::clone(&self.me().name);
         let servers = members.iter().map(Member::id).filter(|server| !is_excluded(&server.datacenter));
         let rtt_us = |server: &Server| Some((Arc::clone(&server.name), *self.own_links.measured.get(&server.name)?));
         let neighbors = servers.filter_map(rtt_us).collect();

@@ -92,7 +92,8 @@ impl Publication {
     /// Returns the records to send now, and counts them as sent.
     pub fn take_due<'a>(&mut self, now: Instant, records: &'a SharedRecords) -> Vec<&'a SharedRecord> {
         let delay = (DELAY_PER_RECORD * records.0.len().saturating_sub(UNDELAYED_RECORDS_MAX) as u32).min(DELAY_MAX);
-        let (earlier, mut sent) = (std::mem::take(&mut self.due), Vec::new());
+        let earlier = std::mem::take(&mut self.due);
+        let mut sent = Vec::new();
         for shared in &records.0 {
             let is_prompt =
                 self.is_primary || shared.record.removed || shared.record.sponsor.as_ref() == Some(&self.own_name);

@@ -71,7 +71,9 @@ impl RedialBackoff {
     /// Makes the next attempts knocks, after a handshake has failed. `is_watched` says that no other server looks for
     /// the target.
     pub fn start_knocking(&mut self, now: Instant, failing_for: Duration, is_watched: bool) {
-        let (min, max, hour) = (Duration::from_secs(30), Duration::from_secs(6 * 3600), Duration::from_secs(3600));
+        let min = Duration::from_secs(30);
+        let max = Duration::from_secs(6 * 3600);
+        let hour = Duration::from_secs(3600);
         self.knocks_until = Some(now + if is_watched { (failing_for / 4).clamp(min, max) } else { 7 * 24 * hour });
     }
 

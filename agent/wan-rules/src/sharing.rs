@@ -79,7 +79,8 @@ impl Recipient {
         if name == self.name || name == sender || is_behind_hub || !state.is_federated_with(sender) {
             return Ok(Vec::new());
         }
-        let (exclusion, known) = (state.wan_pool_exclusion_reason(name), state.datacenter_record(name));
+        let exclusion = state.wan_pool_exclusion_reason(name);
+        let known = state.datacenter_record(name);
         let is_new = known.is_none();
         // Version 0.8 has stored a removal without a record.
         let known =

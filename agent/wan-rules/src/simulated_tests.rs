@@ -396,7 +396,8 @@ impl World {
 
     /// Describes each reachable server that is missing from another server's list of live members.
     fn membership_view_errors(&self) -> Vec<String> {
-        let (mut wrong, links) = (Vec::new(), self.links());
+        let mut wrong = Vec::new();
+        let links = self.links();
         for (name, pool) in &self.pools {
             let reached = reachable_servers(&links, name);
             let known: BTreeMap<&Name, Status> =
@@ -495,7 +496,8 @@ fn the_pool_converges_after_faults_and_marks_no_reachable_server_as_failed() {
 fn a_server_that_leaves_gracefully_stays_listed_as_left_rather_than_failed() {
     let mut world = World::new(1, 2, 2);
     world.run(Duration::from_secs(20));
-    let (gone, other) = (server_name(1, 0), server_name(0, 0));
+    let gone = server_name(1, 0);
+    let other = server_name(0, 0);
     world.step(&gone, Input::Leave);
     world.run(Duration::from_secs(5));
     world.schedule_connection_checks(&gone);

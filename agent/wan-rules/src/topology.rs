@@ -152,10 +152,8 @@ impl DatacenterLinks {
             .iter()
             .filter(|remote| Some(remote.server.address) == address || Some(&*remote.server.name) == last_seen);
         let target = at_address.max_by_key(|remote| remote.is_reachable);
-        let (life, turn) = (
-            target.map_or(0, |remote| remote.server.life),
-            self.local.iter().zip(0..).find(|(name, _)| **name == self.me)?.1,
-        );
+        let life = target.map_or(0, |remote| remote.server.life);
+        let turn = self.local.iter().zip(0..).find(|(name, _)| **name == self.me)?.1;
         let reachable = self.remote.iter().filter(|remote| remote.is_reachable).count();
         if reachable == 0 {
             return Some(DialNeed { is_urgent: true, is_watcher: self.is_watcher, delay: URGENT_TURN * turn, life });
@@ -163,7 +161,8 @@ impl DatacenterLinks {
         // An address without a known server may lead to a server that already has a connection.
         let name = target.map(|remote| &remote.server.name).or(self.links.first().map(|(_, remote)| remote));
         let added = (Arc::clone(&self.me), name.cloned().unwrap_or_default());
-        let (before, after) = (coverage(&self.links), coverage(self.links.iter().chain([&added])));
+        let before = coverage(&self.links);
+        let after = coverage(self.links.iter().chain([&added]));
         let is_cut_off = target.is_some_and(|remote| !remote.is_reachable);
         let is_best =
             !is_cut_off && (before == 0 || after >= self.local.len().min(REDUNDANCY) + reachable.min(REDUNDANCY));

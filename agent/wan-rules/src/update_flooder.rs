@@ -204,8 +204,8 @@ impl Neighbor {
         items: &mut impl Iterator<Item = (Fingerprint, Item<'a>)>,
         room: usize,
     ) -> (Changes, usize) {
-        let (mut changes, mut bytes) =
-            (Changes { from: Arc::clone(view.me), ..Changes::default() }, MESSAGE_OVERHEAD_BYTES);
+        let mut changes = Changes { from: Arc::clone(view.me), ..Changes::default() };
+        let mut bytes = MESSAGE_OVERHEAD_BYTES;
         for (fingerprint, item) in items {
             self.has.insert(fingerprint);
             match item {

@@ -27,7 +27,9 @@ pub(crate) fn verify(file: &[u8]) -> Result<&[u8], LoadError> {
 pub(crate) fn copy_image(file: &mut dyn Read, out: &mut dyn Write) -> io::Result<usize> {
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, LoadError::DamagedPrecompiled);
     let (header, size) = read_header(file).ok_or_else(damaged)?;
-    let (mut file, mut hash, mut buffer) = (header.chain(file), Context::new(&SHA256), vec![0; 64 << 10]);
+    let mut file = header.chain(file);
+    let mut hash = Context::new(&SHA256);
+    let mut buffer = vec![0; 64 << 10];
     for start in (0..size).step_by(buffer.len()) {
         let length = buffer.len().min(size - start);
         file.read_exact(&mut buffer[..length])?;

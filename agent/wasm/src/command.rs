@@ -64,7 +64,8 @@ impl Invocation {
 
     /// The result of a check that has exited.
     pub(crate) fn outcome(&self, is_success: bool) -> CheckOutcome {
-        let (stdout, stderr) = (self.stdout.text(), self.stderr.text());
+        let stdout = self.stdout.text();
+        let stderr = self.stderr.text();
         let values = perfdata::parse(&stdout, stdout.len() >= self.stdout.bytes_max);
         let gauge = |PerfDataValue { name, labels, value }| Metric { name, kind: MetricKind::Gauge, value, labels };
         let mut output = [stdout.trim(), stderr.trim()].join("\n").trim().to_owned();

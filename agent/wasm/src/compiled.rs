@@ -190,7 +190,8 @@ impl CodeCache {
             self.write(&name, &|entry| file.copy_image(entry)).and_then(|()| self.open_verified(&name))
         };
         let failed = |error: &io::Error| {
-            let (size, folder) = (crate::failure::format_size(size), self.folder.display());
+            let size = crate::failure::format_size(size);
+            let folder = self.folder.display();
             log(
                 LogLevel::Warn,
                 &format!("{size} of plugin code stay in memory, because {folder} cannot hold them: {error}"),
@@ -258,7 +259,8 @@ impl CodeCache {
             create_private_directory(&self.folder)?;
         }
         let path = self.folder.join("key");
-        let (mut bytes, mut was_there) = (Vec::new(), true);
+        let mut bytes = Vec::new();
+        let mut was_there = true;
         match open_private_file(&path) {
             Ok(file) => {
                 file.take(MAC_BYTES as u64 + 1).read_to_end(&mut bytes)?;

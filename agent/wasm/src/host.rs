@@ -191,7 +191,9 @@ impl Host {
     async fn load_plugin(&self, file: Bytes, encoding: Encoding) -> Result<Plugin, LoadError> {
         loop {
             let one = self.shared.acquire_compile_permit(encoding).await;
-            let (begun, shared, bytes) = (Instant::now(), self.shared.clone(), file.clone());
+            let begun = Instant::now();
+            let shared = self.shared.clone();
+            let bytes = file.clone();
             let loaded = load_on_blocking_thread(move || {
                 // Hold the compile permit until the code is loaded, even if the caller has been canceled.
                 let _one = one;

@@ -146,7 +146,8 @@ impl HttpClient {
         let named = request.headers().get(HOST).and_then(|value| Authority::try_from(value.as_bytes()).ok());
         let malformed = || Error::InternalError(Some("the Host header must be HOST or HOST:PORT".to_owned()));
         let host = canonical_host(named.filter(|named| !named.as_str().contains('@')).ok_or_else(malformed)?.host());
-        let (scheme, path) = (if to.https { "https" } else { "http" }, request.uri().path());
+        let scheme = if to.https { "https" } else { "http" };
+        let path = request.uri().path();
         if to.host == "localhost"
             || to.host.parse::<IpAddr>().is_ok()
             || self.grants.allows_url(scheme, &host, to.port, path)
@@ -196,7 +197,9 @@ impl HttpClient {
                 None => Error::ConnectionLimitReached,
                 message => Error::InternalError(message),
             })?;
-        let (lookup, tls, proxy) = (self.lookup.clone(), self.tls.clone(), self.proxy.clone());
+        let lookup = self.lookup.clone();
+        let tls = self.tls.clone();
+        let proxy = self.proxy.clone();
         Ok((Destination { https, host: canonical_host(host), port, lookup, tls, proxy }, open))
     }
 }

@@ -239,7 +239,8 @@ mod tests {
     #[tokio::test]
     async fn under_strict_overcommit_the_stacks_of_runs_take_a_fifth_of_the_commit_limit() {
         for (commit_limit, expected) in [(None, 40), (Some(120 << 20), 16), (Some(1 << 20), 1)] {
-            let (budget, mut running) = (MemoryBudget::new(64 << 20, commit_limit), Vec::new());
+            let budget = MemoryBudget::new(64 << 20, commit_limit);
+            let mut running = Vec::new();
             for job in 0..40 {
                 tokio::select! {
                     biased;

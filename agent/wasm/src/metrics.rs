@@ -18,7 +18,9 @@ const ERROR_MESSAGES_MAX: usize = 4;
 
 /// Returns the valid metrics, and sentences that explain why the others were not recorded.
 pub(crate) fn validate(metrics: Vec<check::Metric>) -> (Vec<Metric>, Vec<String>) {
-    let (count, mut valid, mut errors) = (metrics.len(), Vec::new(), Vec::new());
+    let count = metrics.len();
+    let mut valid = Vec::new();
+    let mut errors = Vec::new();
     for metric in metrics.into_iter().take(METRICS_MAX) {
         match first_violated_rule(&metric) {
             None => valid.push(metric_from_guest(metric)),

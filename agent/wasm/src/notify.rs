@@ -27,10 +27,12 @@ pub(crate) fn convert_notification(notification: &Notification) -> wit::Notifica
         Severity::Warning => wit::Severity::Warning,
         Severity::Critical => wit::Severity::Critical,
     };
-    let (severity, previous_severity) = (convert(severity), previous_severity.map(convert));
+    let severity = convert(severity);
+    let previous_severity = previous_severity.map(convert);
     let check =
         |AffectedCheck { id, name, service, status, output }| wit::AffectedCheck { id, name, service, status, output };
-    let (labels, checks) = (labels.into_iter().collect(), checks.into_iter().map(check).collect());
+    let labels = labels.into_iter().collect();
+    let checks = checks.into_iter().map(check).collect();
     wit::Notification {
         id,
         alert_id,
@@ -47,6 +49,7 @@ pub(crate) fn convert_notification(notification: &Notification) -> wit::Notifica
 
 pub(crate) fn convert_repeated_alert(alert: &RepeatedAlert) -> OpenAlert {
     let RepeatedAlert { alert_id, severity, title, labels, started_at_ms, outputs } = alert.clone();
-    let (severity, labels) = (severity.as_str().to_owned(), labels.into_iter().collect());
+    let severity = severity.as_str().to_owned();
+    let labels = labels.into_iter().collect();
     OpenAlert { alert_id, severity, title, labels, started_at_ms, outputs }
 }

@@ -504,7 +504,9 @@ impl Plugin {
     }
 
     fn unsupported_world_error(&self, needed: WitWorld) -> Failure {
-        let (name, is, needed) = (&self.inner.name, self.world().display_name(), needed.display_name());
+        let name = &self.inner.name;
+        let is = self.world().display_name();
+        let needed = needed.display_name();
         FailureKind::WrongWorld(format!("the plugin {name} is a {is} and cannot run as a {needed}")).into()
     }
 }

@@ -43,7 +43,8 @@ impl PrecompiledFile {
         if !self.is_deflated {
             return checksum::verify(&self.bytes).map(Cow::Borrowed);
         }
-        let (mut image, size) = (Vec::new(), self.image_size().ok_or(LoadError::DamagedPrecompiled)?);
+        let mut image = Vec::new();
+        let size = self.image_size().ok_or(LoadError::DamagedPrecompiled)?;
         image.try_reserve_exact(size as usize).map_err(|_| LoadError::NoSystemMemory)?;
         self.copy_image(&mut image).map_err(|_| LoadError::DamagedPrecompiled)?;
         Ok(Cow::Owned(image))

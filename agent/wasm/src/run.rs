@@ -81,7 +81,8 @@ impl PluginRun {
     pub(crate) async fn prepare(start: RunParams<'_>) -> PluginRun {
         let RunParams { shared, engine, digest, plugin, subject, grants, limits, catalog, command, initial_bytes } =
             start;
-        let (denials, job) = (Arc::new(Denials::default()), format!("{plugin}/{subject}"));
+        let denials = Arc::new(Denials::default());
+        let job = format!("{plugin}/{subject}");
         let capabilities = Capabilities::new(job.as_str().into());
         let limits = &limits.for_run(engine, command.is_some());
         let meter =
@@ -94,7 +95,8 @@ impl PluginRun {
         let wasi = build_wasi_context(&grants, &names, &denials, &lines, command.as_deref());
         let mut table = ResourceTable::new();
         table.set_max_capacity(HOST_RESOURCES_MAX);
-        let (lookup, tls) = (shared.settings.lookup.clone(), shared.tls.clone());
+        let lookup = shared.settings.lookup.clone();
+        let tls = shared.tls.clone();
         let requests = HttpClient {
             grants: grants.clone(),
             denials: denials.clone(),
@@ -269,7 +271,9 @@ fn build_wasi_context(
     wasi.stdout(GuestOutput::new(lines.clone(), command.map(|command| command.stdout.clone())));
     wasi.stderr(GuestOutput::new(lines.clone(), command.map(|command| command.stderr.clone())));
     if !grants.network.is_empty() {
-        let (grants, names, denials) = (grants.clone(), names.clone(), denials.clone());
+        let grants = grants.clone();
+        let names = names.clone();
+        let denials = denials.clone();
         wasi.allow_tcp(true).allow_udp(true).socket_addr_check(move |address, used| {
             let allowed = crate::sockets::is_socket_use_allowed(&grants, &names, &denials, address, used);
             Box::pin(std::future::ready(allowed))

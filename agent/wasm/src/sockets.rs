@@ -114,7 +114,9 @@ impl Sockets<'_> {
     /// Starts a DNS lookup, and records the addresses that it returns. If `name` is granted, the plugin may then
     /// connect to those addresses.
     fn look_up(&self, name: &str) -> LookupFuture {
-        let (pending, names, name) = (self.lookup.lookup(name), self.names.clone(), canonical_host(name));
+        let pending = self.lookup.lookup(name);
+        let names = self.names.clone();
+        let name = canonical_host(name);
         Box::pin(async move {
             let mut addresses = pending.await?;
             addresses.truncate(ADDRESSES_PER_NAME_MAX);

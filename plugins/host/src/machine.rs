@@ -46,7 +46,8 @@ pub fn check_uptime(findings: &mut Findings, uptime: &Uptime) -> Result<()> {
 
 pub fn check_cpu(findings: &mut Findings, cpu: &Cpu) -> Result<()> {
     let usage = system::cpu_usage(Duration::try_from_secs_f64(cpu.sample_seconds.unwrap_or(1.0))?)?;
-    let (used, iowait) = (usage.used_percent, usage.iowait_percent);
+    let used = usage.used_percent;
+    let iowait = usage.iowait_percent;
     findings.add_threshold_result(format!("CPU is {used:.1}% used"), used, &cpu.used_percent, "%");
     findings.add_threshold_result(format!("I/O wait is {iowait:.1}%"), iowait, &cpu.iowait_percent, "%");
     findings.add_gauge("cpu_used_percent", used, &[]);
@@ -74,7 +75,8 @@ pub fn check_processes(findings: &mut Findings, wanted: &[Process]) -> Result<()
     let processes = system::processes()?;
     for Process { name, count, memory_bytes } in wanted {
         let running = || processes.iter().filter(|process| process.has_name(name));
-        let (found, memory) = (running().count() as f64, running().map(|process| process.memory).sum::<u64>());
+        let found = running().count() as f64;
+        let memory = running().map(|process| process.memory).sum::<u64>();
         let is_unwanted = [count.warning_above, count.critical_above].contains(&Some(0.0));
         let count = Thresholds { critical_below: count.critical_below.or((!is_unwanted).then_some(1.0)), ..*count };
         findings.add_threshold_result(format!("processes named {name}: {found}"), found, &count, "");

@@ -63,7 +63,8 @@ pub fn check_temperatures(findings: &mut Findings, rules: &[ThresholdRule]) -> R
 }
 
 fn find_sensors() -> Result<Vec<Sensor>> {
-    let (thermal, hwmon) = (files::is_granted(THERMAL_DIRECTORY), files::is_granted(HWMON_DIRECTORY));
+    let thermal = files::is_granted(THERMAL_DIRECTORY);
+    let hwmon = files::is_granted(HWMON_DIRECTORY);
     ensure!(
         thermal || hwmon,
         "{THERMAL_DIRECTORY} and {HWMON_DIRECTORY} do not exist on this host, or are not listed in allow.directories"

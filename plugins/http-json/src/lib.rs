@@ -55,7 +55,8 @@ lictor_plugin::check! {
 }
 
 fn run(config: Config) -> Result<Outcome> {
-    let (request, url) = (build_request(&config)?, http::display_url(&config.url));
+    let request = build_request(&config)?;
+    let url = http::display_url(&config.url);
     let charset = config.charset.as_deref().map(Charset::from_label).transpose()?;
     let evaluates_redirect = config.disable_redirects || (300..400).contains(&config.status);
     let request = request.body_max(BODY_BYTES_MAX).keep_compressed();

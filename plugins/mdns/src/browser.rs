@@ -106,7 +106,8 @@ impl Browser {
 
     /// Adds one record. A record with a TTL of 0 withdraws an earlier record instead.
     fn add(&mut self, record: Record<'_>, sender: IpAddr) {
-        let (name, is_valid) = (lowercase_labels(&record.name), record.ttl > 0);
+        let name = lowercase_labels(&record.name);
+        let is_valid = record.ttl > 0;
         match record.data {
             Data::Pointer(target) => {
                 let positions: Vec<usize> = (0..self.wanted.len()).filter(|at| self.wanted[*at].0 == name).collect();

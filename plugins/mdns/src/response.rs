@@ -40,7 +40,9 @@ fn read_records<'a>(mut reader: Reader<'a>, records: &mut Vec<Record<'a>>) -> Op
     const IS_RESPONSE: u16 = 0x8000;
     const CACHE_FLUSH: u16 = 0x8000;
     const CLASS_INTERNET: u16 = 1;
-    let (_id, flags, questions) = (reader.u16()?, reader.u16()?, reader.u16()?);
+    let _id = reader.u16()?;
+    let flags = reader.u16()?;
+    let questions = reader.u16()?;
     let count: usize = [reader.u16()?, reader.u16()?, reader.u16()?].map(usize::from).iter().sum();
     if flags & IS_RESPONSE == 0 {
         return None;
@@ -52,7 +54,9 @@ fn read_records<'a>(mut reader: Reader<'a>, records: &mut Vec<Record<'a>>) -> Op
     for _ in 0..count {
         let name = reader;
         reader.skip_name()?;
-        let (record_type, class, ttl) = (reader.u16()?, reader.u16()?, u32::from_be_bytes(reader.array()?));
+        let record_type = reader.u16()?;
+        let class = reader.u16()?;
+        let ttl = u32::from_be_bytes(reader.array()?);
         let length = reader.u16()?;
         let content = Reader { packet: reader.packet, rest: reader.take(length.into())? };
         if class & !CACHE_FLUSH == CLASS_INTERNET
@@ -76,7 +80,9 @@ fn decode_data(record_type: u16, mut content: Reader<'_>) -> Option<Data<'_>> {
         AAAA => Some(Data::Address(content.array::<16>()?.into())),
         PTR => Some(Data::Pointer(content.name()?)),
         SRV => {
-            let (_priority, _weight, port) = (content.u16()?, content.u16()?, content.u16()?);
+            let _priority = content.u16()?;
+            let _weight = content.u16()?;
+            let port = content.u16()?;
             Some(Data::Service { port, host: content.name()? })
         }
         // Stop at the first malformed string, and keep the strings before it.
@@ -135,7 +141,9 @@ impl<'a> Reader<'a> {
     }
 
     fn name(mut self) -> Option<Labels<'a>> {
-        let (mut labels, mut bytes, mut pointers) = (Labels::new(), 1, 0);
+        let mut labels = Labels::new();
+        let mut bytes = 1;
+        let mut pointers = 0;
         while bytes <= NAME_BYTES_MAX && pointers <= POINTERS_MAX {
             match self.name_part()? {
                 NamePart::Label(label) => {

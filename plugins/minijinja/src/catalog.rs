@@ -45,7 +45,8 @@ fn service(name: String, named: Kwargs) -> Result<Value, Error> {
     let datacenter: Option<String> = named.get("datacenter")?;
     let passing: Option<bool> = named.get("passing")?;
     named.assert_all_used()?;
-    let (tag, datacenter) = (tag.unwrap_or_default(), datacenter.unwrap_or_default());
+    let tag = tag.unwrap_or_default();
+    let datacenter = datacenter.unwrap_or_default();
     let instances = to_jinja_result(
         catalog::instances(&name, &tag, passing.unwrap_or(true), &datacenter),
         &[&name, &tag, &datacenter],

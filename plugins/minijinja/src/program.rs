@@ -43,7 +43,8 @@ impl<'a> Program<'a> {
     }
 
     pub fn run(self, environment: &Environment<'a>, variables: Value) -> Result<String> {
-        let (mutates, file_variables) = (self.mutates(), self.file_variables(environment));
+        let mutates = self.mutates();
+        let file_variables = self.file_variables(environment);
         let link = |old: &Instructions<'a>| {
             let file = self.files.iter().find(|file| file.name == old.name());
             let has_tags = numbered(old).any(|(_, instruction)| matches!(instruction, Instruction::Include(_)));
@@ -112,7 +113,8 @@ fn rewrite<'a>(
     replace: impl Fn(u32, &Instruction<'a>) -> Vec<Instruction<'a>>,
 ) -> Instructions<'a> {
     let mut new = Instructions::new(old.name(), old.source());
-    let (mut new_positions, mut length) = (Vec::new(), 0);
+    let mut new_positions = Vec::new();
+    let mut length = 0;
     for (position, instruction) in numbered(old) {
         new_positions.push(length);
         let line = old.get_line(position).unwrap_or(1) as u16;

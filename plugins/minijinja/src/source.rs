@@ -33,7 +33,8 @@ impl Source {
 
     /// Reads a string from Ansible's `vars`. It has no header, because other delimiters could turn a label into code.
     pub fn of_variable(text: &str) -> Result<Source, Problem> {
-        let (dialect, final_newlines_min) = (Dialect::Ansible, count_final_newlines(text));
+        let dialect = Dialect::Ansible;
+        let final_newlines_min = count_final_newlines(text);
         let syntax = build_syntax(&Config::default(), dialect, "").expect("the default syntax is valid");
         let body = tokens::escape_backslashes(text, &syntax);
         Source { name: "variable".into(), body, syntax, dialect, header_lines: 0, final_newlines_min }.normalize()
@@ -42,7 +43,8 @@ impl Source {
     /// Reads the config's files, which have the syntax of this template.
     pub fn read_files(&self, config: &Config) -> Result<Vec<Source>, Problem> {
         let read = |(name, text): (&String, &String)| {
-            let (name, syntax) = (format!("{}{name}", files::BLOCK_PREFIX), self.syntax.clone());
+            let name = format!("{}{name}", files::BLOCK_PREFIX);
+            let syntax = self.syntax.clone();
             Source { name, body: text.clone(), syntax, header_lines: 0, ..*self }.normalize()
         };
         config.files.iter().map(read).collect()
@@ -85,7 +87,8 @@ fn build_syntax(config: &Config, dialect: Dialect, header: &str) -> Result<Synta
     let [mut block, mut variable, mut comment] = [("{%", "%}"), ("{{", "}}"), ("{#", "#}")];
     for setting in header.split(',').filter(|setting| !setting.trim().is_empty()) {
         let (name, value) = setting.split_once(':').ok_or("write each setting as NAME: VALUE")?;
-        let (name, value) = (name.trim(), value.trim());
+        let name = name.trim();
+        let value = value.trim();
         let string = unquote(value).ok_or(format!("{name} must be a quoted string without backslashes"));
         let flag = parse_flag(value).ok_or(format!("{name} must be True or False"));
         match name {

@@ -23,7 +23,9 @@ pub enum FileTagKind {
 }
 
 pub fn file_tags(source: &Source) -> Vec<FileTag> {
-    let (mut tags, mut current, mut previous) = (Vec::new(), None, Token::BlockEnd);
+    let mut tags = Vec::new();
+    let mut current = None;
+    let mut previous = Token::BlockEnd;
     for (token, span) in tokenize(&source.body, false, source.syntax.clone()).map_while(Result::ok) {
         let start = |kind| Some(FileTag { offset: span.start_offset, kind, has_context: kind == FileTagKind::Include });
         match (&previous, &token) {
@@ -45,7 +47,8 @@ pub fn file_tags(source: &Source) -> Vec<FileTag> {
 pub fn escape_backslashes(text: &str, syntax: &SyntaxConfig) -> String {
     // Without backslashes, the tokenizer cannot reject an escape sequence. The offsets stay the same.
     let masked = text.replace(r"\\", "__").replace(r"\'", "__").replace(r#"\""#, "__").replace('\\', "_");
-    let (mut result, mut copied) = (String::new(), 0);
+    let mut result = String::new();
+    let mut copied = 0;
     for (token, span) in tokenize(&masked, false, syntax.clone()).map_while(Result::ok) {
         let end = span.end_offset as usize;
         match token {
@@ -76,7 +79,8 @@ pub fn normalize_spaces(mut body: String, syntax: &SyntaxConfig) -> String {
 pub fn respell(source: &Source) -> Result<String, Problem> {
     let tokens: Vec<_> = tokenize(&source.body, false, source.syntax.clone()).map_while(Result::ok).collect();
     let is_foreign = source.dialect != Dialect::Lictor;
-    let (mut result, mut copied) = (String::new(), 0);
+    let mut result = String::new();
+    let mut copied = 0;
     for (index, (token, span)) in tokens.iter().enumerate().skip(1) {
         let range = span.start_offset as usize..span.end_offset as usize;
         let problem = |message| source.problem(Some(span.start_line.into()), message);
@@ -98,7 +102,9 @@ pub fn respell(source: &Source) -> Result<String, Problem> {
 
 /// Finds `a` in `with a=1, b=a` and `macro m(a, b=a)`. The names are listed within `list_depth` parentheses.
 fn find_reused_name<'a>(tag: &[(Token<'a>, Span)], list_depth: i32) -> Option<&'a str> {
-    let (mut depth, mut assigned, mut current) = (0, Vec::new(), None);
+    let mut depth = 0;
+    let mut assigned = Vec::new();
+    let mut current = None;
     for [(previous, _), (token, _)] in tag.array_windows() {
         match token {
             Token::BlockEnd => break,
@@ -116,7 +122,9 @@ fn find_reused_name<'a>(tag: &[(Token<'a>, Span)], list_depth: i32) -> Option<&'
 }
 
 fn respell_string(literal: &str) -> Result<String, String> {
-    let (mut result, mut characters, mut joined_lines) = (String::new(), literal.chars(), 0);
+    let mut result = String::new();
+    let mut characters = literal.chars();
+    let mut joined_lines = 0;
     while let Some(character) = characters.next() {
         match if character == '\\' { characters.next() } else { None } {
             None => result.push(character),

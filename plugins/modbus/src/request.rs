@@ -159,7 +159,8 @@ fn read(link: &mut dyn DeviceLink, span: RegisterSpan) -> Result<ReadResult> {
 }
 
 fn decode_response(span: RegisterSpan, response: &[u8]) -> Result<ReadResult> {
-    let (function, count) = (span.table as u8, usize::from(span.count));
+    let function = span.table as u8;
+    let count = usize::from(span.count);
     let length = if span.table.holds_bits() { count.div_ceil(8) } else { 2 * count };
     // Some devices add a spare byte, which they may also count.
     let has_length = |found: usize| (length..=length + 1).contains(&found);

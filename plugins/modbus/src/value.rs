@@ -67,7 +67,8 @@ impl Value {
             ValueType::U32 | ValueType::I32 | ValueType::F32 => 2,
             ValueType::U64 | ValueType::I64 | ValueType::F64 => 4,
         };
-        let (name, span) = (self.name(), RegisterSpan { table: self.table, first: self.register, count });
+        let name = self.name();
+        let span = RegisterSpan { table: self.table, first: self.register, count };
         let is_plain = self.r#type == ValueType::U16 && self.bytes == Endianness::Big && self.bit.is_none();
         ensure!(is_plain || !self.table.holds_bits(), "{name} is a single bit: remove type, bytes and bit");
         if let Some(bit) = self.bit {

@@ -156,7 +156,8 @@ fn read_line(stream: &mut impl BufRead) -> Result<Vec<u8>> {
 /// Reads up to and including `end`, and returns the bytes before it.
 fn read_until(stream: &mut impl BufRead, end: &[u8]) -> Result<Vec<u8>> {
     let last = *end.last().context("the text to wait for is empty")?;
-    let (mut stream, mut bytes) = (stream.take(READ_BYTES_MAX as u64), Vec::new());
+    let mut stream = stream.take(READ_BYTES_MAX as u64);
+    let mut bytes = Vec::new();
     while !bytes.ends_with(end) {
         ensure!(stream.limit() > 0, "the response is longer than {READ_BYTES_MAX} bytes");
         ensure!(stream.read_until(last, &mut bytes)? > 0, "the server closed the connection");

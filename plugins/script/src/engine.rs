@@ -41,7 +41,8 @@ pub fn format_problem(Problem { message, line }: Problem) -> String {
 /// reported before the error.
 pub fn run(source: &str, settings: &serde_json::Value) -> Result<Outcome> {
     legibility::start(&format!("{source}{settings}"))?;
-    let (context, report) = (start_interpreter()?, SharedReport::default());
+    let context = start_interpreter()?;
+    let report = SharedReport::default();
     let rejections = track_rejections(context.runtime());
     context.with(|js| {
         if let Err(error) = define_globals(&js, settings, &report).and_then(|()| evaluate(&js, source, &rejections)) {
@@ -78,7 +79,8 @@ fn track_rejections(runtime: &Runtime) -> UnhandledRejections {
     let rejections = UnhandledRejections::default();
     let tracked = rejections.clone();
     runtime.set_host_promise_rejection_tracker(Some(Box::new(move |js, promise, reason, is_handled| {
-        let (promise, mut tracked) = (Persistent::save(&js, promise), tracked.borrow_mut());
+        let promise = Persistent::save(&js, promise);
+        let mut tracked = tracked.borrow_mut();
         match is_handled {
             true => tracked.retain(|(rejected, _)| *rejected != promise),
             false => tracked.push((promise, Persistent::save(&js, reason))),

@@ -33,7 +33,8 @@ pub fn define_functions(globals: &Object<'_>, report: &SharedReport) -> Result<(
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         found => Ok(found.map(|_| true)?),
     })?;
-    let (report, logs) = (report.clone(), RefCell::new(BTreeSet::new()));
+    let report = report.clone();
+    let logs = RefCell::new(BTreeSet::new());
     define_function(&namespace, "newLines", move |call| {
         let path = path(call)?;
         logs.borrow_mut().insert(path.clone());
@@ -47,7 +48,8 @@ fn path(call: &Call<'_>) -> Result<String> {
 }
 
 fn read(call: &Call<'_>) -> Result<String> {
-    let (path, options) = (path(call)?, call.argument(1, "options"));
+    let path = path(call)?;
+    let options = call.argument(1, "options");
     let bytes = files::read(&path, READ_BYTES_MAX as u64)?;
     // Any other second argument is ignored, as in `paths.map(files.read)`.
     let text = match options.field("charset").ok().filter(|charset| !charset.is_undefined()) {
@@ -67,7 +69,9 @@ fn age_seconds(path: &str) -> Result<f64> {
 }
 
 fn read_new_lines(call: &Call<'_>, path: &str, report: &SharedReport) -> Result<Vec<String>> {
-    let (mut bytes_max, mut initial_bytes, mut charset) = (LOG_BYTES_DEFAULT, 0, None);
+    let mut bytes_max = LOG_BYTES_DEFAULT;
+    let mut initial_bytes = 0;
+    let mut charset = None;
     for (key, value) in call.argument(1, "options").fields()? {
         match key.as_str() {
             "max_bytes" => bytes_max = value.whole_number(16 * READ_BYTES_MAX)?,

@@ -26,7 +26,8 @@ pub fn define_functions(globals: &Object<'_>) -> Result<()> {
 }
 
 fn send<'js>(call: &Call<'js>, method: &str, has_body: bool) -> Result<Object<'js>> {
-    let (mut options, mut accepts_any_status) = (Options::new(call, method)?, false);
+    let mut options = Options::new(call, method)?;
+    let mut accepts_any_status = false;
     if has_body {
         options.set_body(&call.argument(1, "the body"))?;
     }

@@ -70,18 +70,21 @@ pub fn cursor_before_end(path: &Path, bytes: u64) -> io::Result<Cursor> {
 pub fn read_after(path: &Path, cursor: Cursor, bytes_max: u64) -> io::Result<NewLines> {
     let UnreadLogs { logs, starts_at_cursor, has_gap } = find_unread_logs(path, cursor)?;
     let mut new = NewLines { parts: Vec::new(), cursor, backlog: 0, has_gap };
-    let (mut start, mut budget) = (if starts_at_cursor { cursor.offset } else { 0 }, cursor.read_size(bytes_max));
+    let mut start = if starts_at_cursor { cursor.offset } else { 0 };
+    let mut budget = cursor.read_size(bytes_max);
     for (position, log) in logs.iter().enumerate() {
         if start == 0 {
             start = log.end_of_hole()?;
         }
-        let (unread, is_newest) = (log.size - start, position + 1 == logs.len());
+        let unread = log.size - start;
+        let is_newest = position + 1 == logs.len();
         if new.backlog > 0 {
             new.backlog += unread;
             continue;
         }
         let mut bytes = log.read(start, start + unread.min(budget))?;
-        let (whole, is_cut) = (log.length_of_whole_lines(&bytes), unread > budget);
+        let whole = log.length_of_whole_lines(&bytes);
+        let is_cut = unread > budget;
         let is_overlong_line = is_cut && whole == 0 && new.parts.is_empty();
         if (is_cut || is_newest) && !is_overlong_line {
             bytes.truncate(whole);
@@ -127,7 +130,9 @@ fn find_unread_logs(path: &Path, cursor: Cursor) -> io::Result<UnreadLogs> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         current => current,
     };
-    let (mut logs, mut is_found, mut has_unread_archive) = (Vec::new(), false, false);
+    let mut logs = Vec::new();
+    let mut is_found = false;
+    let mut has_unread_archive = false;
     let mut was_read_to_end = cursor.offset == 0 || cursor.is_at_rotated_end;
     for (path, log) in rotated_files(path).iter().filter_map(|path| Some((path, Log::open(path).ok()?))) {
         let log = Log { is_rotated: true, ..log };
@@ -195,7 +200,8 @@ impl Log {
     fn open(path: &Path) -> io::Result<Log> {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
-        let (size, modified) = (metadata.len(), microseconds(metadata.modified()?));
+        let size = metadata.len();
+        let modified = microseconds(metadata.modified()?);
         let log = Log {
             file,
             size,
@@ -213,7 +219,8 @@ impl Log {
     }
 
     fn read(&self, start: u64, end: u64) -> io::Result<Vec<u8>> {
-        let (mut file, mut bytes) = (&self.file, Vec::with_capacity((end - start) as usize));
+        let mut file = &self.file;
+        let mut bytes = Vec::with_capacity((end - start) as usize);
         file.seek(SeekFrom::Start(start))?;
         file.take(end - start).read_to_end(&mut bytes)?;
         Ok(bytes)
@@ -222,7 +229,8 @@ impl Log {
     /// A truncated log starts with a hole if its program goes on writing at the old offset.
     fn end_of_hole(&self) -> io::Result<u64> {
         let is_hole = |at| self.read(at, at + 2).map(|bytes| bytes == [0, 0]);
-        let (mut low, mut high) = (0, if is_hole(0)? { self.size } else { 0 });
+        let mut low = 0;
+        let mut high = if is_hole(0)? { self.size } else { 0 };
         while low + 1 < high {
             let middle = u64::midpoint(low, high);
             (low, high) = if is_hole(middle)? { (middle, high) } else { (low, middle) };
@@ -251,7 +259,8 @@ impl Log {
     }
 
     fn cursor_at(&self, offset: u64) -> io::Result<Cursor> {
-        let (length, mut hasher) = (offset.min(FINGERPRINT_BYTES), DefaultHasher::new());
+        let length = offset.min(FINGERPRINT_BYTES);
+        let mut hasher = DefaultHasher::new();
         (self.read(0, length)?, self.read(offset - length, offset)?).hash(&mut hasher);
         Ok(Cursor { offset, fingerprint: hasher.finish(), modified: self.modified, ..Cursor::default() })
     }

@@ -71,7 +71,8 @@ pub fn define_functions(globals: &Object<'_>, report: &SharedReport) -> Result<(
 }
 
 fn report_gauge_with_thresholds(call: &Call<'_>, report: &SharedReport) -> Result<()> {
-    let (gauge, thresholds) = (Metric::from_arguments(call, 3)?, read_thresholds(&call.argument(2, "thresholds"))?);
+    let gauge = Metric::from_arguments(call, 3)?;
+    let thresholds = read_thresholds(&call.argument(2, "thresholds"))?;
     let Outcome { status, output, .. } = thresholds.outcome(&gauge.title(), gauge.value);
     let mut report = report.borrow_mut();
     report.add_line(status, output);

@@ -36,7 +36,8 @@ pub struct Page {
 impl Page {
     /// Returns the result of `http.get`.
     pub fn into_plain_object<'js>(self, js: &Ctx<'js>) -> Result<Object<'js>> {
-        let (object, page) = (self.status_object(js)?, Rc::new(self));
+        let object = self.status_object(js)?;
+        let page = Rc::new(self);
         object.set("headers", page.headers())?;
         for (name, read) in BODY_READERS {
             let page = page.clone();
@@ -47,7 +48,8 @@ impl Page {
 
     /// Returns the result of `fetch`.
     pub fn into_fetch_object<'js>(self, js: &Ctx<'js>) -> Result<Object<'js>> {
-        let (object, page) = (self.status_object(js)?, Rc::new(self));
+        let object = self.status_object(js)?;
+        let page = Rc::new(self);
         object.set("url", &page.url)?;
         // `wasi:http` does not provide the reason phrase.
         object.set("statusText", "")?;

@@ -59,7 +59,9 @@ fn open_serial<'js>(call: &Call<'js>) -> Result<Object<'js>> {
 
 /// Returns the round-trip time in seconds. A lost packet is an error, because `null < limit` is true in JavaScript.
 fn ping(call: &Call<'_>) -> Result<f64> {
-    let (host, mut timeout, mut interface) = (call.argument(0, "the host").text()?, DEFAULT_TIMEOUT, None);
+    let host = call.argument(0, "the host").text()?;
+    let mut timeout = DEFAULT_TIMEOUT;
+    let mut interface = None;
     for (key, value) in call.argument(1, "options").fields()? {
         match key.as_str() {
             "timeout_seconds" => timeout = value.seconds()?,

@@ -55,12 +55,14 @@ impl<'js> Timers<'js> {
     }
 
     fn add(&self, call: &Call<'js>) -> Result<u32> {
-        let (callback, mut deadline) = (call.argument(0, "the callback").function()?, Instant::now());
+        let callback = call.argument(0, "the callback").function()?;
+        let mut deadline = Instant::now();
         if call.arguments.len() > 1 {
             deadline += call.argument(1, "the delay").milliseconds()?;
         }
         self.last_id.update(|id| id + 1);
-        let (id, arguments) = (self.last_id.get(), call.arguments.iter().skip(2).cloned().collect());
+        let id = self.last_id.get();
+        let arguments = call.arguments.iter().skip(2).cloned().collect();
         // The earliest timer is the last element.
         let mut pending = self.pending.borrow_mut();
         let position = pending.partition_point(|timer| timer.deadline > deadline);

@@ -63,6 +63,7 @@ fn define_text_functions(native: &Object<'_>) -> Result<()> {
 }
 
 fn decode(call: &Call<'_>) -> Result<String> {
-    let (bytes, charset) = (call.argument(0, "the data").bytes()?, call.argument(1, "the charset").charset()?);
+    let bytes = call.argument(0, "the data").bytes()?;
+    let charset = call.argument(1, "the charset").charset()?;
     if call.argument(2, "fatal").boolean()? { charset.decode(&bytes) } else { Ok(charset.decode_lossy(&bytes)) }
 }

@@ -54,7 +54,8 @@ impl Device {
 
     /// Rejects security settings that would have no effect.
     fn validate(&self) -> Result<()> {
-        let (auth, privacy) = (self.auth_protocol.is_some(), self.privacy_protocol.is_some());
+        let auth = self.auth_protocol.is_some();
+        let privacy = self.privacy_protocol.is_some();
         ensure!(auth == self.auth_password_env.is_some(), "set both auth_protocol and auth_password_env");
         ensure!(privacy == self.privacy_password_env.is_some(), "set both privacy_protocol and privacy_password_env");
         ensure!(auth || !privacy, "privacy_protocol requires auth_protocol");
@@ -125,7 +126,8 @@ impl<'a> Client<'a> {
     }
 
     fn discover_engine(&mut self) -> Result<Session> {
-        let (device, probe) = (self.device, build_request(Operation::Get, &[]));
+        let device = self.device;
+        let probe = build_request(Operation::Get, &[]);
         let reply = self.connection.exchange_v3_request(&Session::default(), probe, "check the address and version")?;
         let Reply::Report(engine, _) = reply else { bail!("the device did not report its engine ID") };
         let keys = match &mut *self.keys {
@@ -177,7 +179,8 @@ fn read_secret_from_env(variable: &str) -> Result<String> {
 /// Builds a request with a random ID, and returns the ID and the request.
 fn build_request(operation: Operation, oids: &[ObjectIdentifier]) -> (i32, Pdus) {
     let binding = |oid: &ObjectIdentifier| VarBind { name: oid.clone(), value: VarBindValue::Unspecified };
-    let (request_id, variable_bindings) = ((get_random_u64() >> 33) as i32, oids.iter().map(binding).collect());
+    let request_id = (get_random_u64() >> 33) as i32;
+    let variable_bindings = oids.iter().map(binding).collect();
     let pdu = |variable_bindings| Pdu { request_id, error_status: 0, error_index: 0, variable_bindings };
     let request = match operation {
         Operation::Get => Pdus::GetRequest(GetRequest(pdu(variable_bindings))),

@@ -137,8 +137,10 @@ impl PrivacyProtocol {
 
     /// Encrypts a scoped PDU.
     pub fn encrypt(self, key: &[u8], nonce: &Nonce, mut bytes: Vec<u8>) -> Vec<u8> {
-        let (iv, length) = (self.iv(key, nonce), bytes.len());
-        let (key, iv) = (&key[..self.cipher_key_length(key)], iv.as_slice());
+        let iv = self.iv(key, nonce);
+        let length = bytes.len();
+        let key = &key[..self.cipher_key_length(key)];
+        let iv = iv.as_slice();
         match key.len() {
             8 => {
                 bytes.resize(length.next_multiple_of(8), 0);
@@ -155,7 +157,8 @@ impl PrivacyProtocol {
     /// Decrypts a scoped PDU. Padding is not removed.
     pub fn decrypt(self, key: &[u8], nonce: &Nonce, mut bytes: Vec<u8>) -> Result<Vec<u8>> {
         let iv = self.iv(key, nonce);
-        let (key, iv) = (&key[..self.cipher_key_length(key)], iv.as_slice());
+        let key = &key[..self.cipher_key_length(key)];
+        let iv = iv.as_slice();
         match key.len() {
             8 => {
                 let cipher = new_cipher::<cbc::Decryptor<des::Des>>(key, iv);

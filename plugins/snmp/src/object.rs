@@ -75,7 +75,8 @@ impl Object {
     pub fn instances(&self, column: Option<&Column>) -> Result<Vec<ObjectInstance<'_>>> {
         let oid = oid::parse(&self.oid)?;
         let Some(column) = column else { return Ok(vec![ObjectInstance { object: self, oid, row: None }]) };
-        let (mut instances, mut used_names) = (Vec::new(), BTreeSet::new());
+        let mut instances = Vec::new();
+        let mut used_names = BTreeSet::new();
         for (index, value) in column {
             let name = if self.row_names.is_some() { value.to_string() } else { format_arcs(index) };
             if matches(self.row_pattern(), &name) {

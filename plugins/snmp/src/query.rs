@@ -65,7 +65,8 @@ pub fn get(device: &mut impl Responder, oids: &[ObjectIdentifier]) -> Result<Vec
 pub fn walk(device: &mut impl Responder, column: &ObjectIdentifier) -> Result<Column> {
     let mut operation =
         if device.uses_snmpv1() { Operation::GetNext } else { Operation::GetBulk(VALUES_PER_REQUEST_MAX as u32) };
-    let (mut rows, mut last) = (Column::new(), column.clone());
+    let mut rows = Column::new();
+    let mut last = column.clone();
     loop {
         let response = device.request(operation, std::slice::from_ref(&last))?;
         let is_useless = response.error_status != Pdu::ERROR_STATUS_NO_ERROR || response.variable_bindings.is_empty();

@@ -102,7 +102,8 @@ mod tests {
     /// Returns the counter's rate at the last reading. Each reading is a pair of an uptime in seconds and a counter
     /// value.
     fn last_rate(readings: &[(u32, Value)]) -> RateOutcome {
-        let (mut earlier, mut rate) = (None, RateOutcome::FirstSample);
+        let mut earlier = None;
+        let mut rate = RateOutcome::FirstSample;
         for (seconds, value) in readings {
             let mut sample = CounterSample::from_uptime(Some(TimeTicks(100 * seconds))).unwrap();
             rate = sample.record_and_compute_rate("counter", value, earlier.as_ref());

@@ -64,8 +64,10 @@ mod tests {
 
     #[test]
     fn the_p384_key_exchange_agrees_with_ring() -> Result<(), Error> {
-        let (client, server) = (P384Group.start()?, ring::kx_group::SECP384R1.start()?);
-        let (client_key, server_key) = (client.pub_key().to_vec(), server.pub_key().to_vec());
+        let client = P384Group.start()?;
+        let server = ring::kx_group::SECP384R1.start()?;
+        let client_key = client.pub_key().to_vec();
+        let server_key = server.pub_key().to_vec();
         assert_eq!(client.complete(&server_key)?.secret_bytes(), server.complete(&client_key)?.secret_bytes());
         Ok(())
     }

@@ -77,7 +77,9 @@ pub fn tls_1_0_hello() -> Vec<u8> {
 
 fn hello(version: [u8; 2], suites: &[u16], extensions: &[u8]) -> Vec<u8> {
     // No key is ever derived, so the random value can be constant.
-    let (random, no_session, no_compression) = ([0x4c; 32], [0], [1, 0]);
+    let random = [0x4c; 32];
+    let no_session = [0];
+    let no_compression = [1, 0];
     let body = [&version[..], &random, &no_session, &encode_u16_list(suites), &no_compression, extensions].concat();
     let message = [&[CLIENT_HELLO][..], &prefix_with_length(3, &body)].concat();
     [&[HANDSHAKE_RECORD][..], &TLS_1_0, &prefix_with_length(2, &message)].concat()
@@ -101,7 +103,9 @@ fn split_length_prefixed_value(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 /// Sends `hello`, and reads the server's messages. Fails if they contain no certificates.
 pub fn handshake(stream: &mut (impl Read + Write), hello: &[u8]) -> Result<Handshake> {
     stream.write_all(hello)?;
-    let (mut buffer, mut chain, mut version) = (Vec::new(), Vec::new(), "TLS");
+    let mut buffer = Vec::new();
+    let mut chain = Vec::new();
+    let mut version = "TLS";
     let ending = loop {
         match read_message(stream, &mut buffer) {
             Ok((SERVER_HELLO, body)) => version = version_name(&body)?,
@@ -142,7 +146,8 @@ fn read_message(stream: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<(u8,
         if let Some((&kind, rest)) = buffer.split_first()
             && let Some((body, rest)) = split_length_prefixed_value(rest)
         {
-            let (body, used) = (body.to_vec(), buffer.len() - rest.len());
+            let body = body.to_vec();
+            let used = buffer.len() - rest.len();
             buffer.drain(..used);
             return Ok((kind, body));
         }

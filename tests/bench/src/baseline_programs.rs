@@ -79,7 +79,8 @@ fn start_udp_echo_threads(address: SocketAddr) -> io::Result<()> {
 fn start_fsync_thread() -> WriteQueue {
     let (queue, mut waiting) = mpsc::channel::<oneshot::Sender<()>>(RECORDS_PER_SYNC_MAX);
     thread::spawn(move || {
-        let (mut batch, mut position) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut position = 0;
         while waiting.blocking_recv_many(&mut batch, RECORDS_PER_SYNC_MAX) > 0
             && write_and_sync(position, batch.len()).is_ok()
         {
@@ -97,7 +98,8 @@ async fn serve_http(address: SocketAddr, writes: WriteQueue) -> io::Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
-        let (changes, writes) = (changes.clone(), writes.clone());
+        let changes = changes.clone();
+        let writes = writes.clone();
         let service = service_fn(move |request| handle_request(request, changes.clone(), writes.clone()));
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
@@ -111,7 +113,8 @@ async fn handle_request(
     writes: WriteQueue,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let mut seen = changes.subscribe();
-    let (mut status, mut body) = (StatusCode::OK, RESPONSE_BODY);
+    let mut status = StatusCode::OK;
+    let mut body = RESPONSE_BODY;
     if request.method() == Method::PUT {
         changes.send_modify(|index| *index += 1);
         let is_durable = request.uri().path().starts_with(DURABLE_WRITE_PATH_PREFIX);

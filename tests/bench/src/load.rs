@@ -139,7 +139,8 @@ where
     let threads = thread::available_parallelism().map_or(1, NonZero::get).min(plan.clients);
     let connected = Barrier::new(threads + 1);
     thread::scope(|scope| {
-        let (open, connected) = (&open, &connected);
+        let open = &open;
+        let connected = &connected;
         let workers: Vec<_> = (0..threads)
             .map(|thread| {
                 scope.spawn(move || run_load_thread(plan, (thread..plan.clients).step_by(threads), open, connected))
@@ -148,9 +149,11 @@ where
         connected.wait();
         let window = MeasurementWindow::starting_after_warm_up(plan);
         target.pause(plan.warm_up);
-        let (before, own_before) = (target.usage()?, own_usage()?);
+        let before = target.usage()?;
+        let own_before = own_usage()?;
         target.pause(window.end.saturating_duration_since(Instant::now()));
-        let (after, own_after) = (target.usage()?, own_usage()?);
+        let after = target.usage()?;
+        let own_after = own_usage()?;
         let mut seen = ClientStats { latency: Histogram::new(), errors: 0, first_error: None };
         for worker in workers {
             let part = worker.join().map_err(|_| io::Error::other("a load thread panicked"))??;

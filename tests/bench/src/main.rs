@@ -101,7 +101,9 @@ fn select_parts(options: Options) -> Result<(Options, Vec<&'static BenchmarkPart
 /// still take place, and the error is returned at the end.
 fn run_parts_and_report(options: &Options, parts: &[&BenchmarkPart]) -> io::Result<bool> {
     process::raise_open_file_limit()?;
-    let (mut report, mut printed, mut failures) = (Report::default(), 0, Vec::new());
+    let mut report = Report::default();
+    let mut printed = 0;
+    let mut failures = Vec::new();
     for part in parts {
         let sizes: Vec<Option<usize>> =
             if part.per_fleet_size { options.fleet_sizes.iter().copied().map(Some).collect() } else { vec![None] };

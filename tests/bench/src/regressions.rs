@@ -28,7 +28,9 @@ enum RegressionEvidence {
 pub fn print_and_check(report: &Report) -> bool {
     let is_about_agent =
         |row: &&Row| !METRICS_NOT_COMPARED.contains(&row.metric) && row.line != mesh_http::HAPROXY_LABEL;
-    let (mut compared, mut rows, mut passed) = (0, Vec::new(), true);
+    let mut compared = 0;
+    let mut rows = Vec::new();
+    let mut passed = true;
     for row in report.rows().iter().filter(is_about_agent) {
         let Some((ours, theirs)) = row.values(SystemKind::Lictor).zip(row.values(SystemKind::Baseline)) else {
             continue;
@@ -67,7 +69,8 @@ pub fn print_and_check(report: &Report) -> bool {
 fn find_regression(metric: Metric, ours: &[f64], theirs: &[f64]) -> Option<RegressionEvidence> {
     let sign = if metric.unit == RATE.unit { -1.0 } else { 1.0 };
     let is_worse = sign * (median(ours) - median(theirs)) > TOLERANCE * median(theirs).abs();
-    let ((our_least, our_most), (their_least, their_most)) = (range(ours), range(theirs));
+    let (our_least, our_most) = range(ours);
+    let (their_least, their_most) = range(theirs);
     let evidence = if ours.len().min(theirs.len()) == 1 {
         RegressionEvidence::OneRound
     } else if our_least > their_most || our_most < their_least {

@@ -20,14 +20,16 @@ pub fn print(report: &Report) -> bool {
     let growth_max = COST_GROWTH_TOLERANCE * many as f64 / few as f64;
     let is_cost =
         |row: &&Row| [TIME, HUB_CPU_TIME].contains(&row.metric) && report.row(row.line, HUB_CPU_TIME).is_some();
-    let (mut rows, mut passed) = (Vec::new(), true);
+    let mut rows = Vec::new();
+    let mut passed = true;
     for small in report.rows().iter().filter(|row| row.sites == Some(few)).filter(is_cost) {
         let Some(large) = report.row(small.line, small.metric).filter(|row| row.sites == Some(many) && many > few)
         else {
             continue;
         };
         let growth = |kind: SystemKind| Some(large.median(kind)? / small.median(kind)?);
-        let (ours, baseline) = (growth(SystemKind::Lictor), growth(SystemKind::Baseline));
+        let ours = growth(SystemKind::Lictor);
+        let baseline = growth(SystemKind::Baseline);
         let target = if is_page_or_summary(small.line) { PAGE_COST_GROWTH_MAX } else { growth_max };
         let is_met = ours.is_some_and(|growth| growth <= target);
         passed &= is_met;

@@ -246,7 +246,8 @@ fn print_targets(
     title: &str,
     targets: impl Iterator<Item = (&'static str, Metric, TargetBound)>,
 ) -> Vec<Option<bool>> {
-    let (mut rows, mut verdicts) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut verdicts = Vec::new();
     for (line, metric, bound) in targets {
         let [(baseline, _), (ours, is_met)] = [SystemKind::Baseline, SystemKind::Lictor]
             .map(|kind| evaluate_target(report, (line, metric, bound), kind).unwrap_or(("–".to_owned(), None)));
@@ -289,7 +290,8 @@ fn evaluate_target(
     kind: SystemKind,
 ) -> Option<(String, Option<bool>)> {
     let row = report.row(line, metric)?;
-    let (value, sites) = (row.median(kind)?, row.sites.unwrap_or(0));
+    let value = row.median(kind)?;
+    let sites = row.sites.unwrap_or(0);
     let times = |peer: SystemKind| row.median(peer).map(|theirs| value / theirs);
     let times_line = |other: &str| report.row(other, metric)?.median(kind).map(|theirs| value / theirs);
     let at_least = |ratio: f64, least: f64| (format!("{ratio:.2} times"), Some(ratio >= least));
@@ -325,7 +327,8 @@ mod tests {
 
     #[test]
     fn each_kind_of_performance_target_is_evaluated_correctly() {
-        let (consul, limit) = ((SystemKind::Consul, 10.0), (SystemKind::Limit, 40.0));
+        let consul = (SystemKind::Consul, 10.0);
+        let limit = (SystemKind::Limit, 40.0);
         assert_eq!(is_met(TargetBound::Times(3.0), 30.0, &[consul]), Some(true));
         assert_eq!(is_met(TargetBound::Times(3.0), 29.0, &[consul]), Some(false));
         assert_eq!(is_met(TargetBound::Share(0.25), 2.5, &[consul]), Some(true));

@@ -302,7 +302,9 @@ mod tests {
     #[test]
     fn a_stream_event_is_recognized_only_once_its_last_byte_has_arrived() {
         let stream = "7\r\nid: 1\nd\r\nA\r\nata: []\n\n:\r\n11\r\n\n\nid: 2\ndata: 1\n\n\r\n";
-        let (mut received, mut text, mut seen) = (Vec::new(), Vec::new(), Vec::new());
+        let mut received = Vec::new();
+        let mut text = Vec::new();
+        let mut seen = Vec::new();
         for (place, byte) in stream.bytes().enumerate() {
             received.push(byte);
             if take_change_event(&mut received, &mut text).unwrap() {

@@ -7,12 +7,14 @@ use agent_mesh_rules::routing::FramingScanner;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    let (mut whole, mut split) = (FramingScanner::default(), FramingScanner::default());
+    let mut whole = FramingScanner::default();
+    let mut split = FramingScanner::default();
     whole.feed(bytes);
     bytes.chunks(3).for_each(|chunk| split.feed(chunk));
     assert!((0..8).all(|request| whole.has_ambiguous_length(request) == split.has_ambiguous_length(request)));
 
-    let (settings, path) = (RequestNormalizer::default(), format!("/{}", String::from_utf8_lossy(bytes)));
+    let settings = RequestNormalizer::default();
+    let path = format!("/{}", String::from_utf8_lossy(bytes));
     if let Ok(normal) = settings.normalize_path(&path) {
         assert_eq!(settings.normalize_path(&normal).as_ref(), Ok(&normal));
         assert!(has_dot_segment(&path) || !has_dot_segment(&normal));

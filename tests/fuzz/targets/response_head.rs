@@ -10,7 +10,9 @@ const HEAD_BYTES_MAX: usize = 1024;
 
 /// Repairs a response that arrives in pieces of `size` bytes. Returns `None` if the response is rejected.
 fn repair_head_in_chunks(response: &[u8], size: usize) -> Option<Vec<u8>> {
-    let (mut repairer, mut output, mut is_done) = (ResponseHeadRepairer::new(HEAD_BYTES_MAX), Vec::new(), false);
+    let mut repairer = ResponseHeadRepairer::new(HEAD_BYTES_MAX);
+    let mut output = Vec::new();
+    let mut is_done = false;
     for piece in response.chunks(size) {
         match is_done {
             true => output.extend_from_slice(piece),

@@ -38,7 +38,8 @@ fn fuzz_connection_frames(bytes: &[u8]) {
         Ok(_) => {}
         Err(error) => assert_has_message(&error),
     }
-    let (mut rest, mut partial) = (bytes, None::<PartialMessage>);
+    let mut rest = bytes;
+    let mut partial = None::<PartialMessage>;
     loop {
         match wire::parse(rest, BODY_BYTES_MAX) {
             Ok(Some((frame, size))) => {

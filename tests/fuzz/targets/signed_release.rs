@@ -9,7 +9,8 @@ use agent_fleet_rules::release::{NodeProperties, ReleaseRecord, SupportedDataFor
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    let (text, key) = (String::from_utf8_lossy(bytes), SigningKey::from_seed(&[7; 32]).0);
+    let text = String::from_utf8_lossy(bytes);
+    let key = SigningKey::from_seed(&[7; 32]).0;
     let node = NodeProperties {
         site: "shop-1".to_owned(),
         is_server: true,
@@ -19,7 +20,8 @@ fuzz_target!(|bytes: &[u8]| {
         compatibility: SupportedDataFormats { level: 1, disk_format: 1 },
     };
     let accept = |text: &str| {
-        let (agent, config) = (Some(text.to_owned()), Some(text.to_owned()));
+        let agent = Some(text.to_owned());
+        let config = Some(text.to_owned());
         let assignments = [AssignedReleases { agent, config: None }, AssignedReleases { agent: None, config }];
         assignments
             .map(|assigned| ReleaseRecord::default().verify_assigned_releases(&assigned, &node).unwrap_or_default())

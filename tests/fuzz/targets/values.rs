@@ -21,8 +21,11 @@ fn next_message<'a>(stream: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    let (mut stream, mut decoder, labels) = (bytes, BatchDecoder::default(), Labels::new());
-    let (mut values, mut pending) = (RecentValues::default(), PendingWrites::default());
+    let mut stream = bytes;
+    let mut decoder = BatchDecoder::default();
+    let labels = Labels::new();
+    let mut values = RecentValues::default();
+    let mut pending = PendingWrites::default();
     let request = ValueStreamRequest::new(1, 0);
     while let Some(Ok(batch)) = next_message(&mut stream).map(|message| decoder.decode(message)) {
         let encoded = BatchEncoder::default().encode(&batch);

@@ -286,8 +286,8 @@ mod tests {
     #[test]
     fn concurrent_operations_may_take_effect_in_any_order() {
         let mut histories = Histories::default();
-        let (put, get) =
-            (histories.record_call("k", KeyOperation::Put(1)), histories.record_call("k", KeyOperation::Get));
+        let put = histories.record_call("k", KeyOperation::Put(1));
+        let get = histories.record_call("k", KeyOperation::Get);
         histories.record_response(&put, KeyResponse::Done(true));
         histories.record_response(&get, KeyResponse::Read(ABSENT_KEY));
 

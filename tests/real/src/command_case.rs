@@ -69,7 +69,8 @@ impl CliHarness {
     /// Runs every case of a file. Returns the differences, and a new text for the file. In the new text, this agent's
     /// output replaces the expected output.
     pub fn replay(&mut self, text: &str) -> (Vec<String>, String) {
-        let (mut differences, mut recorded) = (Vec::new(), String::new());
+        let mut differences = Vec::new();
+        let mut recorded = String::new();
         for mut step in parse_steps(text) {
             match &mut step {
                 Step::Remark(_) => {}
@@ -91,7 +92,9 @@ impl CliHarness {
             None => (line, None),
         };
         let mut words = line.splitn(3, ' ');
-        let (method, path, body) = (words.next(), words.next(), words.next().unwrap_or_default());
+        let method = words.next();
+        let path = words.next();
+        let body = words.next().unwrap_or_default();
         let (method, path) = method.zip(path).expect("a request has a method and a path");
         let mut connection = Connection::open(self.address).expect("the agent listens");
         let response = connection.request(method, path, body.as_bytes()).expect("the agent answers");
@@ -120,7 +123,8 @@ impl CliHarness {
         if self.matches(expected, &got) {
             return None;
         }
-        let (wanted, shown) = (expected.join("\n"), got.join("\n"));
+        let wanted = expected.join("\n");
+        let shown = got.join("\n");
         *expected = got.iter().map(|line| self.mask_varying_parts(line)).collect();
         Some(format!("$ {}\n--- expected\n{wanted}\n--- got\n{shown}\n", run.line))
     }
@@ -208,7 +212,8 @@ fn parse_steps(text: &str) -> Vec<Step> {
         let (marker, rest) = line.split_at_checked(2).unwrap_or((line, ""));
         match (marker, steps.last_mut()) {
             ("$ " | "% ", _) => {
-                let (line, is_lictor_only) = (rest.to_owned(), marker == "% ");
+                let line = rest.to_owned();
+                let is_lictor_only = marker == "% ";
                 steps.push(Step::Run(CommandStep { line, is_lictor_only, expected: Vec::new(), ours: None }));
             }
             ("~ ", Some(Step::Run(run))) => run.ours = Some((rest.to_owned(), Vec::new())),

@@ -64,7 +64,8 @@ impl Device {
 
     /// Starts `peers/rabbitmq` on the default ports of `host`. Its user `monitor` has this password.
     pub fn start_rabbitmq(host: &Host, password: &str) -> Device {
-        let (script, packages) = (peer_script_path("rabbitmq"), third_party_cache_dir().join("rabbitmq"));
+        let script = peer_script_path("rabbitmq");
+        let packages = third_party_cache_dir().join("rabbitmq");
         expect_success(Command::new(&script).arg(&packages).output().expect("the script runs"));
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut command = host.command(&script);

@@ -113,7 +113,8 @@ impl Cluster {
     pub fn start(binary: Binary, with_disks: bool) -> Cluster {
         let disks: Vec<_> = (0..SERVERS).filter(|_| with_disks).map(|_| FixedSizeDisk::mount_ext4()).collect();
         // Go programs do not read the clock through the C library.
-        let (clocks, binaries) = (binary != Binary::Consul, &[binary; SERVERS + 1]);
+        let clocks = binary != Binary::Consul;
+        let binaries = &[binary; SERVERS + 1];
         let pool = Pool::start(&PoolOptions {
             servers: SERVERS,
             clients: 1,
@@ -139,7 +140,8 @@ impl Cluster {
     /// Injects a fault for `time`, waits for the recovery, and returns the violations.
     pub fn run(&mut self, fault: Fault, target: Target, time: Duration) -> BTreeSet<String> {
         let victim = (self.pool.wait_for_agreed_leader() + usize::from(target == Target::Follower)) % SERVERS;
-        let (witness, has_majority) = ((victim + 1) % SERVERS, target != Target::AllServers);
+        let witness = (victim + 1) % SERVERS;
+        let has_majority = target != Target::AllServers;
         let victims: Vec<_> = (0..SERVERS).filter(|place| *place == victim || !has_majority).collect();
         // When all servers are cut off, so is the client agent, and any of them may be the last to return.
         let healthy =
@@ -152,14 +154,17 @@ impl Cluster {
         let [kept, deleted] = [(); 2].map(|()| self.request(witness, "PUT", "/v1/acl/token", &token));
         let files = tempfile::tempdir().expect("a temporary folder");
         let lock = |place: usize, key: &str| {
-            let (host, name) = (self.pool.host(place), files.path().join(format!("{key}.{place}")));
+            let host = self.pool.host(place);
+            let name = files.path().join(format!("{key}.{place}"));
             let words = ["lock".to_owned(), format!("-http-addr={}:8500", host.address), format!("{renewed}/{key}")];
             LockCommand::start(host.command(&self.binary.path()).args(words), name)
         };
-        let (_holder, successor, mut bystander) =
-            (lock(victim, "a").started(), lock(witness, "a"), lock(CLIENT, "b").started());
+        let _holder = lock(victim, "a").started();
+        let successor = lock(witness, "a");
+        let mut bystander = lock(CLIENT, "b").started();
 
-        let (ends, mut hung) = (Instant::now() + time, Vec::new());
+        let ends = Instant::now() + time;
+        let mut hung = Vec::new();
         for place in &victims {
             match fault {
                 Fault::Pause => self.pool.signal(*place, Signal::STOP),
@@ -206,8 +211,9 @@ impl Cluster {
     fn start_renewals_and_updates(&self) -> Arc<String> {
         let session = Arc::new(self.create_session(CLIENT, &json!({"Node": "outside", "Checks": [], "TTL": "10s"})));
         for place in 0..=CLIENT {
-            let (host, path, in_use) =
-                (self.pool.host(place).clone(), format!("/v1/session/renew/{session}"), Arc::downgrade(&session));
+            let host = self.pool.host(place).clone();
+            let path = format!("/v1/session/renew/{session}");
+            let in_use = Arc::downgrade(&session);
             let updates = ["passing", "warning", "critical"].into_iter().cycle().zip(self.counter + 1_000..);
             thread::spawn(move || {
                 for (status, count) in updates.take_while(|_| in_use.strong_count() > 0) {
@@ -246,8 +252,8 @@ impl Cluster {
         self.require(is_available.is_some(), "the majority accepts no writes");
         write("DELETE", &format!("/v1/acl/token/{}", text(&token["AccessorID"])), &Value::Null)?;
         let late = [("PUT", "late?"), ("GET", "secret?consistent&")].map(|(method, path)| {
-            let (host, path) =
-                (self.pool.host(victim).clone(), format!("/v1/kv/{path}token={}", text(&token["SecretID"])));
+            let host = self.pool.host(victim).clone();
+            let path = format!("/v1/kv/{path}token={}", text(&token["SecretID"]));
             thread::spawn(move || {
                 thread::sleep(ends.saturating_duration_since(Instant::now() + Duration::from_secs(1)));
                 send(&host, method, &path, &Value::Null, RECOVERY_TIMEOUT).is_some()
@@ -255,7 +261,8 @@ impl Cluster {
         });
         let session = json!({"Node": "outside", "Checks": [], "LockDelay": format!("{}s", LOCK_DELAY.as_secs())});
         let create = || write("PUT", "/v1/session/create", &session).map(|created| text(&created["ID"]));
-        let (first, second) = (create()?, create()?);
+        let first = create()?;
+        let second = create()?;
         write("PUT", &format!("/v1/kv/{first}?acquire={first}"), &Value::Null);
         let destroyed = Instant::now();
         write("PUT", &format!("/v1/session/destroy/{first}"), &Value::Null);
@@ -275,8 +282,8 @@ impl Cluster {
     fn watch_until(&mut self, witness: usize, healthy: &[(usize, String)], ends: Instant) {
         while let Some(left) = ends.checked_duration_since(Instant::now()) {
             let read = |path: &str| send(self.pool.host(witness), "GET", path, &Value::Null, left.min(REQUEST_TIMEOUT));
-            let (raft, checks) =
-                (read("/v1/operator/raft/configuration"), read("/v1/health/node/c1?consistent").unwrap_or_default());
+            let raft = read("/v1/operator/raft/configuration");
+            let checks = read("/v1/health/node/c1?consistent").unwrap_or_default();
             self.require(
                 raft.is_none_or(|raft| healthy.iter().all(|(place, _)| self.has_its_vote(&raft, *place))),
                 "a server of the majority lost its vote",

@@ -69,7 +69,8 @@ impl Machine {
     pub fn boot(name: &str, image: Option<&Image>) -> Machine {
         let disk = Arc::new(tempfile::tempdir().expect("a temporary directory"));
         fs::create_dir(disk.path().join("home")).expect("the directory is writable");
-        let (image, mut command) = (image.cloned().unwrap_or_default(), installed_tool_command("unshare"));
+        let image = image.cloned().unwrap_or_default();
+        let mut command = installed_tool_command("unshare");
         command.args([
             "--net",
             "--uts",
@@ -107,7 +108,8 @@ impl Machine {
     /// # Panics
     /// If `nsenter` is missing.
     pub fn run(&self, script: &str) -> Output {
-        let (id, home) = (self.holder.id(), self.home());
+        let id = self.holder.id();
+        let home = self.home();
         let script = format!("cd {home:?}; touch .variables; . ./.variables\n{script}\nexport -p >{home:?}/.variables");
         let path = format!("{}:/usr/bin:/bin:/usr/sbin:/sbin", crate::tools::tools_dir().join("bin").display());
         let mut command = installed_tool_command("nsenter");
@@ -152,7 +154,8 @@ impl Machine {
 
     /// Connects `eth0` to the bridge of `switch`, which is also the default gateway.
     fn connect(&self, switch: &Machine, address: Ipv4Addr) {
-        let ([a, b, c, _], port) = (address.octets(), format!("port{}", self.holder.id()));
+        let [a, b, c, _] = address.octets();
+        let port = format!("port{}", self.holder.id());
         let [own, other] = [self, switch].map(|machine| machine.holder.id().to_string());
         let mut ip = installed_tool_command("ip");
         ip.args(["link", "add", "eth0", "netns", &own, "type", "veth", "peer", "name", &port, "netns", &other]);

@@ -93,7 +93,9 @@ impl Network {
         ]);
         run_ip_command(&["-n", &switch, "link", "set", "dev", "br0", "up"]);
         for (place, host) in self.hosts.iter().enumerate() {
-            let (port, inside, address) = (format!("port{place}"), &host.namespace, format!("{}/24", host.address));
+            let port = format!("port{place}");
+            let inside = &host.namespace;
+            let address = format!("{}/24", host.address);
             run_ip_command(&["netns", "add", inside]);
             run_ip_command(&[
                 "-n", &switch, "link", "add", "name", &port, "type", "veth", "peer", "name", "eth0", "netns", inside,

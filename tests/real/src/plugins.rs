@@ -32,7 +32,8 @@ pub fn built_component_path(name: &str) -> PathBuf {
 /// # Panics
 /// If the component is missing or does not compile.
 pub fn precompiled_component_path(name: &str) -> PathBuf {
-    let (component, directory) = (built_component_path(name), target_dir().join("precompiled"));
+    let component = built_component_path(name);
+    let directory = target_dir().join("precompiled");
     fs::create_dir_all(&directory).expect("the target directory is writable");
     let compiled = directory.join(format!("{}.{ARCH}.cwasm", name.replace('_', "-")));
     let lock = fs::File::create(compiled.with_extension("lock")).expect("the target directory is writable");
@@ -156,7 +157,8 @@ impl PluginAgent {
         poll_until(AGENT_TIMEOUT, "outcome of the check", || {
             let checks = get(self.agent.address, "/v1/agent/checks");
             let field = |field: &str| checks[name][field].as_str().unwrap_or_default().to_owned();
-            let (status, output) = (field("Status"), field("Output"));
+            let status = field("Status");
+            let output = field("Output");
             (!output.is_empty()).then_some((status, output))
         })
     }

@@ -80,7 +80,8 @@ pub fn start_web_device(files: &[(&str, &[u8])]) -> Server {
         fs::create_dir_all(directory.join("www/ISAPI/ContentMgmt")).expect("a directory");
         pages.iter().chain(files).for_each(|(name, bytes)| write(&format!("www/{name}"), bytes));
         write("users", format!("monitor:{PASSWORD}\n").as_bytes());
-        let (ip, port) = (address.ip(), address.port());
+        let ip = address.ip();
+        let port = address.port();
         write("lighttpd.conf", format!("server.bind = \"{ip}\"\nserver.port = {port}{LIGHTTPD_SETTINGS}").as_bytes());
         let module = tools_dir().join("lib/mod_auth.so").canonicalize().expect("tests/setup has provided lighttpd");
         let mut command = installed_tool_command("lighttpd");

@@ -96,7 +96,8 @@ pub fn start_mosquitto() -> Server {
             .output();
         expect_success(made.expect("mosquitto_passwd runs"));
         let config = folder.join("mosquitto.conf");
-        let (ip, port) = (address.ip(), address.port());
+        let ip = address.ip();
+        let port = address.port();
         let text =
             format!("listener {port} {ip}\nallow_anonymous false\nuser root\npassword_file {}\n", passwords.display());
         std::fs::write(&config, text).expect("a file");
@@ -117,7 +118,8 @@ pub fn nginx_path_directives(directory: &Path) -> String {
 /// Starts `openssl s_server` with these extra arguments and a self-signed certificate that is valid for `days`.
 pub fn start_tls_server(days: u32, arguments: &[&str]) -> Server {
     Server::start(|folder, address| {
-        let (key, certificate) = (folder.join("key.pem"), folder.join("cert.pem"));
+        let key = folder.join("key.pem");
+        let certificate = folder.join("cert.pem");
         let mut make = installed_tool_command("openssl");
         make.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]);
         make.args(["-subj", "/CN=localhost", "-days", &days.to_string()])
@@ -162,7 +164,9 @@ pub fn start_modbus_device(holding: Vec<u16>) -> SocketAddr {
         let mut request = [0; 12];
         while stream.read_exact(&mut request).is_ok() {
             let word = |at: usize| usize::from(u16::from_be_bytes([request[at], request[at + 1]]));
-            let (function, first, count) = (request[7], word(8), word(10));
+            let function = request[7];
+            let first = word(8);
+            let count = word(10);
             let values = match function {
                 3 => holding.get(first..first + count).map(<[u16]>::to_vec),
                 _ => Some(vec![7; count]),

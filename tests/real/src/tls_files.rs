@@ -47,7 +47,8 @@ impl TlsFiles {
     /// responds with `{"battery": "87"}`.
     pub fn start_nginx(&self, name: &str, directives: &str) -> Server {
         Server::start(|folder, address| {
-            let (certificate, key) = (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));
+            let certificate = self.path(&format!("{name}.pem"));
+            let key = self.path(&format!("{name}.key"));
             let text = format!(
                 r#"daemon off; master_process off; pid nginx.pid; events {{}}
                 http {{ {} server {{

@@ -66,8 +66,8 @@ fn replay_acl_http_cases(binary: Binary) {
     for file in cases::case_files("acl", "json") {
         let agent = start(binary, &[]);
         let tell = async |request: cases::http::Request| {
-            let (path, body) =
-                (request.path.replace("MASTER", BOOTSTRAP_SECRET), String::from_utf8_lossy(&request.body));
+            let path = request.path.replace("MASTER", BOOTSTRAP_SECRET);
+            let body = String::from_utf8_lossy(&request.body);
             send(agent.address, &request.method, &path, &body)
         };
         differences.extend(cases::expect_ready(cases::http::replay(&file, tell)));
@@ -103,7 +103,8 @@ const RESOURCE_NAMES: [&str; 9] = ["a/x", "b/x", "web", "db", "n1", "n2", "polic
 
 /// Formats a response in the notation of `matrix.txt`.
 fn format_response_for_matrix(response: &Response) -> String {
-    let (status, text) = (response.status, response.text());
+    let status = response.status;
+    let text = response.text();
     if !(200..300).contains(&status) {
         let text = serde_json::from_str::<Value>(&text).map_or(text, |said| said.to_string());
         return format!("{status} {}", text.trim_end()).trim_end().to_owned();
@@ -174,7 +175,9 @@ impl AclTestSetup {
 fn run_acl_matrix(name: &str, asked: &AclTestSetup) -> (Vec<String>, usize, String) {
     let AclTestSetup { binary, setup_agent, tested_agent: (address, parameter), tokens } = asked;
     let text = fs::read_to_string(acl_case_file(name)).expect("the matrix is text");
-    let (mut differences, mut count, mut recorded) = (Vec::new(), 0, String::new());
+    let mut differences = Vec::new();
+    let mut count = 0;
+    let mut recorded = String::new();
     for block in text.split("\n\n") {
         let mut kept: BTreeMap<String, String> = BTreeMap::new();
         let mut run = |line: &str, token: &str, address: Ipv4Addr, parameter: &str| {
@@ -285,7 +288,8 @@ fn lictor_enforces_acls_on_its_own_endpoints() {
 
 /// Starts a server and the client `n1`, both with a default ACL policy of `deny`.
 fn start_server_and_client(folder: &Path) -> (Agent, Agent) {
-    let (deny, address) = (default_deny_config_flag(folder), unique_address());
+    let deny = default_deny_config_flag(folder);
+    let address = unique_address();
     let data = |name: &str| format!("-data-dir={}", folder.join(name).display());
     let mesh = "-hcl=connect { enabled = true }";
     let server = ["-server", "-bootstrap-expect=1", "-node=s1", mesh, &deny, &data("s1")];

@@ -340,7 +340,8 @@ fn wait_for_instances(address: SocketAddr, expected: &[&str]) {
 fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
-    let (shown, address) = (folder.display(), unique_address());
+    let shown = folder.display();
+    let address = unique_address();
     for (port, name) in [(9001, "one"), (9002, "two"), (9003, "three")] {
         serve_fixed_http_response(address, port, name);
     }
@@ -411,7 +412,8 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
 #[test]
 fn a_template_is_not_reported_as_failing_while_its_renderer_is_being_compiled() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (plugin, output) = (folder.path().join("renderer.wasm"), folder.path().join("upstreams.conf"));
+    let plugin = folder.path().join("renderer.wasm");
+    let output = folder.path().join("upstreams.conf");
     let config = format!(
         r#"plugin "nginx-upstreams" {{ path = {plugin:?} limits {{ cpu = "2s" wall = "5s" }} }}
         template {{ renderer = "nginx-upstreams" config = {{ services = [{{ name = "web" }}] }} destination = {output:?} }}"#

@@ -28,7 +28,8 @@ fn agent_token_setting(root: &Api) -> String {
 
 #[test]
 fn a_service_is_deregistered_if_its_file_was_removed_while_the_agent_was_down() {
-    let (directory, address) = (tempfile::tempdir().unwrap(), unique_address());
+    let directory = tempfile::tempdir().unwrap();
+    let address = unique_address();
     let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let acl = default_deny_acl_flag(&agent_token_setting(&root));
     let client =
@@ -86,9 +87,11 @@ fn wait_for_status(root: &Api, check: &str, status: &str) {
 
 #[test]
 fn a_failing_service_is_absent_from_the_catalog_while_acls_deny_its_check_updates() {
-    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let directory = tempfile::tempdir().unwrap();
+    let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let client = start_client_with_node_only_token(directory.path(), &root);
-    let (web, operator) = (root.create_token_with_policy("web", WEB_RULES), root.for_agent(&client));
+    let web = root.create_token_with_policy("web", WEB_RULES);
+    let operator = root.for_agent(&client);
     register_web(&client, &web);
     wait_for_status(&root, "beat", "passing");
 
@@ -109,7 +112,8 @@ fn a_failing_service_is_absent_from_the_catalog_while_acls_deny_its_check_update
 
 #[test]
 fn a_service_stops_passing_when_acls_deny_its_warning() {
-    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let directory = tempfile::tempdir().unwrap();
+    let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let client = start_client_with_node_only_token(directory.path(), &root);
     let web = root.create_token_with_policy("web", WEB_RULES);
     register_web(&client, &web);
@@ -150,7 +154,8 @@ fn gateways_and_sidecars_stop_passing_while_their_token_is_deleted() {
 
 #[test]
 fn a_node_check_is_still_synced_after_its_token_is_deleted() {
-    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let directory = tempfile::tempdir().unwrap();
+    let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let client = start_client_with_node_only_token(directory.path(), &root);
     let token = root.client_with_new_token(&json!({"Policies": [{"Name": "agent"}]}));
     token.for_agent(&client).call_ok(r#"PUT agent/check/register {"Name": "disk", "TTL": "1h", "Status": "passing"}"#);
@@ -176,9 +181,11 @@ fn wait_for_acl_findings(api: &Api, text: &str) -> String {
 
 #[test]
 fn doctor_reports_catalog_updates_that_are_denied_by_acls() {
-    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let directory = tempfile::tempdir().unwrap();
+    let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let client = start_client_with_node_only_token(directory.path(), &root);
-    let (web, operator) = (root.create_token_with_policy("web", WEB_RULES), root.for_agent(&client));
+    let web = root.create_token_with_policy("web", WEB_RULES);
+    let operator = root.for_agent(&client);
     register_web(&client, &web);
     wait_for_status(&root, "beat", "passing");
 
@@ -219,7 +226,8 @@ fn a_service_that_was_registered_without_a_token_follows_the_default_token() {
 fn a_service_stays_in_the_catalog_after_a_restart_has_lost_the_default_token() {
     let (server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let web = root.create_token_with_policy("web", r#"service "web" { policy = "write" }"#);
-    let (directory, address) = (tempfile::tempdir().unwrap(), unique_address());
+    let directory = tempfile::tempdir().unwrap();
+    let address = unique_address();
     let acl = default_deny_acl_flag(&format!("tokens {{ agent = {ROOT_TOKEN:?} }}"));
     let start = || {
         let mut agent = Agent::start_member(directory.path(), "c1", address, &[server.address], &[&acl]);

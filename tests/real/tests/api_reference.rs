@@ -31,7 +31,9 @@ fn start(more: &[&str]) -> Agent {
 fn send(address: Ipv4Addr, line: &str) -> Response {
     let mut words = line.splitn(3, ' ');
     let mut next = || words.next().unwrap_or_default();
-    let (method, path, body) = (next(), next(), next());
+    let method = next();
+    let path = next();
+    let body = next();
     request(address, method, &format!("/v1/{path}"), body.as_bytes())
 }
 
@@ -241,7 +243,8 @@ fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
 #[test]
 fn agent_self_includes_the_settings_that_nomad_reads() {
     let agent = start(&["-hcl=connect { enabled = false }"]);
-    let (address, own) = (agent.address, get(agent.address, "/v1/agent/self"));
+    let address = agent.address;
+    let own = get(agent.address, "/v1/agent/self");
     let config = &own["DebugConfig"];
     assert_eq!(config["DNSAddrs"], json!([format!("tcp://{address}:8600"), format!("udp://{address}:8600")]));
     assert_eq!(config["HTTPAddrs"], json!([format!("tcp://{address}:8500")]));

@@ -78,7 +78,8 @@ fn an_audit_event_includes_the_accessor_id_but_no_secrets() {
     let root = tempfile::tempdir().unwrap();
     let (server, log) = (start_secured_server(root.path(), "server", &[]), root.path().join("server/audit"));
     let token = json_of(&send_as_root(server.address, "PUT", "/v1/acl/token", r#"{"Description": "intern"}"#));
-    let (accessor, secret) = (token["AccessorID"].as_str().unwrap(), token["SecretID"].as_str().unwrap());
+    let accessor = token["AccessorID"].as_str().unwrap();
+    let secret = token["SecretID"].as_str().unwrap();
 
     request(server.address, "DELETE", &format!("/v1/kv/prices?recurse&token={secret}&key={secret}"), b"");
     let denied = wait_for_completed_event(&log, "DELETE", "/v1/kv/prices");
@@ -108,7 +109,8 @@ fn the_audit_log_redacts_a_secret_in_a_mistyped_url_but_keeps_policy_and_session
         Agent::start_member(root.path(), "till", unique_address(), &[server.address], &[ENABLE_AUDIT_FLAG, &acl]);
     client.wait_for_line("Synced node info");
     let create = |kind: &str, body: &str| json_of(&send_as_root(server.address, "PUT", kind, body));
-    let (token, policy) = (create("/v1/acl/token", "{}"), create("/v1/acl/policy", r#"{"Name": "p"}"#));
+    let token = create("/v1/acl/token", "{}");
+    let policy = create("/v1/acl/policy", r#"{"Name": "p"}"#);
     let secret = token["SecretID"].as_str().unwrap();
 
     let mistyped = ["/v1/acl/tokens/$", "/v1/acl/policy/$", "/v1/acl/token$", "/v1/acls/token/$", "/v2/acl/token/$"];
@@ -172,7 +174,8 @@ fn client_agent_and_server_both_audit_forwarded_api_requests_but_not_internal_re
     let root = tempfile::tempdir().unwrap();
     let server = start_secured_server(root.path(), "server", &[]);
     let accessor = json_of(&send_as_root(server.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
-    let (acl, rendered) = (acl_flag_with_tokens(&format!(r#"default = "{ROOT_TOKEN}""#)), root.path().join("rendered"));
+    let acl = acl_flag_with_tokens(&format!(r#"default = "{ROOT_TOKEN}""#));
+    let rendered = root.path().join("rendered");
     let template =
         format!(r#"-hcl=template {{ contents = "{{{{ keyOrDefault `a` `none` }}}}" destination = {rendered:?} }}"#);
     let client = Agent::start_member(

@@ -49,7 +49,8 @@ fn wait_for_file(path: &Path, part: &str) {
 
 #[test]
 fn templates_and_renderers_read_from_consul_and_keep_their_files_while_it_is_down() {
-    let (consul, folder) = (start_consul_with_data(), tempfile::tempdir().unwrap());
+    let consul = start_consul_with_data();
+    let folder = tempfile::tempdir().unwrap();
     let [color, upstreams] = ["color", "upstreams"].map(|name| folder.path().join(name));
     let token_file = write_config_file(folder.path(), "token", CONSUL_TOKEN);
     let config = json!({
@@ -81,7 +82,8 @@ fn templates_and_renderers_read_from_consul_and_keep_their_files_while_it_is_dow
 
 #[test]
 fn consul_gets_the_token_of_a_template_but_never_that_of_the_agent() {
-    let (consul, folder) = (start_consul_with_data(), tempfile::tempdir().unwrap());
+    let consul = start_consul_with_data();
+    let folder = tempfile::tempdir().unwrap();
     let [denied, allowed] = ["denied", "allowed"].map(|name| folder.path().join(name));
     let contents = r#"color {{ key "color" }}"#;
     // Consul would accept the agent's tokens, so a rendered file would show that one was sent.
@@ -104,7 +106,8 @@ fn consul_gets_the_token_of_a_template_but_never_that_of_the_agent() {
 
 #[test]
 fn without_a_token_a_list_that_consul_has_filtered_replaces_no_file() {
-    let (consul, folder) = (start_consul_with_data(), tempfile::tempdir().unwrap());
+    let consul = start_consul_with_data();
+    let folder = tempfile::tempdir().unwrap();
     let start = |template: Value| {
         let config = json!({
             "consul": {"address": format!("{}:8500", consul.address)},
@@ -138,9 +141,10 @@ fn without_a_token_a_list_that_consul_has_filtered_replaces_no_file() {
 #[test]
 fn a_join_at_the_gossip_port_of_consul_names_consul() {
     for flags in [&[][..], &["-encrypt=q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="]] {
-        let (consul, folder) = (start_consul(flags), tempfile::tempdir().unwrap());
-        let (data, join) =
-            (format!("-data-dir={}", folder.path().display()), format!("-retry-join={}", consul.address));
+        let consul = start_consul(flags);
+        let folder = tempfile::tempdir().unwrap();
+        let data = format!("-data-dir={}", folder.path().display());
+        let join = format!("-retry-join={}", consul.address);
         let mut agent = Agent::start(Binary::Lictor, &[&[data.as_str(), &join], flags].concat());
         let line = agent.wait_for_line("couldn't join");
         assert!(line.contains("the peer is a Consul agent") && line.contains("import-consul"), "{line}");

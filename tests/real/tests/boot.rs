@@ -113,7 +113,8 @@ fn an_agent_starts_before_its_host_gets_the_configured_bind_address() {
 #[test]
 fn a_device_with_a_link_local_address_joins_once_it_gets_a_routable_address() {
     let network = Network::with_hosts(2);
-    let (host, other) = (network.host(0), network.host(1));
+    let host = network.host(0);
+    let other = network.host(1);
     run_ip_command(host, "address flush dev eth0");
     run_ip_command(host, "address add 169.254.7.7/16 dev eth0");
     let server = Device::boot(other, &["-node=server", "-server", "-bootstrap"]);

@@ -365,7 +365,8 @@ fn a_server_requires_agent_certificates_even_before_a_leader_is_elected() {
 #[test]
 fn a_leader_is_elected_if_all_servers_crash_during_a_switch_to_the_built_in_ca() {
     let site = CertificateDirectory::new();
-    let (names, addresses) = (["one", "two", "three"], [unique_address(), unique_address(), unique_address()]);
+    let names = ["one", "two", "three"];
+    let addresses = [unique_address(), unique_address(), unique_address()];
     let role = "server = true bootstrap_expect = 3";
     let start = |verify: &str| {
         [0, 1, 2].map(|place| site.start_at(addresses[place], names[place], &addresses, &[role, verify]))

@@ -218,7 +218,8 @@ fn running_clients_resync_their_services_to_a_wiped_server() {
 
 fn assert_client_finds_moved_server(flag: &str) {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (before, after) = (unique_address(), unique_address());
+    let before = unique_address();
+    let after = unique_address();
     let mut first = start_server(folder.path(), "s1", before, &[], 1);
     first.wait_for_leadership();
     let mut client = start_client_with_join_flag(flag, folder.path(), "c1", &[before, after]);

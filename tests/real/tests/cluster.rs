@@ -155,7 +155,8 @@ fn a_session_can_be_renewed_through_a_follower() {
 
 #[test]
 fn requests_succeed_with_a_hold_timeout_of_zero() {
-    let (folder, settings) = (temporary_directory(), r#"rpc_hold_timeout = "0s""#);
+    let folder = temporary_directory();
+    let settings = r#"rpc_hold_timeout = "0s""#;
     let (leading, others) = split_leader_and_followers(start_three_servers_with_settings(settings, folder.path()));
     let flag = format!("-hcl=performance {{ {settings} }}");
     let mut client = Agent::start_member(folder.path(), "client", unique_address(), &[leading.address], &[&flag]);

@@ -98,7 +98,8 @@ impl MockContainerEngine {
 /// any point.
 fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     let mut reader = BufReader::new(stream.try_clone().expect("it is open"));
-    let (mut line, mut length) = (String::new(), 0);
+    let mut line = String::new();
+    let mut length = 0;
     let Ok(1..) = reader.read_line(&mut line) else { return };
     let mut header = String::new();
     while reader.read_line(&mut header).is_ok_and(|read| read > 2) {
@@ -170,7 +171,8 @@ fn container_services_stay_in_sync_across_agent_and_container_engine_restarts() 
     let engine = MockContainerEngine::start(folder.path());
     let text = format!("containers {{ socket = \"{}\" }}\nenable_script_checks = true", engine.socket.display());
     let config = write_config_file(folder.path(), "containers.hcl", &text);
-    let (address, data) = (unique_address(), format!("-data-dir={}", folder.path().join("data").display()));
+    let address = unique_address();
+    let data = format!("-data-dir={}", folder.path().join("data").display());
     let start = || {
         let arguments = ["-server", "-bootstrap", "-node=box", &data, &format!("-config-file={config}")];
         let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);

@@ -67,7 +67,8 @@ fn loosely_written(value: &Value) -> Value {
 
 #[test]
 fn every_kind_of_config_entry_is_read_back_with_the_types_of_the_go_client() {
-    let (agent, entries) = (start(), full_entries());
+    let agent = start();
+    let entries = full_entries();
     for spell in [Value::clone, loosely_written] {
         for entry in &entries {
             write(&agent, "PUT", "config", &spell(entry));

@@ -48,11 +48,13 @@ fn wait_until_reachable(from: &Agent, datacenter: &str) {
 /// packet only if its first byte satisfies `passes`. UDP forwarding works for only one client. Returns the agent and
 /// its public address.
 fn start_hub_behind_firewall(passes: fn(u8) -> bool) -> (Agent, SocketAddr) {
-    let (host, public) = (unique_address(), SocketAddr::from((unique_address(), WAN_PORT)));
+    let host = unique_address();
+    let public = SocketAddr::from((unique_address(), WAN_PORT));
     let server = SocketAddr::from((host, WAN_PORT));
     let udp = UdpSocket::bind(public).expect("the address is the test's own");
     thread::spawn(move || {
-        let (mut packet, mut client) = ([0; 2048], None);
+        let mut packet = [0; 2048];
+        let mut client = None;
         while let Ok((size, from)) = udp.recv_from(&mut packet) {
             let client = *client.get_or_insert(from);
             if passes(packet[0]) {
@@ -133,7 +135,8 @@ fn peering_uses_tcp_if_a_firewall_drops_quic_after_the_handshake() {
 
 #[test]
 fn queries_to_a_rebuilt_peer_succeed_once_the_peering_is_reestablished() {
-    let (address, shop) = (unique_address(), start_datacenter(unique_address(), "shop", &[]));
+    let address = unique_address();
+    let shop = start_datacenter(unique_address(), "shop", &[]);
     for web in ["192.0.2.1", "192.0.2.2", "192.0.2.3"] {
         let hub = start_datacenter(address, "hub", &[]);
         export_web(&hub, web, "shop");
@@ -146,7 +149,8 @@ fn queries_to_a_rebuilt_peer_succeed_once_the_peering_is_reestablished() {
 /// Saves a snapshot of the agent of `datacenter`, replaces the agent with one that has no data, and restores the
 /// snapshot on the new agent.
 fn rebuild_agent_from_snapshot(agent: Agent, datacenter: &str) -> Agent {
-    let (folder, address) = (tempfile::tempdir().expect("a temporary directory"), agent.address);
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let address = agent.address;
     let snapshot = folder.path().join("backup.snap").display().to_string();
     run_cli_ok(&agent, &["snapshot", "save", &snapshot]);
     agent.kill();
@@ -163,7 +167,8 @@ fn rebuild_agent_from_snapshot(agent: Agent, datacenter: &str) -> Agent {
 fn assert_peer_answers_before_the_idle_timeout(agent: &Agent, peer: &str, killed: Instant) {
     poll_until(AGENT_TIMEOUT, "prompt answer", || {
         // Query a new service name each time, to avoid a cached response.
-        let (sent, name) = (Instant::now(), killed.elapsed().as_nanos());
+        let sent = Instant::now();
+        let name = killed.elapsed().as_nanos();
         let path = format!("/v1/catalog/service/web-{name}?peer={peer}");
         (request(agent.address, "GET", &path, b"").status == 200 && sent.elapsed() < ATTEMPT_TIMEOUT).then_some(())
     });
@@ -174,7 +179,8 @@ fn assert_peer_answers_before_the_idle_timeout(agent: &Agent, peer: &str, killed
 fn peering_recovers_quickly_after_the_accepting_side_is_restored() {
     let [hub, shop] = ["hub", "shop"].map(|name| start_datacenter(unique_address(), name, &[]));
     establish_peering(&hub, &shop, &[]);
-    let (killed, _hub) = (Instant::now(), rebuild_agent_from_snapshot(hub, "hub"));
+    let killed = Instant::now();
+    let _hub = rebuild_agent_from_snapshot(hub, "hub");
     assert_peer_answers_before_the_idle_timeout(&shop, "hub", killed);
 }
 
@@ -237,7 +243,8 @@ fn a_restarted_site_remembers_hub_servers_that_were_added_after_its_invitation()
     };
     let mut first = start("h1", unique_address(), &["-bootstrap", "-datacenter=hub"]);
     first.wait_for_leadership();
-    let (address, invitation) = (unique_address(), run_cli_ok(&first, &["invite", "-site"]));
+    let address = unique_address();
+    let invitation = run_cli_ok(&first, &["invite", "-site"]);
     let start_shop = || start("shop", address, &["-bootstrap", "-datacenter=shop", "-retry-join-wan", &invitation]);
     let mut shop = start_shop();
     shop.wait_for_line("site connection established");

@@ -39,7 +39,8 @@ fn has_problem(problems: &[Value], check: &str, text: &str) -> bool {
 #[test]
 fn a_healthy_secured_cluster_has_no_problems() {
     // A dedicated disk makes the result independent of the free space on this machine.
-    let (network, disk) = (Network::with_hosts(4), FixedSizeDisk::mount_with_mib(512));
+    let network = Network::with_hosts(4);
+    let disk = FixedSizeDisk::mount_with_mib(512);
     let start = |index: usize, flags: &[&str]| {
         let data = disk.path().join(index.to_string()).display().to_string();
         let config = format!(
@@ -85,7 +86,8 @@ fn a_healthy_secured_cluster_has_no_problems() {
 
 #[test]
 fn doctor_reports_every_injected_problem() {
-    let (directory, disk) = (tempfile::tempdir().unwrap(), FixedSizeDisk::mount_with_mib(128));
+    let directory = tempfile::tempdir().unwrap();
+    let disk = FixedSizeDisk::mount_with_mib(128);
     for line in ["tls ca create", "tls cert create -server -days=3"] {
         expect_success(
             Command::new(Binary::Lictor.path()).args(line.split(' ')).current_dir(&directory).output().unwrap(),

@@ -14,7 +14,8 @@ fn run(host: &Host, program: &str, words: &str) -> String {
 
 #[test]
 fn clients_of_either_family_resolve_and_reach_a_service() {
-    let (network, directory) = (Network::with_hosts(4), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(4);
+    let directory = tempfile::tempdir().unwrap();
     let [server, member, ipv4_only, ipv6_only] = [0, 1, 2, 3].map(|place| network.host(place));
     for (host, number) in [(server, 1), (member, 2), (ipv6_only, 4)] {
         run(host, "ip", &format!("address add fd00::{number}/64 dev eth0 nodad"));

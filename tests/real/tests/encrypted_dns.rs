@@ -38,7 +38,8 @@ fn start_agent_with_certificate() -> (Agent, TempDir) {
 
 /// Resolves `web` with `program` on this port, and returns the output.
 fn resolve_web(program: &str, folder: &Path, server: Ipv4Addr, port: u16, options: &[&str]) -> String {
-    let (server, port) = (format!("@{server}"), port.to_string());
+    let server = format!("@{server}");
+    let port = port.to_string();
     let mut command = installed_tool_command(program);
     command.args([&server, "-p", &port, "+short", "web.service.consul"]).args(options).current_dir(folder);
     let answered = command.output().expect("tests/setup has installed it");

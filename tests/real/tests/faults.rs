@@ -108,7 +108,8 @@ fn a_partitioned_follower_is_marked_as_failed_and_catches_up_when_the_network_he
     let pool = Pool::start(&PoolOptions { servers: 3, config: QUICK_GOSSIP, ..PoolOptions::default() });
     let leader = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, leader);
-    let (lost, other) = (others[0], others[1]);
+    let lost = others[0];
+    let other = others[1];
 
     pool.network().cut_off(&[lost]);
     poll_until(WAIT_TIMEOUT, "failed member", || pool.status_of(lost, leader).filter(|status| *status == "failed"));

@@ -412,7 +412,8 @@ fn invalid_site_settings_and_invitations_are_rejected() {
     ] {
         assert!(hub.run_cli(&["invite", "-site", flag]).1.contains(error), "{flag}");
     }
-    let (file, invitation) = (disks.0.path().join("site.hcl"), invite(&hub, &[]));
+    let file = disks.0.path().join("site.hcl");
+    let invitation = invite(&hub, &[]);
     for (setting, error) in [
         (&*format!("wan {{ next_ca_file = {file:?} }}"), "exactly one CA certificate"),
         (r#"wan { keep_alive = "1s" }"#, "from 5s to 5m"),
@@ -447,7 +448,8 @@ fn a_site_trusts_a_new_hub_ca_that_was_announced_in_advance() {
     };
     let announce = format!(r#"-hcl=wan {{ next_ca_file = "{new}/consul-agent-ca.pem" }}"#);
     let hub = disks.start_server("hub", "hub", &[&files(&old), &announce]);
-    let (mut shop, address) = (disks.start_site(&hub, "shop", &[]), hub.address);
+    let mut shop = disks.start_site(&hub, "shop", &[]);
+    let address = hub.address;
     hub.kill();
     wait_until_datacenter_is_reachable(&disks.start_server_at(address, "hub", "hub", &[&files(&new)]), "shop");
     let _retired = disks.start_server_at(address, "hub", "hub", &[&files(&old)]);

@@ -98,7 +98,8 @@ fn the_history_lists_the_events_of_successful_and_failed_rollouts() {
     let hub = Hub::start();
     let _sites = ["shop-1", "shop-2"].map(|name| hub.start_site(name, &[]));
     hub.wait_until_sites_run_revision(2, 0);
-    let (stored, started) = ("token revision-stored", "token rollout-started replaces revision");
+    let stored = "token revision-stored";
+    let started = "token rollout-started replaces revision";
 
     hub.apply(
         &keys_block_with_price(1),

@@ -37,7 +37,8 @@ fn join(folder: &Path, name: &str, invitation: &str) -> Agent {
 
 fn start_invited_agent_with_settings(folder: &Path, name: &str, invitation: &str, settings: &str) -> Agent {
     let settings = format!("-config-file={}", write_config_file(folder, &format!("{name}.hcl"), settings));
-    let (node, data_dir) = (format!("-node={name}"), format!("-data-dir={}", folder.join(name).display()));
+    let node = format!("-node={name}");
+    let data_dir = format!("-data-dir={}", folder.join(name).display());
     Agent::start_at(unique_address(), Binary::Lictor, &[&node, &data_dir, &settings, &format!("-join={invitation}")])
 }
 
@@ -183,7 +184,8 @@ fn a_client_needs_an_unused_invitation_to_move_to_a_new_cluster() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let wait_for_write = |client: &mut Agent, server: &Agent, key: &str| {
         client.wait_for_line("agent running!");
-        let (path, address) = (format!("/v1/kv/{key}"), client.address);
+        let path = format!("/v1/kv/{key}");
+        let address = client.address;
         poll_until(AGENT_TIMEOUT, "write", || (request(address, "PUT", &path, b"1").status == 200).then_some(()));
         assert_eq!(request(server.address, "GET", &path, b"").status, 200);
     };

@@ -123,7 +123,8 @@ fn a_restarting_server_never_answers_dns_queries_with_nxdomain_for_a_stored_serv
     const NO_ERROR: u8 = 0;
     const SERVER_FAILURE: u8 = 2;
     const TIMEOUT: Duration = Duration::from_millis(2);
-    let (folder, address) = (tempfile::tempdir().expect("a temporary folder"), unique_address());
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let address = unique_address();
     let data_dir = format!("-data-dir={}", folder.path().display());
     let start = || Agent::start_at(address, Binary::Lictor, &["-server", "-bootstrap", "-node=kill", &data_dir]);
     let mut agent = start();

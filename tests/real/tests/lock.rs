@@ -271,7 +271,8 @@ fn losing_the_lock_terminates_a_foreground_process_tree() {
 
 #[test]
 fn a_command_whose_agent_hangs_stops_before_its_successor_starts() {
-    let (server, files) = (start_agent(), tempfile::tempdir().unwrap());
+    let server = start_agent();
+    let files = tempfile::tempdir().unwrap();
     let mut client =
         Agent::start_member(files.path(), "client", real::address::unique_address(), &[server.address], &[]);
     client.wait_for_line("agent running!");
@@ -279,7 +280,8 @@ fn a_command_whose_agent_hangs_stops_before_its_successor_starts() {
     let start = |agent: &Agent, words: &[&str], name: &str| {
         LockCommand::start(&mut lock_command(agent.address, words), files.path().join(name))
     };
-    let (lock, semaphore) = (["lock"], ["-n=2", "semaphore"]);
+    let lock = ["lock"];
+    let semaphore = ["-n=2", "semaphore"];
     let _holders = [
         start(&client, &lock, "a.first"),
         start(&client, &semaphore, "b.first"),
@@ -298,7 +300,8 @@ fn a_command_whose_agent_hangs_stops_before_its_successor_starts() {
 
 #[test]
 fn the_holder_and_a_waiting_command_outlast_a_restart_of_their_agent() {
-    let (files, address) = (tempfile::tempdir().unwrap(), real::address::unique_address());
+    let files = tempfile::tempdir().unwrap();
+    let address = real::address::unique_address();
     let start = || {
         let mut server = Agent::start_member(files.path(), "one", address, &[], &["-server", "-bootstrap"]);
         server.wait_for_leadership();

@@ -79,7 +79,8 @@ fn invalid_requests_are_rejected_with_consuls_messages() {
         });
         answers.collect::<Vec<_>>()
     };
-    let (expected, told) = (tell(Binary::Consul), tell(Binary::Lictor));
+    let expected = tell(Binary::Consul);
+    let told = tell(Binary::Lictor);
     let differing: Vec<_> = expected.iter().zip(&told).filter(|(consul, lictor)| consul != lictor).collect();
     assert!(differing.is_empty(), "{differing:#?}");
 }

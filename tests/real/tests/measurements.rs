@@ -36,8 +36,8 @@ fn current_value(agent: Ipv4Addr, path: &str) -> Value {
 
 #[test]
 fn the_measurements_of_a_check_on_a_server_can_be_read_through_any_agent() {
-    let (folder, device) =
-        (tempfile::tempdir().unwrap(), start_fixed_http_server("200 OK", r#"{"s1": 1, "s2": 2, "c1": 3}"#));
+    let folder = tempfile::tempdir().unwrap();
+    let device = start_fixed_http_server("200 OK", r#"{"s1": 1, "s2": 2, "c1": 3}"#);
     let addresses = NODES.map(|_| unique_address());
     let start = |(node, address): (&str, Ipv4Addr)| {
         let text = format!(

@@ -27,7 +27,8 @@ fn serve_uppercase_echo(listener: TcpListener) {
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             thread::spawn(move || {
-                let (mut stream, mut buffer) = (stream, [0; 1024]);
+                let mut stream = stream;
+                let mut buffer = [0; 1024];
                 while let Ok(length @ 1..) = stream.read(&mut buffer) {
                     buffer.make_ascii_uppercase();
                     if stream.write_all(&buffer[..length]).is_err() {
@@ -135,9 +136,11 @@ fn no_sidecar_connection_fails_during_a_root_ca_rotation() {
     let mut open = poll_until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect_web_to_db(address));
 
     let root = generate_custom_root();
-    let (ends, made) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let ends = Arc::new(AtomicBool::new(false));
+    let made = Arc::new(AtomicUsize::new(0));
     let load = thread::spawn({
-        let (ends, made) = (Arc::clone(&ends), Arc::clone(&made));
+        let ends = Arc::clone(&ends);
+        let made = Arc::clone(&made);
         move || {
             while !ends.load(Ordering::Relaxed) {
                 connect_web_to_db(address).expect("no connection fails while the root changes");
@@ -239,7 +242,8 @@ fn memory_contains(process: u32, wanted: &str) -> bool {
     let searched = Regex::new(&regex::escape(wanted)).expect("it is escaped");
     let maps = fs::read_to_string(format!("/proc/{process}/maps")).expect("it runs");
     let open = |name: &str| File::open(format!("/proc/{process}/{name}")).expect("root may look");
-    let (memory, pages) = (open("mem"), open("pagemap"));
+    let memory = open("mem");
+    let pages = open("pagemap");
     let written = maps.lines().filter(|line| line.contains(" rw"));
     written.filter_map(|line| line.split(' ').next()?.split_once('-')).any(|(from, to)| {
         let [from, to] =
@@ -355,7 +359,8 @@ fn assert_token_deletion_stops_traffic(place: usize) {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", config]);
     agent.wait_for_leadership();
     serve_uppercase_echo(TcpListener::bind((agent.address, DB_PORT)).expect("the address is the test's own"));
-    let (accessor, secret) = ("6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11", "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d12");
+    let accessor = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+    let secret = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d12";
     write(agent.address, "PUT", "/v1/acl/token?token=root", &json!({"AccessorID": accessor, "SecretID": secret}));
     let mut tokens = ["root"; 2];
     tokens[place] = secret;

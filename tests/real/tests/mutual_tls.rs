@@ -42,7 +42,8 @@ impl TlsCluster {
 
     /// Starts an agent with these TLS settings.
     fn start(&self, place: usize, tls: &str) -> Agent {
-        let (name, tls) = (NAMES[place], self.configure(place, tls));
+        let name = NAMES[place];
+        let tls = self.configure(place, tls);
         let role: &[&str] = if name == "client" { &[] } else { &["-server", "-bootstrap-expect=3"] };
         let more = [&[tls.as_str()], role].concat();
         let servers = &self.addresses[..3];
@@ -123,7 +124,8 @@ fn no_request_fails_during_a_switch_to_mtls_and_a_ca_rotation() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let addresses: Vec<Ipv4Addr> = NAMES.iter().map(|_| unique_address()).collect();
     let site = TlsCluster { folder: folder.path().to_owned(), addresses };
-    let (old, new) = (create_ca(), create_ca());
+    let old = create_ca();
+    let new = create_ca();
     site.write_trusted_cas(&[old.path()]);
     site.issue_certificates(old.path());
     let mut agents: Vec<Option<Agent>> = (0..4).map(|place| Some(site.start(place, ""))).collect();

@@ -182,7 +182,8 @@ fn disabling_peering_cuts_off_an_existing_peer() {
         agent.wait_for_leadership();
         agent
     };
-    let (west, east) = (start("-hcl=peering { enabled = true }"), start_single_server_cluster("e1"));
+    let west = start("-hcl=peering { enabled = true }");
+    let east = start_single_server_cluster("e1");
     establish_peering(&west, &east);
     west.signal(rustix::process::Signal::TERM);
     west.wait();

@@ -296,12 +296,15 @@ fn a_token_request_uses_the_scope_from_the_registry_challenge() {
 
 #[test]
 fn the_oras_cli_can_copy_a_release_between_registries_and_pull_the_plugin_file() {
-    let (work, other) = (Workspace::new(), Workspace::new());
-    let (registry, mirror) = (work.start_registry(|_, _| {}), other.start_registry(|_, _| {}));
+    let work = Workspace::new();
+    let other = Workspace::new();
+    let registry = work.start_registry(|_, _| {});
+    let mirror = other.start_registry(|_, _| {});
     work.run_plugin_command(&["keygen"], &[]).unwrap();
     let flags = ["-plain-http", "-key=plugin.key", "-target=portable"];
     let digest = manifest_digest(&work.publish(&registry, &flags).unwrap()).to_owned();
-    let (source, copy) = (format!("{}/acme/pulled", registry.address), format!("{}/copy/pulled", mirror.address));
+    let source = format!("{}/acme/pulled", registry.address);
+    let copy = format!("{}/copy/pulled", mirror.address);
     work.run_oras(&format!("attach --plain-http --artifact-type=text/example {source}@{digest} htpasswd"));
     work.publish(&registry, &flags).unwrap();
 

@@ -45,7 +45,8 @@ fn plugin_command(address: Ipv4Addr, words: &[&str]) -> Command {
 /// Runs a command that must succeed, and returns its stdout and stderr.
 fn run_successfully(mut command: Command) -> (String, String) {
     let Output { status, stdout, stderr } = command.output().expect("the binary can be started");
-    let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+    let out = String::from_utf8_lossy(&stdout);
+    let err = String::from_utf8_lossy(&stderr);
     assert!(status.success(), "{out}{err}");
     (out.into_owned(), err.into_owned())
 }

@@ -64,7 +64,8 @@ fn start_server_and_client(folder: &Path, by_server: &[&Key], by_client: &[&Key]
 #[test]
 fn a_push_without_a_trusted_signature_is_rejected_and_the_old_version_stays_active() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (ours, other) = (Key::new(folder.path(), "ours.key"), Key::new(folder.path(), "other.key"));
+    let ours = Key::new(folder.path(), "ours.key");
+    let other = Key::new(folder.path(), "other.key");
     let (server, mut client) = start_server_and_client(folder.path(), &[&ours], &[&ours]);
     let trivial = guest_component("trivial");
     let version =
@@ -101,7 +102,8 @@ fn a_push_without_a_trusted_signature_is_rejected_and_the_old_version_stays_acti
 #[test]
 fn a_client_rejects_a_plugin_if_only_the_servers_trust_the_signing_key() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (ours, other) = (Key::new(folder.path(), "ours.key"), Key::new(folder.path(), "other.key"));
+    let ours = Key::new(folder.path(), "ours.key");
+    let other = Key::new(folder.path(), "other.key");
     let (server, mut client) = start_server_and_client(folder.path(), &[&ours, &other], &[&ours]);
     let file = write_file(folder.path(), "1.wasm", &guest_component("trivial"));
     ours.sign(&file);

@@ -15,7 +15,8 @@ use serde_json::json;
 
 /// Creates a device and its symlink in a class directory, as sysfs does.
 fn add_device(sysfs: &Path, class: &str, name: &str, attributes: &[(&str, &str)]) {
-    let (device, class) = (sysfs.join("devices").join(name), sysfs.join("class").join(class));
+    let device = sysfs.join("devices").join(name);
+    let class = sysfs.join("class").join(class);
     fs::create_dir_all(&device).expect("the directory is writable");
     fs::create_dir_all(&class).expect("the directory is writable");
     symlink(&device, class.join(name)).expect("the directory is writable");
@@ -105,7 +106,8 @@ fn the_host_check_applies_thresholds_to_disk_usage_and_memory_and_load() {
 
 #[test]
 fn a_file_system_that_has_shut_down_is_critical_though_the_mount_table_says_rw() {
-    let (disk, table) = (FixedSizeDisk::mount_ext4(), tempfile::NamedTempFile::new().unwrap());
+    let disk = FixedSizeDisk::mount_ext4();
+    let table = tempfile::NamedTempFile::new().unwrap();
     let path = disk.path().to_str().unwrap();
     // Later kernels add a mount option, so the agent keeps the table from before the error, as on Linux 6.12.
     let script = r#"cat /proc/$$/mountinfo >"$0" && mount --bind "$0" /proc/$$/mountinfo && exec "$@""#;

@@ -71,7 +71,8 @@ fn the_http_client_tolerates_the_malformed_responses_that_curl_accepts() {
 
 #[test]
 fn a_truncated_or_invalid_response_is_explained() {
-    let (truncated, invalid) = ("closed the connection before its response was complete", "is not valid HTTP");
+    let truncated = "closed the connection before its response was complete";
+    let invalid = "is not valid HTTP";
     let responses: [(&[u8], _); 4] = [
         (b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{\"battery\": 87}", truncated),
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nf\r\n{\"battery\": 87}\r\n", truncated),

@@ -49,7 +49,8 @@ fn a_flaw_that_cannot_hide_a_fault_does_not_fail_a_check() {
     ];
     let device = start_web_device(&pages);
     for (name, _) in pages {
-        let (servers, url) = ([device.address], format!("http://{}/{name}", device.address));
+        let servers = [device.address];
+        let url = format!("http://{}/{name}", device.address);
         assert_script(&servers, &format!("passing(http.get('{url}').text())"), "OK");
         let config = json!({"url": url, "pointer": "/0", "not_equals": "Störung"});
         assert_run("http-json", &servers, &config, "passing", "OK");
@@ -73,7 +74,8 @@ fn an_unreadable_body_fails_only_a_check_that_reads_it() {
 #[test]
 fn the_charset_setting_overrides_a_wrong_declaration() {
     let device = start_web_device(&[("a.utf8", b"\"\xe4\xe0\"")]);
-    let (servers, url) = ([device.address], format!("http://{}/a.utf8", device.address));
+    let servers = [device.address];
+    let url = format!("http://{}/a.utf8", device.address);
     assert_run("http-json", &servers, &json!({"url": url, "pointer": "", "charset": "cp1251"}), "passing", "да");
     assert_script(&servers, "passing(http.get(config.url + '/a.utf8', {charset: 'cp1251'}).json())", "да");
 }
@@ -81,8 +83,8 @@ fn the_charset_setting_overrides_a_wrong_declaration() {
 #[test]
 fn http_json_authenticates_as_the_server_asks() {
     let device = start_web_device(&[("ISAPI/md5", b"1"), ("sha256", b"1"), ("basic", b"1")]);
-    let (address, run) =
-        (device.address, |config, status, part| assert_run("http-json", &[device.address], &config, status, part));
+    let address = device.address;
+    let run = |config, status, part| assert_run("http-json", &[device.address], &config, status, part);
     for path in ["ISAPI/md5?a=%2F", "sha256", "basic"] {
         run(json!({"url": format!("http://monitor:{ESCAPED_PASSWORD}@{address}/{path}")}), "passing", "answered 200");
         run(json!({"url": format!("http://monitor:hunter2@{address}/{path}")}), "critical", "answered 401");
@@ -196,7 +198,8 @@ fn assert_pages_are_critical(pages: &[(&str, &[u8], &str)]) {
     let device = start_web_device(&pages.iter().map(|(name, bytes, _)| (*name, *bytes)).collect::<Vec<_>>());
     let source = "if (http.get(config.url).text().includes('Störung')) critical('Störung'); else passing()";
     for (name, _, part) in pages {
-        let (servers, url) = ([device.address], format!("http://{}/{name}", device.address));
+        let servers = [device.address];
+        let url = format!("http://{}/{name}", device.address);
         assert_run("script", &servers, &json!({"url": url, "source": source}), "critical", part);
         let config = json!({"url": url, "pointer": "", "not_equals": "Störung"});
         assert_run("http-json", &servers, &config, "critical", part);

@@ -63,7 +63,8 @@ fn the_postgres_check_logs_in_with_scram() {
 #[test]
 fn the_postgres_check_negotiates_tls_and_never_falls_back_to_plain_text() {
     let files = TlsFiles::generate();
-    let (secure, plain) = (start_postgres("scram-sha-256", Some(&files)), start_postgres("trust", None));
+    let secure = start_postgres("scram-sha-256", Some(&files));
+    let plain = start_postgres("trust", None);
     let ask = |server: &Server, tls: bool, pinned: &str| {
         let config = json!({
             "address": server.address, "tls": tls, "user": "monitor", "database": "postgres", "password": "secret",
@@ -133,7 +134,8 @@ fn start_postgres(method: &str, tls: Option<&TlsFiles>) -> Server {
 
 /// Creates a database cluster whose superuser `monitor` has the password `secret` and uses this authentication method.
 fn init_database_cluster(folder: &Path, method: &str) -> PathBuf {
-    let (data, secret) = (folder.join("data"), folder.join("secret"));
+    let data = folder.join("data");
+    let secret = folder.join("secret");
     fs::write(&secret, "secret\n").expect("a file");
     if rustix::process::geteuid().is_root() {
         chown(folder, Some(NOBODY_UID), Some(NOBODY_UID)).expect("a folder of nobody's");

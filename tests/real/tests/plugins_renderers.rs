@@ -42,9 +42,11 @@ fn nginx_accepts_the_rendered_upstreams() {
     );
     assert!(text.contains("server 10.0.0.1:8080 weight=3;"), "{text}");
     let folder = tempfile::tempdir().expect("a folder");
-    let (file, main) = (folder.path().join("upstreams.conf"), folder.path().join("nginx.conf"));
+    let file = folder.path().join("upstreams.conf");
+    let main = folder.path().join("nginx.conf");
     fs::write(&file, &text).expect("a file");
-    let (pid, paths) = (folder.path().join("pid"), nginx_path_directives(folder.path()));
+    let pid = folder.path().join("pid");
+    let paths = nginx_path_directives(folder.path());
     let config = format!("pid {};\nevents {{}}\nhttp {{ {paths} include {}; }}\n", pid.display(), file.display());
     fs::write(&main, config).expect("a file");
     assert_config_is_accepted(
@@ -125,7 +127,8 @@ fn assert_cases_match_reference(dialect: &str) {
     let cases = expect_success(reference.expect("run tests/setup first"));
     let cases: Vec<(String, String)> = serde_json::from_str(&cases).expect("templates and their results");
     // Not `json!`, which would sort the maps.
-    let (vars, files) = (include_str!("../jinja/vars.json"), include_str!("../jinja/files.json"));
+    let vars = include_str!("../jinja/vars.json");
+    let files = include_str!("../jinja/files.json");
     let config = format!(r#"{{"dialect": "{dialect}", "vars": {vars}, "files": {files}}}"#);
     let compare = |(template, expected): &(String, String)| {
         let found = run_minijinja("", &config, template);

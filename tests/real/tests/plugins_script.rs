@@ -59,7 +59,8 @@ fn start_udp_echo_server() -> SocketAddr {
 #[test]
 fn a_script_sends_http_requests_to_granted_urls_only() {
     let ups = servers::start_fixed_http_server("200 OK", "\u{feff}{\"charge\": \"42\"}");
-    let (broken, echo) = (servers::start_fixed_http_server("503 Busy", "<html>"), start_http_echo_server());
+    let broken = servers::start_fixed_http_server("503 Busy", "<html>");
+    let echo = start_http_echo_server();
     let get = "http.get(`http://${config.address}/status`";
     let post = "const response = http.post(`http://${config.address}/status`, {a: 1}, {headers: {'X-Key': 7}});
         passing(['POST', 'X-Key: 7', 'application/json', '{\"a\":1}'].map(part => response.text().includes(part)))";
@@ -114,7 +115,8 @@ fn url_passwords_and_query_strings_are_omitted_from_script_errors() {
 
 #[test]
 fn a_script_exchanges_text_and_bytes_over_tcp_and_udp() {
-    let (redis, echo) = (servers::start_redis("secret"), start_udp_echo_server());
+    let redis = servers::start_redis("secret");
+    let echo = start_udp_echo_server();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let log_in = "const redis = tcp.connect(config.address);
         redis.write('AUTH secret\\r\\nPING\\r\\n');
@@ -133,7 +135,8 @@ fn a_script_exchanges_text_and_bytes_over_tcp_and_udp() {
 
 #[test]
 fn a_script_starts_tls_with_the_settings_of_its_check() {
-    let (server, agent) = (servers::start_tls_server(1, &["-rev"]), start_agent(LOOPBACK_GRANT));
+    let server = servers::start_tls_server(1, &["-rev"]);
+    let agent = start_agent(LOOPBACK_GRANT);
     let source = "const it = tcp.connect(config.address); it.startTls(); it.write('abc\\n'); passing(it.readLine())";
     let config = json!({"source": source, "address": server.address});
     agent.register("untrusted", "script", &config);
@@ -234,7 +237,8 @@ fn run_fleet_command(words: &[&str], plugins: &Path, directory: &Path) -> (bool,
 
 #[test]
 fn validating_a_fleet_directory_reports_syntax_errors_in_scripts() {
-    let (directory, plugin) = (tempfile::tempdir().unwrap(), precompiled_component_path("script"));
+    let directory = tempfile::tempdir().unwrap();
+    let plugin = precompiled_component_path("script");
     let fleet = r#"assignment "all" {
         plugin "script" {}
         check { name = "a" plugin = "script" interval = "1s" config { source = "\nif (" } }
@@ -254,7 +258,8 @@ fn validating_a_fleet_directory_reports_syntax_errors_in_scripts() {
 
 #[test]
 fn a_script_from_a_fleet_directory_runs_at_a_site_with_site_specific_values() {
-    let (disk, directory) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let disk = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let plugin = precompiled_component_path("script");
     let plugins = plugin.parent().unwrap();
     let start = |name: &str, more: &[&str]| {

@@ -79,7 +79,8 @@ fn a_telnet_prompt_in_latin_1_is_decoded() {
 
 #[test]
 fn a_script_measures_the_age_of_a_file() {
-    let (directory, day) = (tempfile::tempdir().unwrap(), Duration::from_secs(86_400));
+    let directory = tempfile::tempdir().unwrap();
+    let day = Duration::from_secs(86_400);
     let now = directory.path().metadata().unwrap().modified().unwrap();
     for (name, time) in [("old", now - day), ("future", now + day)] {
         File::create(directory.path().join(name)).unwrap().set_modified(time).unwrap();

@@ -47,7 +47,8 @@ fn a_script_reads_the_host_without_a_grant_for_proc() {
 
 #[test]
 fn a_file_is_read_however_it_was_saved() {
-    let (directory, text) = (tempfile::tempdir().unwrap(), "\u{feff}\"Küche\"\r\n");
+    let directory = tempfile::tempdir().unwrap();
+    let text = "\u{feff}\"Küche\"\r\n";
     let utf16 = |encode: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(encode).collect::<Vec<_>>();
     let contents = [text.into(), b"\"K\xfcche\"\n".into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)];
     let agent = start_agent(&format!("directories = [\"{}=/data\"] state = true", directory.path().display()));
@@ -94,7 +95,8 @@ fn a_script_misses_no_line_across_a_restart_or_says_so() {
         precompiled_component_path("script")
     );
     let config = write_config_file(directory.path(), "agent.hcl", &config);
-    let (address, state) = (real::address::unique_address(), directory.path().join("data/plugins/lasting-state"));
+    let address = real::address::unique_address();
+    let state = directory.path().join("data/plugins/lasting-state");
     let start_until = |part: &str| {
         let mut agent = Agent::start_at(address, Binary::Lictor, &["-server", "-bootstrap", "-config-file", &config]);
         agent.wait_for_line("agent running!");
@@ -129,7 +131,8 @@ fn a_burst_that_exceeds_a_limit_is_read_in_smaller_parts() {
 
 #[test]
 fn a_listing_skips_the_entries_that_vanish() {
-    let (directory, is_done) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
+    let directory = tempfile::tempdir().unwrap();
+    let is_done = AtomicBool::new(false);
     let path = |number: u32| directory.path().join(number.to_string());
     (0..=20).for_each(|number| fs::write(path(number), "").unwrap());
     precompiled_component_path("script");

@@ -76,8 +76,8 @@ fn merge_config(mut config: Value, more: Value) -> Value {
 
 /// Starts a UDP relay to `device` that drops every second request, and sends garbage before each response.
 fn start_lossy_relay(device: SocketAddr) -> SocketAddr {
-    let (front, back) =
-        (UdpSocket::bind("127.0.0.1:0").expect("a local port"), UdpSocket::bind("127.0.0.1:0").expect("a local port"));
+    let front = UdpSocket::bind("127.0.0.1:0").expect("a local port");
+    let back = UdpSocket::bind("127.0.0.1:0").expect("a local port");
     let address = front.local_addr().expect("a local port");
     thread::spawn(move || -> std::io::Result<()> {
         let mut buffer = [0; 2048];
@@ -226,8 +226,10 @@ fn the_snmp_check_walks_a_table_and_finds_a_named_row_after_renumbering() {
 
 #[test]
 fn a_reset_of_a_32_bit_counter_is_not_reported_as_a_high_rate() {
-    let (address, directory) = (free_address(), tempfile::tempdir().unwrap());
-    let (script, reads) = (directory.path().join("counter"), directory.path().join("reads"));
+    let address = free_address();
+    let directory = tempfile::tempdir().unwrap();
+    let script = directory.path().join("counter");
+    let reads = directory.path().join("reads");
     // The counter grows by 1,000 with each read, and is cleared at every third read.
     let count = format!("$(($(wc -l < {reads:?}) % 3 * 1000))");
     let answer = format!("read oid; echo >> {reads:?}; echo $oid; echo counter; echo {count}");
@@ -254,7 +256,8 @@ fn a_reset_of_a_32_bit_counter_is_not_reported_as_a_high_rate() {
 
 #[test]
 fn the_snmp_plugin_reads_a_v3_table_when_compiled_for_the_portable_target() {
-    let (address, directory) = (free_address(), tempfile::tempdir().unwrap());
+    let address = free_address();
+    let directory = tempfile::tempdir().unwrap();
     let _device = start_snmpd(address);
     let portable = directory.path().join("snmp.cwasm");
     let mut compile = lictor_command(&["plugin", "compile", "-target=portable", "-out"]);

@@ -123,7 +123,8 @@ fn the_mqtt_check_and_the_mqtt_notifier_use_the_configured_tls_files() {
         command.args(["-c", &write_config_file(folder, "mosquitto.conf", &text)]);
         command
     });
-    let (address, plugin) = (broker.address, precompiled_component_path("mqtt"));
+    let address = broker.address;
+    let plugin = precompiled_component_path("mqtt");
     let [certificate, key] = ["client.pem", "client.key"].map(|file| files.path(file));
     let shared = format!(
         r#"plugin = "mqtt" config = {{ address = "{address}" tls = true topic = "a" }}

@@ -168,12 +168,14 @@ fn the_expiry_check_ignores_chain_certificates_that_a_client_does_not_need() {
 
 #[test]
 fn a_handshake_failure_after_a_valid_certificate_is_a_warning() {
-    let (mutual, plain) = (start_tls_server(90, &["-tls1_2", "-Verify", "1"]), start_tls_server(90, &["-tls1_2"]));
+    let mutual = start_tls_server(90, &["-tls1_2", "-Verify", "1"]);
+    let plain = start_tls_server(90, &["-tls1_2"]);
     let plain_address = plain.address;
     // This server responds to the ClientHello, and then disconnects without finishing the handshake.
     let broken = start_mock_server(move |mut client| {
         let mut server = TcpStream::connect(plain_address).unwrap();
-        let (mut hello, mut reply) = ([0; 4096], Vec::new());
+        let mut hello = [0; 4096];
+        let mut reply = Vec::new();
         let length = client.read(&mut hello).unwrap();
         server.write_all(&hello[..length]).unwrap();
         server.shutdown(Shutdown::Write).unwrap();

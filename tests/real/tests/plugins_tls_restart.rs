@@ -23,7 +23,8 @@ struct AgentWithSavedChecks {
 
 impl AgentWithSavedChecks {
     fn new() -> AgentWithSavedChecks {
-        let (directory, plugin) = (tempfile::tempdir().expect("a directory"), precompiled_component_path("http-json"));
+        let directory = tempfile::tempdir().expect("a directory");
+        let plugin = precompiled_component_path("http-json");
         let url = format!("http://{}/", start_fixed_http_server("200 OK", ""));
         let text =
             format!(r#"plugin "http" {{ path = {plugin:?} allow {{ urls = [{url:?}] }} limits {{ cpu = "2s" }} }}"#);

@@ -39,7 +39,8 @@ struct ServerAndClient {
 impl ServerAndClient {
     fn start() -> ServerAndClient {
         let root = Api { address: unique_address(), secret: ROOT_TOKEN.to_owned() };
-        let (directory, client_address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let client_address = unique_address();
         let (dns_token, service_token) = Default::default();
         let mut shop =
             ServerAndClient { directory, server: None, client: None, root, client_address, dns_token, service_token };
@@ -247,7 +248,8 @@ fn after_a_power_cut_a_new_leader_promptly_marks_a_recovered_node_as_healthy() {
     /// How soon the new leader must mark the node as healthy. This is half the interval of the periodic reconciliation,
     /// so a leader that waits for the next reconciliation fails the test.
     const TIME_LIMIT: Duration = Duration::from_secs(15);
-    let (directory, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
+    let directory = tempfile::tempdir().unwrap();
+    let addresses = [unique_address(), unique_address()];
     let start_servers = || {
         let flags = ["-server", "-bootstrap-expect=2"];
         let mut servers = [("a", addresses[0]), ("b", addresses[1])]

@@ -113,7 +113,8 @@ fn a_server_at_its_memory_limit_accepts_writes_again_after_data_is_deleted() {
 fn a_plugin_file_that_exceeds_the_free_memory_is_refused_before_its_first_chunk() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl=limits { memory = \"64MiB\" }"]);
     agent.wait_for_leadership();
-    let (path, chunk) = (format!("/v1/plugin/chunk/sha256:{}", "0".repeat(64)), vec![0; 256 << 10]);
+    let path = format!("/v1/plugin/chunk/sha256:{}", "0".repeat(64));
+    let chunk = vec![0; 256 << 10];
     let begin = |size: u64| real::http::request(agent.address, "PUT", &format!("{path}?offset=0&size={size}"), &chunk);
 
     let refused = begin(47 << 20);

@@ -98,7 +98,9 @@ fn a_release_includes_only_the_selected_plugins() {
 
 #[test]
 fn a_release_can_rotate_the_trusted_signing_keys() {
-    let (shell, old, new) = (TempDirShell::with_release_key(), Publisher::generate(), Publisher::generate());
+    let shell = TempDirShell::with_release_key();
+    let old = Publisher::generate();
+    let new = Publisher::generate();
     let fragment = "fleet { commands = { reload = [\"true\"] } }\n";
     let rotation = || {
         old.release()
@@ -110,7 +112,8 @@ fn a_release_can_rotate_the_trusted_signing_keys() {
     let printed = both.script("#!/bin/sh\nexit 1\n").argument("-name=rotation").create(&shell.path("second"));
     assert!(!printed.contains("no signing key"), "{printed}");
 
-    let (first, second) = (read_release(&shell.path("first")), read_release(&shell.path("second")));
+    let first = read_release(&shell.path("first"));
+    let second = read_release(&shell.path("second"));
     let keys: [ReleaseKey; 2] = [&old, &new].map(|publisher| publisher.public_key().parse().unwrap());
     assert!(keys.iter().all(|key| second.is_signed_by(key)) && !first.is_signed_by(&keys[1]));
     let manifest = second.manifest;
@@ -169,7 +172,8 @@ fn release_create_writes_nothing_if_its_input_is_invalid() {
 
 #[test]
 fn the_release_show_command_fails_if_the_release_is_altered_or_unsigned_or_incomplete() {
-    let (shell, publisher) = (TempDirShell::with_release_key(), Publisher::generate());
+    let shell = TempDirShell::with_release_key();
+    let publisher = Publisher::generate();
     publisher.release().script("#!/bin/sh\n").platform("aarch64-edge").version("1.2.3").create(&shell.path("good"));
     let printed = shell.run_ok("lictor release show good");
     assert!(printed.contains(&format!("{} (valid)", publisher.public_key())) && printed.contains("1.2.3"), "{printed}");

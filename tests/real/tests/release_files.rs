@@ -47,7 +47,8 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_assigned_si
         );
         start(name, unique_address(), &[], &config)
     });
-    let (fleet, mut content) = (disk.path().join("fleet"), vec![0; 600_000]);
+    let fleet = disk.path().join("fleet");
+    let mut content = vec![0; 600_000];
     SystemRandom::new().fill(&mut content).unwrap();
     let [blob] = write_release(&fleet.join("releases/r1"), [&content[..]]);
     let apply = |text: &str| {
@@ -97,8 +98,8 @@ fn a_site_waits_for_an_unresponsive_server_only_once_when_downloading_several_fi
     let disk = tempfile::tempdir().unwrap();
     let arguments = ["-server", "-bootstrap", "-datacenter=hub"];
     let mut hub = Agent::start_member(disk.path(), "hub", unique_address(), &[], &arguments);
-    let (addresses, arguments) =
-        ([(); 3].map(|()| unique_address()), ["-server", "-bootstrap-expect=3", "-datacenter=shop"]);
+    let addresses = [(); 3].map(|()| unique_address());
+    let arguments = ["-server", "-bootstrap-expect=3", "-datacenter=shop"];
     let servers = [0, 1, 2]
         .map(|it| Agent::start_member(disk.path(), &format!("box{it}"), addresses[it], &addresses, &arguments));
     hub.wait_for_leadership();

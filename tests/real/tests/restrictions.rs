@@ -40,7 +40,8 @@ fn a_client_agent_applies_its_own_default_intention_policy() {
 
 #[test]
 fn an_existing_ca_stops_issuing_certificates_when_connect_is_disabled() {
-    let (data, address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
+    let data = tempfile::tempdir().expect("a temporary directory");
+    let address = unique_address();
     for (enabled, expected) in [(true, 200), (false, 500)] {
         let arguments = ["-server", "-bootstrap", &format!("-hcl=connect {{ enabled = {enabled} }}")];
         let mut agent = Agent::start_member(data.path(), "s1", address, &[], &arguments);
@@ -84,7 +85,8 @@ fn a_token_learns_nothing_about_a_service_that_it_cannot_read() {
 
 #[test]
 fn the_service_list_of_a_peer_is_filtered_by_acls() {
-    let (west, east) = (start_server(""), start_secured_server(""));
+    let west = start_server("");
+    let east = start_secured_server("");
     for name in ["web", "db"] {
         let instance = json!({"Node": "n", "Address": "127.0.0.1", "Service": {"Service": name}});
         expect_json_body(&send(&west, "", "PUT", "/v1/catalog/register", &instance));
@@ -237,7 +239,8 @@ fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
         );
     }
     let metrics = send(&agent, &token_header(ROOT_TOKEN), "GET", "/v1/agent/metrics?format=prometheus", NO_BODY);
-    let (status, metrics) = (metrics.status, metrics.text());
+    let status = metrics.status;
+    let metrics = metrics.text();
     assert_eq!(status, 200, "{metrics}");
     for route in ["/v1/acl/token/", "/v1/agent/join/"] {
         assert!(metrics.contains(route), "the metrics lack the requests to {route}: {metrics}");

@@ -148,7 +148,8 @@ fn a_rollout_adds_a_one_site_stage_for_a_change_that_its_first_stage_cannot_test
     let fleet = Fleet::start(3);
     let _kiosks = [1, 2].map(|shop| {
         let arguments = [&format!("-datacenter=shop-{shop}"), "-node-meta=role:kiosk"];
-        let (name, server) = (format!("kiosk-{shop}"), fleet.shops[shop].address);
+        let name = format!("kiosk-{shop}");
+        let server = fleet.shops[shop].address;
         Agent::start_member(fleet.root.path(), &name, unique_address(), &[server], &arguments)
     });
     let kiosk_service = |port| fleet.client_service_block(port).replace("till", "kiosk");

@@ -62,7 +62,8 @@ impl Fleet {
     fn define_closed_maintenance_window(&self) {
         let since = self.get_site_from_hub()["Since"].as_str().expect("a time").to_owned();
         let hour: u32 = since[11..13].parse().expect("an hour");
-        let (start, end) = (format!("-start={}:00", (hour + 12) % 24), format!("-end={}:30", (hour + 12) % 24));
+        let start = format!("-start={}:00", (hour + 12) % 24);
+        let end = format!("-end={}:30", (hour + 12) % 24);
         self.run(&["site", "window", "write", &start, &end, "-time-zone-label=tz", "nights"]);
     }
 

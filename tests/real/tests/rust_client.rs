@@ -37,7 +37,8 @@ async fn the_rust_client_works_with_both_lictor_and_consul() {
 }
 
 async fn exercise_kv_endpoints(client: &Client) -> Result<(), Error> {
-    let (kv, key) = (client.kv(), "app/a b?#%ü");
+    let kv = client.kv();
+    let key = "app/a b?#%ü";
     let mut query = kv.get(key).watch();
     assert_eq!(query.next().await?.value, None);
     assert!(kv.put_with(key, [0, 255], u64::MAX, Condition::Cas(0)).await?);
@@ -65,7 +66,9 @@ async fn exercise_session_endpoints(client: &Client) -> Result<(), Error> {
 }
 
 async fn exercise_discovery_endpoints(client: &Client) -> Result<(), Error> {
-    let (agent, catalog, health) = (client.agent(), client.catalog(), client.health());
+    let agent = client.agent();
+    let catalog = client.catalog();
+    let health = client.health();
     let info = agent.info().await?;
     assert_eq!(client.status().leader().await?, client.status().peers().await?.pop());
     assert_eq!(agent.members().await?[0].status, MemberStatus::Alive);

@@ -119,7 +119,8 @@ fn assert_check_works(example: &Example) {
     let output = example.run(|command| replace_example_address(server, command));
     assert!(output.contains("answered with status 200\ngauge response_bytes 4\n"), "{output}");
 
-    let (failing, closed) = (start_fixed_http_server("503 Unavailable", ""), free_address());
+    let failing = start_fixed_http_server("503 Unavailable", "");
+    let closed = free_address();
     let allow = format!("urls = [\"http://{server}\", \"http://{failing}\", \"http://{closed}\"]");
     let agent = PluginAgent::start(&[("example", &example.component(), &allow)]);
     let case = |url: String, status, part| ("example", (json!({"url": url}), status, part));
@@ -163,7 +164,8 @@ const CAPABILITY_RESULTS: [&str; 7] = [
 ];
 
 fn assert_probe_prints(example: Example, parts: &[&str]) {
-    let (folder, server) = (tempfile::tempdir().expect("a temporary folder"), start_fixed_http_server("200 OK", ""));
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let server = start_fixed_http_server("200 OK", "");
     fs::write(folder.path().join("raid"), "disk 2 has failed").expect("a writable folder");
     let grants = format!("-allow-state -allow-system -allow-directory={}=/data", folder.path().display());
     let output = example.run(|command| format!("{} {grants} 2>&1", replace_example_address(server, command)));

@@ -24,7 +24,8 @@ struct Machines<'a> {
 impl Machines<'_> {
     /// Runs a script on a machine. Variables carry over to the next script, as if the operator had copied them.
     fn run(&self, name: &str, script: &str) -> Output {
-        let (root, address) = (self.directory.join(name), self.addresses[name]);
+        let root = self.directory.join(name);
+        let address = self.addresses[name];
         let script = script
             .replace("/etc/lictor", &root.join("etc").to_string_lossy())
             .replace("/var/lib/lictor", &root.join("data").to_string_lossy())

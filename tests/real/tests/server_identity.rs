@@ -249,7 +249,8 @@ fn a_renamed_server_keeps_its_identity() {
 /// Simulates a DHCP lease that expires, after which the host gets another address.
 #[test]
 fn an_agent_advertises_its_new_address_when_the_host_address_changes() {
-    let (network, folder) = (Network::with_hosts(3), tempfile::tempdir().expect("a temporary folder"));
+    let network = Network::with_hosts(3);
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let seeds: Vec<String> = (0..3).map(|place| format!("-retry-join={}", network.host(place).address)).collect();
     let begin = |place: usize| {
         let mut arguments = vec![format!("-node={}", NAMES[place])];
@@ -282,7 +283,8 @@ fn an_agent_advertises_its_new_address_when_the_host_address_changes() {
 /// The hosts reach each other only over IPv6. Only local API clients use IPv4.
 #[test]
 fn ipv6_only_servers_reconnect_after_all_addresses_change() {
-    let (network, folder) = (Network::with_hosts(3), tempfile::tempdir().expect("a temporary folder"));
+    let network = Network::with_hosts(3);
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let begin = |place: usize, generation: usize| {
         let host = network.host(place);
         let address = |place: usize| format!("fd00::{generation}:{}", place + 1);

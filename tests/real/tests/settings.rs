@@ -52,8 +52,10 @@ fn check_output_is_truncated_or_discarded() {
 #[test]
 fn log_files_rotate_and_the_pid_file_names_the_agent() {
     for limit in ["log_rotate_bytes = 100", r#"log_rotate_duration = "10ms""#] {
-        let (logs, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (log, pid) = (logs.path().join("agent.log"), run.path().join("pid"));
+        let logs = tempfile::tempdir().unwrap();
+        let run = tempfile::tempdir().unwrap();
+        let log = logs.path().join("agent.log");
+        let pid = run.path().join("pid");
         let mut agent =
             start(&format!("log_json = true log_file = {log:?} pid_file = {pid:?} log_rotate_max_files = 1 {limit}"));
         let names = || fs::read_dir(logs.path()).unwrap().flatten().map(|entry| entry.file_name());
@@ -70,7 +72,8 @@ fn log_files_rotate_and_the_pid_file_names_the_agent() {
 
 #[test]
 fn collectors_get_the_metrics_that_the_filter_allows() {
-    let (dogstatsd, statsite) = (UdpSocket::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let dogstatsd = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let statsite = TcpListener::bind("127.0.0.1:0").unwrap();
     let agent = start(&format!(
         r#"telemetry {{ dogstatsd_addr = "{}" dogstatsd_tags = ["shop:7"] statsite_address = "{}"
         filter_default = false prefix_filter = ["+consul.kvs", "+consul.raft", "-consul.raft."] }}"#,
@@ -93,7 +96,8 @@ fn gossip_settings_decide_who_can_join() {
     for (config, can_join) in
         [(&*lenient, true), (GOSSIP_KEY, false), (r#"serf_lan_allowed_cidrs = ["127.0.0.0/24"]"#, false)]
     {
-        let (server, data) = (start(config), tempfile::tempdir().unwrap());
+        let server = start(config);
+        let data = tempfile::tempdir().unwrap();
         let join = format!(r#"-hcl=start_join = ["{}"] data_dir = {:?}"#, server.address, data.path());
         let client = Agent::start(Binary::Lictor, &["-node=client", &join]);
         if can_join {

@@ -69,7 +69,8 @@ mod disk {
 
     #[test]
     fn a_server_serves_reads_while_another_program_fills_its_disk() {
-        let (disk, address) = (FixedSizeDisk::mount_with_mib(32), unique_address());
+        let disk = FixedSizeDisk::mount_with_mib(32);
+        let address = unique_address();
         let mut agent = start(&disk, address, &[]);
         assert_eq!(put(&agent, "price", 5).status, 200);
         assert_eq!(put(&agent, "large", 400_000).status, 200);
@@ -94,7 +95,8 @@ mod disk {
 
     #[test]
     fn a_server_that_restarts_on_a_read_only_disk_still_serves_its_stored_data() {
-        let (disk, address) = (FixedSizeDisk::mount_with_mib(32), unique_address());
+        let disk = FixedSizeDisk::mount_with_mib(32);
+        let address = unique_address();
         let agent = start(&disk, address, &[]);
         assert_eq!(put(&agent, "price", 5).status, 200);
         agent.kill();
@@ -129,8 +131,8 @@ mod disk {
 
     #[test]
     fn check_results_are_not_delayed_when_a_full_disk_blocks_a_service_registration() {
-        let (directory, disk) =
-            (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(32));
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let disk = FixedSizeDisk::mount_with_mib(32);
         write_config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
         let mut agent = start(&disk, unique_address(), &[&format!("-config-dir={}", directory.path().display())]);
         wait_for_json(agent.address, "/v1/health/state/passing", |checks| checks.to_string().contains("door"));
@@ -167,7 +169,8 @@ mod disk {
 
     #[test]
     fn a_client_agent_saves_its_services_once_its_full_disk_has_space_again() {
-        let (disk, address) = (FixedSizeDisk::mount_with_mib(4), unique_address());
+        let disk = FixedSizeDisk::mount_with_mib(4);
+        let address = unique_address();
         let data = format!("-data-dir={}", disk.path().display());
         let start = |more: &[&str]| {
             let mut agent = Agent::start_at(address, Binary::Lictor, &[&[&data[..]], more].concat());
@@ -198,7 +201,8 @@ mod disk {
 
     #[test]
     fn templates_are_written_when_their_disk_has_space_again() {
-        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(4));
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let disk = FixedSizeDisk::mount_with_mib(4);
         let path = |name: &str| disk.path().join(name);
         let config = format!(
             r#"template {{ contents = "a" destination = {:?} }}
@@ -233,13 +237,14 @@ mod disk {
 
     #[test]
     fn a_follower_with_a_full_disk_serves_its_old_data_once_the_leader_is_gone() {
-        let (directory, disk) =
-            (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(32));
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let disk = FixedSizeDisk::mount_with_mib(32);
         let mut leader = Agent::start_member(directory.path(), "a", unique_address(), &[], &["-server", "-bootstrap"]);
         leader.wait_for_leadership();
         let join =
             |path: &Path, name| Agent::start_member(path, name, unique_address(), &[leader.address], &["-server"]);
-        let (_other, mut full) = (join(directory.path(), "b"), join(disk.path(), "c"));
+        let _other = join(directory.path(), "b");
+        let mut full = join(disk.path(), "c");
         poll_until(3 * AGENT_TIMEOUT, "three voters", || {
             let servers = request(leader.address, "GET", "/v1/operator/raft/configuration", b"").text();
             (servers.matches(r#""Voter":true"#).count() == 3).then_some(())
@@ -265,8 +270,8 @@ mod disk {
 
     #[test]
     fn a_follower_with_a_full_disk_does_not_answer_from_its_outdated_state() {
-        let (directory, disk) =
-            (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(32));
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let disk = FixedSizeDisk::mount_with_mib(32);
         let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" default = "root" } }"#;
         let rendered = directory.path().join("rendered");
         let template = format!(r#"-hcl=template {{ contents = "{{{{ key \"a\" }}}}" destination = {rendered:?} }}"#);
@@ -277,7 +282,8 @@ mod disk {
         let join = |path: &Path, name: &str, more: &str| {
             Agent::start_member(path, name, unique_address(), &[leader.address], &["-server", acl, more])
         };
-        let (_other, mut full) = (join(directory.path(), "b", "-server"), join(disk.path(), "c", &template));
+        let _other = join(directory.path(), "b", "-server");
+        let mut full = join(disk.path(), "c", &template);
         poll_until(3 * AGENT_TIMEOUT, "three voters", || {
             let servers = call(&leader, "GET", "/v1/operator/raft/configuration?token=root", b"").text();
             (servers.matches(r#""Voter":true"#).count() == 3).then_some(())
@@ -327,8 +333,8 @@ mod disk {
 
     #[test]
     fn the_hub_learns_that_the_disk_of_a_site_is_full() {
-        let (directory, disk) =
-            (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(32));
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let disk = FixedSizeDisk::mount_with_mib(32);
         let mut hub = Agent::start_member(directory.path(), "hub", unique_address(), &[], &["-server", "-bootstrap"]);
         hub.wait_for_leadership();
         let (_, invitation) = hub.run_cli(&["invite", "-site"]);
@@ -517,14 +523,16 @@ fn a_template_is_disabled_after_crashing_the_agent_repeatedly() {
 
 #[test]
 fn the_agent_uses_a_newly_installed_ca_bundle_without_a_restart() {
-    let (directory, address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let address = unique_address();
     let path = |name: &str| directory.path().join(name).display().to_string();
     let certificate = ["tls", "cert", "create", "-server", &format!("-additional-ipaddress={address}")];
     for words in [&["tls", "ca", "create"][..], &certificate] {
         let created = Command::new(Binary::Lictor.path()).args(words).current_dir(&directory).output();
         assert!(created.expect("the binary can be started").status.success());
     }
-    let (cert, key) = (path("dc1-server-consul-0.pem"), path("dc1-server-consul-0-key.pem"));
+    let cert = path("dc1-server-consul-0.pem");
+    let key = path("dc1-server-consul-0-key.pem");
     let config = format!(
         r#"ports {{ https = 8501 }}
         tls {{ https {{ cert_file = "{cert}" key_file = "{key}" }} }}

@@ -43,7 +43,8 @@ impl Machine {
 
     fn init(&self, flags: &[&str]) -> Result<String, String> {
         let flag = |name: &str, path: &Path| format!("-{name}={}", path.display());
-        let (config, data) = (flag("config-dir", &self.config_dir()), flag("data-dir", &self.directory.join("data")));
+        let config = flag("config-dir", &self.config_dir());
+        let data = flag("data-dir", &self.directory.join("data"));
         self.try_run(self, &[&["init", &config, &data, &format!("-bind={}", self.host.address)], flags].concat())
     }
 
@@ -61,7 +62,8 @@ impl Machine {
 
 #[test]
 fn client_agents_join_with_the_site_invitation_and_move_to_a_replacement_server() {
-    let (network, directory) = (Network::with_hosts(5), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(5);
+    let directory = tempfile::tempdir().unwrap();
     let [hub, old, new, till, spare] = std::array::from_fn(|place| Machine {
         host: network.host(place).clone(),
         directory: directory.path().join(place.to_string()),

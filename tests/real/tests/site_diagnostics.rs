@@ -64,8 +64,8 @@ fn the_hub_can_read_logs_and_other_diagnostics_from_a_node_that_allows_diagnosti
     let site_invitation = invite(&hub, &["invite", "-site"]);
     let mut shop = start_server(directory, "shop", &["-retry-join-wan", &site_invitation, MUTUAL_TLS_FLAG, &allow]);
     shop.wait_for_line("site connection established");
-    let (config, invitation) =
-        (write_config_file(directory, "till.hcl", "fleet { allow_diagnostics = false }"), invite(&shop, &["invite"]));
+    let config = write_config_file(directory, "till.hcl", "fleet { allow_diagnostics = false }");
+    let invitation = invite(&shop, &["invite"]);
     let missing = directory.join("missing.tpl");
     let template = format!("-hcl=template {{ source = {missing:?} destination = {:?} }}", directory.join("till.conf"));
     let arguments = ["-datacenter=shop", "-retry-join", &invitation, "-config-file", &config, &template];

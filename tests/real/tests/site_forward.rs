@@ -62,7 +62,8 @@ impl ForwardProcess {
 
 impl Fleet {
     fn start() -> Fleet {
-        let (directory, address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let address = unique_address();
         let listener = TcpListener::bind((address, 0)).expect("a free port");
         listener.set_nonblocking(true).expect("a socket");
         let port = listener.local_addr().expect("a bound socket").port();
@@ -157,7 +158,8 @@ fn forwarding_to_the_custom_api_port_of_another_node_is_refused() {
 fn a_forwarded_port_carries_data_in_both_directions_and_is_audited_at_both_ends() {
     let fleet = Fleet::start();
     let acl = default_allow_acl_flag();
-    let (seeds, arguments) = ([fleet.hub.address], ["-datacenter=hub", acl.as_str()]);
+    let seeds = [fleet.hub.address];
+    let arguments = ["-datacenter=hub", acl.as_str()];
     let mut desk = Agent::start_member(fleet.directory.path(), "desk", unique_address(), &seeds, &arguments);
     desk.wait_for_line("Synced node info");
     let (mut forward, test_connection) = fleet.start_site_forward(&desk, &["-listen=127.0.0.1:0"]);
@@ -168,7 +170,8 @@ fn a_forwarded_port_carries_data_in_both_directions_and_is_audited_at_both_ends(
     client.set_read_timeout(Some(AGENT_TIMEOUT)).unwrap();
 
     // The target responds only after the client has closed its half of the connection.
-    let (mut target, data) = (fleet.accept(), (0..3_000_000).map(|n| (n % 251) as u8).collect::<Vec<u8>>());
+    let mut target = fleet.accept();
+    let data = (0..3_000_000).map(|n| (n % 251) as u8).collect::<Vec<u8>>();
     let echo = thread::spawn(move || {
         let received = read_to_end(&target);
         target.write_all(&received[1..]).unwrap();
@@ -191,8 +194,8 @@ fn a_forwarded_port_carries_data_in_both_directions_and_is_audited_at_both_ends(
     });
 
     let target = fleet.target.as_str();
-    let (unknown_node, literal) =
-        (target.replace("box", "till"), target.replace("box", &fleet.site.address.to_string()));
+    let unknown_node = target.replace("box", "till");
+    let literal = target.replace("box", &fleet.site.address.to_string());
     for (token, site, target, reason) in [
         ("anonymous", "shop", target, "the token needs forward"),
         (FORWARD_TOKEN, "depot", target, "the token needs forward"),

@@ -70,7 +70,8 @@ fn wait_for_monthly_traffic_count(hub: &Agent) -> u64 {
 
 #[test]
 fn the_monthly_traffic_of_a_site_survives_a_restart_of_the_hub() {
-    let (directory, address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let address = unique_address();
     let hub = start_hub(directory.path(), address);
     let (_, invitation) = hub.run_cli(&["invite", "-site"]);
     let invitation = invitation.lines().next().expect("an invitation");

@@ -17,7 +17,8 @@ use serde_json::Value;
 /// Starts a single-server datacenter. Its KV key `where` contains the datacenter's name, and it has a service named
 /// `in-DATACENTER`.
 fn start_datacenter(datacenter: &str, more: &[&str]) -> Agent {
-    let (node, dc) = (format!("-node=n-{datacenter}"), format!("-datacenter={datacenter}"));
+    let node = format!("-node=n-{datacenter}");
+    let dc = format!("-datacenter={datacenter}");
     let mut agent = Agent::start(Binary::Lictor, &[&["-dev", &node, &dc], more].concat());
     agent.wait_for_leadership();
     let service = format!(r#"{{"Name":"in-{datacenter}","Address":"10.0.0.7","Port":80}}"#);
@@ -263,7 +264,8 @@ fn a_federated_datacenter_reconnects_quickly_after_the_hub_restarts() {
 
 #[test]
 fn the_join_wan_command_reports_success_or_failure() {
-    let (one, other) = (start_datacenter("one", &[]), start_datacenter("other", &[]));
+    let one = start_datacenter("one", &[]);
+    let other = start_datacenter("other", &[]);
     let nobody = format!("{}:9", unique_address());
     let (succeeded, said) = one.run_cli(&["join", "-wan", &nobody]);
     assert!(!succeeded && said.contains("Failed to join any nodes"), "{said}");
@@ -314,7 +316,8 @@ fn translate_wan_addrs_returns_wan_addresses_for_remote_datacenters() {
         let found: Value = serde_json::from_str(&found).ok()?;
         found.get(0).cloned()
     });
-    let (node, service) = (&found["Node"]["Address"], &found["Service"]);
+    let node = &found["Node"]["Address"];
+    let service = &found["Service"];
     assert_eq!((node, &service["Address"]), (&"198.51.100.7".into(), &"198.51.100.8".into()));
     assert_eq!(service["Port"], 8080);
     assert_eq!(dig(&hub, "web.service.spoke.consul"), "198.51.100.8\n");

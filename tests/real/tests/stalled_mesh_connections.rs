@@ -41,7 +41,8 @@ fn run(agent: &Agent, words: &[&str]) -> String {
 /// Starts a hub and the site `shop`. If `is_tcp` is set, the hub advertises only a TCP port, so the site cannot use
 /// UDP.
 fn start_hub_and_site(is_tcp: bool, site_arguments: &[&str]) -> (Agent, Agent) {
-    let (address, port) = (unique_address(), if is_tcp { 8443 } else { 8302 });
+    let address = unique_address();
+    let port = if is_tcp { 8443 } else { 8302 };
     let wan = format!(r#"-hcl=wan {{ addresses = ["{address}:{port}"] extra_tcp_port = 8443 }}"#);
     let hub = start(address, &["-datacenter=hub", &wan]);
     run(&hub, &["site", "policy", "write", "camera", "-service=camera"]);
@@ -183,7 +184,8 @@ fn stalled_mesh_connections_to_a_federated_datacenter_do_not_block_other_traffic
 
 #[test]
 fn stalled_mesh_connections_to_a_peer_do_not_block_other_traffic() {
-    let (west, east) = (start(unique_address(), &[]), start(unique_address(), &[]));
+    let west = start(unique_address(), &[]);
+    let east = start(unique_address(), &[]);
     let token = run(&west, &["peering", "generate-token", "-name=east"]);
     run(&east, &["peering", "establish", "-name=west", "-peering-token", &token]);
     let exports =

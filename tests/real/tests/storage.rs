@@ -16,7 +16,8 @@ use serde_json::Value;
 #[test]
 fn a_single_server_refuses_to_start_until_its_damaged_journal_is_salvaged() {
     let directory = tempfile::tempdir().unwrap();
-    let (data, address) = (directory.path().join("one"), unique_address());
+    let data = directory.path().join("one");
+    let address = unique_address();
     let start = || Agent::start_member(directory.path(), "one", address, &[], &["-server", "-bootstrap"]);
     let mut server = start();
     server.wait_for_leadership();
@@ -43,7 +44,8 @@ fn a_single_server_refuses_to_start_until_its_damaged_journal_is_salvaged() {
 #[test]
 fn the_bootstrap_server_repairs_its_damaged_files_and_rejoins_a_tls_cluster() {
     let directory = tempfile::tempdir().unwrap();
-    let (root, addresses) = (directory.path(), [(); 3].map(|()| unique_address()));
+    let root = directory.path();
+    let addresses = [(); 3].map(|()| unique_address());
     let settings = r#"server = true
         encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
         verify_incoming = true
@@ -83,7 +85,8 @@ fn the_bootstrap_server_repairs_its_damaged_files_and_rejoins_a_tls_cluster() {
 #[test]
 fn a_server_without_a_quorum_serves_no_outdated_state() {
     let directory = tempfile::tempdir().unwrap();
-    let (root, addresses) = (directory.path(), [(); 3].map(|()| unique_address()));
+    let root = directory.path();
+    let addresses = [(); 3].map(|()| unique_address());
     let settings = r#"server = true
         bootstrap_expect = 3
         performance { raft_multiplier = 5, rpc_hold_timeout = "2s" }
@@ -94,7 +97,8 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
         server.wait_for_line("agent running!");
         server
     };
-    let (servers, address) = ([0, 1, 2].map(start), addresses[0]);
+    let servers = [0, 1, 2].map(start);
+    let address = addresses[0];
     let status = |path: &str| request(address, "GET", path, b"").status;
     put(address, "/v1/catalog/register", r#"{"Node":"store","Address":"127.0.0.8","Service":{"Service":"db"}}"#);
     let token = put(address, "/v1/acl/token", r#"{"Policies":[{"Name":"global-management"}]}"#);
@@ -128,7 +132,8 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
 #[test]
 fn a_new_server_serves_no_reads_until_it_has_joined_and_caught_up() {
     let directory = tempfile::tempdir().unwrap();
-    let (root, [first, new]) = (directory.path(), [(); 2].map(|()| unique_address()));
+    let root = directory.path();
+    let [first, new] = [(); 2].map(|()| unique_address());
     let settings = "server = true\nacl { enabled = true, default_policy = \"allow\" }";
     let settings = format!("-config-file={}", write_config_file(root, "server.hcl", settings));
     let mut leader = Agent::start_member(root, "first", first, &[], &["-bootstrap", &settings]);
@@ -149,7 +154,9 @@ fn a_new_server_serves_no_reads_until_it_has_joined_and_caught_up() {
 #[test]
 fn the_verify_command_checks_every_stored_file() {
     let directory = tempfile::tempdir().unwrap();
-    let (root, data, address) = (directory.path(), directory.path().join("one"), unique_address());
+    let root = directory.path();
+    let data = directory.path().join("one");
+    let address = unique_address();
     let settings = r#"encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
         verify_incoming = true
         verify_outgoing = true
@@ -246,7 +253,8 @@ fn dig(address: Ipv4Addr) -> String {
 #[test]
 fn a_salvage_that_undoes_the_acl_bootstrap_does_not_reopen_it() {
     let directory = tempfile::tempdir().unwrap();
-    let (data, address) = (directory.path().join("one"), unique_address());
+    let data = directory.path().join("one");
+    let address = unique_address();
     let start = || {
         let mut server = Agent::start_member(
             directory.path(),
@@ -276,7 +284,8 @@ fn a_salvage_that_undoes_the_acl_bootstrap_does_not_reopen_it() {
 
 #[test]
 fn a_service_is_critical_after_the_file_of_its_check_is_damaged() {
-    let (directory, address) = (tempfile::tempdir().unwrap(), unique_address());
+    let directory = tempfile::tempdir().unwrap();
+    let address = unique_address();
     let start = || {
         let mut server = Agent::start_member(directory.path(), "one", address, &[], &["-server", "-bootstrap"]);
         server.wait_for_leadership();

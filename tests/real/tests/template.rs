@@ -83,7 +83,8 @@ fn wait_for_file_content(file: &Path, text: &str) {
 
 #[test]
 fn a_key_change_rerenders_the_file_and_runs_the_command() {
-    let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
+    let agent = start_agent(Binary::Lictor);
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     write_config_file(
         folder,
@@ -115,7 +116,8 @@ fn a_key_change_rerenders_the_file_and_runs_the_command() {
 
 #[test]
 fn the_service_manager_is_notified_of_readiness_once_the_template_is_rendered() {
-    let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
+    let agent = start_agent(Binary::Lictor);
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let socket = UnixDatagram::bind(folder.join("manager")).expect("a socket");
     socket.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a time");
@@ -149,7 +151,8 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
 {{ end }}{{ tree "app" | explode | toYAML }}
 {{ datacenters }} {{ key "app/db/host" }} {{ keyExists "app/none" }} {{ range ls "app/db" }}{{ .Key }} {{ end }}"#;
     let render = |binary: Binary| {
-        let (agent, folder) = (start_agent(binary), tempfile::tempdir().expect("a temporary folder"));
+        let agent = start_agent(binary);
+        let folder = tempfile::tempdir().expect("a temporary folder");
         for (key, value) in [("app/db/host", "db1"), ("app/db/port", "5432"), ("app/name", "lictor: \"1\"")] {
             put(agent.address, &format!("/v1/kv/{key}"), value);
         }
@@ -181,7 +184,8 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
 
 #[test]
 fn exec_mode_starts_the_child_after_rendering_and_signals_the_child_on_each_change() {
-    let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
+    let agent = start_agent(Binary::Lictor);
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     write_config_file(folder, "port.ctmpl", "{{ key \"port\" }}");
     let program = "trap 'cat port >>log; echo >>log' USR1; trap 'exit 7' TERM; cat port >log; echo >>log; while :; do sleep 0.05; done";
@@ -197,7 +201,8 @@ fn exec_mode_starts_the_child_after_rendering_and_signals_the_child_on_each_chan
 
 #[test]
 fn a_template_error_includes_the_file_and_line_and_does_not_stop_other_templates() {
-    let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
+    let agent = start_agent(Binary::Lictor);
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let run = |words: &[&str]| {
         exit_code_and_stderr(&template_command(folder, agent.address, words).output().expect("it can be started"))

@@ -32,7 +32,8 @@ impl Nginx {
     /// Starts nginx once `sites.conf` exists.
     fn start(folder: &Path, renders: Child) -> Nginx {
         let main = folder.join("nginx.conf");
-        let (shown, paths) = (folder.display(), nginx_path_directives(folder));
+        let shown = folder.display();
+        let paths = nginx_path_directives(folder);
         let text = format!(
             "daemon off;\npid {shown}/pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/sites.conf; }}\n"
         );
@@ -85,7 +86,9 @@ fn start_agent(folder: &Path) -> Agent {
 #[test]
 fn the_template_command_reloads_nginx_as_its_consul_template_config_specifies() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (agent, address, folder) = (start_agent(folder.path()), unique_address(), folder.path());
+    let agent = start_agent(folder.path());
+    let address = unique_address();
+    let folder = folder.path();
     write_config_file(folder, "sites.ctmpl", &nginx_site_config(address, "{{ key \"nginx/http/server/proxy\" }}"));
     let config = format!(
         "consul {{\n  address = \"{}:8500\"\n}}\n\ntemplate {{\n  source = \"sites.ctmpl\"\n  destination = \"sites.conf\"\n  command = \"test ! -e pid || {}\"\n}}\n",
@@ -104,7 +107,9 @@ fn the_template_command_reloads_nginx_as_its_consul_template_config_specifies() 
 #[test]
 fn the_confd_command_reloads_nginx_when_a_key_changes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (agent, address, folder) = (start_agent(folder.path()), unique_address(), folder.path());
+    let agent = start_agent(folder.path());
+    let address = unique_address();
+    let folder = folder.path();
     for inner in ["conf.d", "templates"] {
         fs::create_dir(folder.join(inner)).expect("a new folder");
     }

@@ -50,7 +50,8 @@ fn consul_index(response: &Response) -> u64 {
 
 /// Starts a blocking query.
 fn watch(api: &Api, query: &str, index: u64) -> JoinHandle<Response> {
-    let (api, line) = (api.clone(), format!("GET {query}&index={index}"));
+    let api = api.clone();
+    let line = format!("GET {query}&index={index}");
     std::thread::spawn(move || api.call(&line))
 }
 
@@ -270,7 +271,8 @@ fn assert_remote_watch_sees_change(root: &Api, remote: &Api) -> u64 {
 
 #[test]
 fn a_federated_server_serves_its_latest_remote_data_while_the_other_datacenter_is_down() {
-    let (directory, (dc1, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let directory = tempfile::tempdir().unwrap();
+    let (dc1, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (_dc2, remote) = start_remote_datacenter(directory.path(), &dc1, "-wan");
     let latest = assert_remote_watch_sees_change(&root, &remote);
     dc1.signal(Signal::TERM);
@@ -284,7 +286,8 @@ fn a_federated_server_serves_its_latest_remote_data_while_the_other_datacenter_i
 
 #[test]
 fn a_site_can_watch_only_the_hub_services_that_acls_allow() {
-    let (directory, (hub, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let directory = tempfile::tempdir().unwrap();
+    let (hub, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (_site, remote) = start_remote_datacenter(directory.path(), &hub, "-site");
     let allow = |rules: &str| root.call_ok(&format!("PUT sites/policy/all {}", json!({"Rules": rules})));
     allow(READ_ALL_RULES);
@@ -304,10 +307,12 @@ fn a_site_can_watch_only_the_hub_services_that_acls_allow() {
 
 #[test]
 fn a_cached_response_reports_its_age_while_the_cluster_has_no_leader() {
-    let (directory, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
+    let directory = tempfile::tempdir().unwrap();
+    let addresses = [unique_address(), unique_address()];
     let start = |name, address, flags: &[&str]| Agent::start_member(directory.path(), name, address, &addresses, flags);
     let flags = ["-server", "-bootstrap-expect=2", r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];
-    let (first, second) = (start("s1", addresses[0], &flags), start("s2", addresses[1], &flags));
+    let first = start("s1", addresses[0], &flags);
+    let second = start("s2", addresses[1], &flags);
     let mut client = start("c1", unique_address(), &flags[2..]);
     client.wait_for_line("Synced node info");
     let get = |agent: &Agent, path: &str| real::http::request(agent.address, "GET", path, b"");

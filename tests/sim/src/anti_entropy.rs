@@ -146,7 +146,8 @@ impl Datacenter {
     /// Deletes a service's token and then marks the service's check as failed. The service must disappear from the
     /// catalog, and must reappear when it is registered with a new token.
     fn check_failed_service_is_removed(&mut self) -> Result<(), String> {
-        let (server, node) = (Node::Server(0), self.shuffled(self.nodes())[0]);
+        let server = Node::Server(0);
+        let node = self.shuffled(self.nodes())[0];
         let identities = json!([{"ServiceName": "till"}]);
         let token =
             json!({"AccessorID": SERVICE_TOKEN_ACCESSOR, "SecretID": SERVICE_TOKEN, "ServiceIdentities": identities});
@@ -198,7 +199,9 @@ impl Datacenter {
 
     /// Sends one request, which may fail because a host is unreachable or the servers have no quorum.
     fn try_request(&mut self, node: Node, request: &str, body: &Value) -> Result<(), String> {
-        let (api, line, body) = (Api::new(&self.ground), request.to_owned(), body.to_string());
+        let api = Api::new(&self.ground);
+        let line = request.to_owned();
+        let body = body.to_string();
         let status =
             self.complete(async move { Ok(api.send(node, &line, body).await.ok().map(|response| response.status)) })?;
         self.ground.trace.note(format_args!("{}: {request}: {status:?}", node.name()));

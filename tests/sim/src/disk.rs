@@ -176,7 +176,9 @@ impl Disks for SimDisks {
         Box::pin(async {
             let live = self.inner().durable.clone();
             let queue = WriteQueue { live, waiting: VecDeque::new(), dead: false };
-            let (queue, filled, health) = (Mutex::new(queue), Notify::new(), Arc::default());
+            let queue = Mutex::new(queue);
+            let filled = Notify::new();
+            let health = Arc::default();
             let disk = Arc::new(SimDisk { disks: self.clone(), queue, filled, health });
             disk.probe_writable();
             self.inner().open = Some(disk.clone());

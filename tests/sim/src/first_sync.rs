@@ -39,7 +39,8 @@ pub fn run(seed: u64, token: ServiceTokenKind) -> Report {
     let mut hosts = [Host::with_config(SERVER, configuration(token), seed, &ground)];
     hosts[0].disks.set_flush_latency(SLOW_DISK);
     hosts[0].boot(&ground);
-    let (deadline_us, mut raced) = (ground.clock.deadline_us(FIRST_SYNC_TIMEOUT), false);
+    let deadline_us = ground.clock.deadline_us(FIRST_SYNC_TIMEOUT);
+    let mut raced = false;
     let result = loop {
         if let Err(failure) = driver::advance_simulation(&ground, &mut hosts, &users, 1) {
             break Err(failure);

@@ -220,7 +220,9 @@ impl DatagramSocket for SimDatagrams {
 
     fn send<'a>(&'a self, bytes: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let (network, from, bytes) = (self.network.clone(), self.address, bytes.to_vec());
+            let network = self.network.clone();
+            let from = self.address;
+            let bytes = bytes.to_vec();
             tokio::spawn(async move {
                 tokio::time::sleep(network.random_delay()).await;
                 let socket = network.inner().sockets.get(&to).cloned();

@@ -309,8 +309,8 @@ impl Site {
         let trace = Trace::with_clock(&self.ground.clock);
         let spawn = |&call: &MeshCall| {
             let address = SocketAddr::new(call.from.ip(), call.to.upstream_port());
-            let (mut client, clock) =
-                (Client::new("caller", address, network.clone(), &trace), self.ground.clock.clone());
+            let mut client = Client::new("caller", address, network.clone(), &trace);
+            let clock = self.ground.clock.clone();
             self.users.spawn(async move {
                 let response = request_with_timeout(&mut client, "GET", "/", "", MESH_CALL_TIME_LIMIT).await;
                 (call, response.map(|response| response.status), clock.elapsed_us())

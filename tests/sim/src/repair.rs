@@ -117,7 +117,9 @@ pub fn run(seed: u64, bug: Option<InjectedBug>) -> Report {
 
 impl World {
     fn new(random: SimRandom, is_hostile: bool, bug: Option<InjectedBug>) -> World {
-        let (mut hub, mut site, count) = (State::default(), State::default(), random.pick(&[1, 3, 5]));
+        let mut hub = State::default();
+        let mut site = State::default();
+        let count = random.pick(&[1, 3, 5]);
         let mut record = load_or_new(&hub, SITE);
         record.content.known.device = Some(with_applicant(1, |applicant| applicant.device(0)));
         write(&mut hub, vec![save_site_op(SITE, &record)]);
@@ -143,7 +145,8 @@ impl World {
             has_lan: true,
             has_uplink: true,
         };
-        let (servers, trace) = ((0..count).map(server).collect(), Trace::with_clock(&Clock::default()));
+        let servers = (0..count).map(server).collect();
+        let trace = Trace::with_clock(&Clock::default());
         World {
             random,
             trace,
@@ -187,10 +190,13 @@ impl World {
     }
 
     fn step(&mut self, seen: &mut [Examination; 2], is_hostile: bool) -> Result<(), String> {
-        let (index, event) = (self.random.below(self.servers.len() as u64) as usize, self.random.below(16));
-        let (administrator, action) = (self.random.pick(&[0, 1]), self.random.pick(&RepairAction::ALL));
+        let index = self.random.below(self.servers.len() as u64) as usize;
+        let event = self.random.below(16);
+        let administrator = self.random.pick(&[0, 1]);
+        let action = self.random.pick(&RepairAction::ALL);
         self.trace.note(format_args!("event {event} at server {index}"));
-        let (server, works) = (&mut self.servers[index], self.random.chance_per_mille(600));
+        let server = &mut self.servers[index];
+        let works = self.random.chance_per_mille(600);
         match event {
             0 => server.is_on = works,
             1 if self.random.chance_per_mille(500) => server.is_on = false,

@@ -36,7 +36,8 @@ impl Seeds {
         self.for_each(|seed| {
             let report = simulate(seed);
             report.assert_passed();
-            let ((hash, lines), last) = (report.digest, report.tail.lines().last().unwrap_or_default());
+            let (hash, lines) = report.digest;
+            let last = report.tail.lines().last().unwrap_or_default();
             println!("seed {seed}: {lines} lines, digest {hash:016x}, {}", last.trim());
         });
     }
@@ -47,7 +48,8 @@ impl Seeds {
     /// The traces differ, or an environment variable has an invalid value.
     pub fn assert_repeatable(self, simulate: impl Fn(u64) -> Report + Sync) {
         self.for_each(|seed| {
-            let (first, second) = (simulate(seed), simulate(seed));
+            let first = simulate(seed);
+            let second = simulate(seed);
             assert_eq!(first.digest, second.digest, "the runs differ:\n{}---\n{}", first.tail, second.tail);
         });
     }
@@ -59,7 +61,8 @@ impl Seeds {
     pub fn for_each(self, test: impl Fn(u64) + Sync) {
         log::init_logging();
         let (seeds, threads) = self.range_and_thread_count();
-        let (next, has_failed) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
+        let next = AtomicU64::new(seeds.start);
+        let has_failed = AtomicBool::new(false);
         let name = thread::current().name().unwrap_or_default().to_owned();
         let work = || {
             while !has_failed.load(Ordering::Relaxed) {
@@ -102,7 +105,8 @@ pub fn requested_seeds() -> Option<Range<u64>> {
         let text = env::var(name).ok()?;
         Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")))
     };
-    let (first, count) = (number("SEED"), number("SEEDS"));
+    let first = number("SEED");
+    let count = number("SEEDS");
     first.or(count)?;
     let first = first.unwrap_or(0);
     Some(first..first + count.unwrap_or(1))

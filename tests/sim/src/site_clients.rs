@@ -87,7 +87,8 @@ fn simulate(seed: u64, story: fn(&mut Shop) -> Result<(), String>) -> Report {
 /// replaces the server. The client agent must switch to the new server only after the hub has accepted that server.
 pub fn run_server_replacement(seed: u64) -> Report {
     simulate(seed, |shop| {
-        let (image, till) = (shop.start_hub_and_server(json!({}))?, Node::Till(0));
+        let image = shop.start_hub_and_server(json!({}))?;
+        let till = Node::Till(0);
         shop.add_host(till, json!({}));
         let wall = shop.host(till).wall.clone();
         wall.set_offset_ms(-wall.wall_ms().cast_signed());
@@ -120,7 +121,8 @@ pub fn run_server_replacement(seed: u64) -> Report {
 /// catches up, and keeps working after the former CA is removed.
 pub fn run_client_offline_during_rotations(seed: u64) -> Report {
     simulate(seed, |shop| {
-        let (image, till) = (shop.start_hub_and_server(json!({}))?, Node::Till(0));
+        let image = shop.start_hub_and_server(json!({}))?;
+        let till = Node::Till(0);
         shop.add_host(till, json!({}));
         shop.send_join_request(till, "till-0", &image)?.map_err(|error| error.to_string())?;
         shop.start_client_agent(till)?.abort();
@@ -167,7 +169,8 @@ pub fn run_client_offline_during_rotations(seed: u64) -> Report {
 /// agent when the operator later removes it at the hub.
 pub fn run_client_approval(seed: u64) -> Report {
     simulate(seed, |shop| {
-        let (image, till) = (shop.start_hub_and_server(json!({ "Approve": true }))?, Node::Till(0));
+        let image = shop.start_hub_and_server(json!({ "Approve": true }))?;
+        let till = Node::Till(0);
         shop.add_host(till, json!({}));
         let joined = shop.send_join_request(till, "till-0", &image)?.map_err(|error| error.to_string())?;
         ensure(joined.is_pending, "the till is pending")?;
@@ -205,13 +208,15 @@ pub fn run_client_approval(seed: u64) -> Report {
 /// that the attempts without the secret cause little traffic.
 pub fn run_unauthorized_joins(seed: u64) -> Report {
     simulate(seed, |shop| {
-        let (image, till, stranger) = (shop.start_hub_and_server(json!({}))?, Node::Till(0), Node::Till(1));
+        let image = shop.start_hub_and_server(json!({}))?;
+        let till = Node::Till(0);
+        let stranger = Node::Till(1);
         shop.add_host(till, json!({}));
         shop.add_host(stranger, json!({}));
         shop.send_join_request(till, "till-0", &image)?.map_err(|error| error.to_string())?;
 
-        let (guessed, before) =
-            (Invitation { secret: [0; 16], ..image.clone() }, shop.ground.net.uplink_bytes(OLD_SERVER.ip()));
+        let guessed = Invitation { secret: [0; 16], ..image.clone() };
+        let before = shop.ground.net.uplink_bytes(OLD_SERVER.ip());
         for attempt in 0..150 {
             let result = shop.send_join_request(stranger, &format!("stranger-{attempt}"), &guessed)?;
             ensure(result.is_err() && shop.is_data_dir_empty(stranger), format!("a stranger is rejected: {result:?}"))?;
@@ -246,7 +251,8 @@ impl Shop {
     }
 
     fn start_server(&mut self, node: Node, image: &Invitation) {
-        let (key, hub) = (GOSSIP_KEYS[usize::from(node == NEW_SERVER)], [image.to_string()]);
+        let key = GOSSIP_KEYS[usize::from(node == NEW_SERVER)];
+        let hub = [image.to_string()];
         self.add_host(node, json!({ "server": true, "bootstrap": true, "encrypt": key, "retry_join_wan": hub }));
         self.ground.net.replace_nat(node.ip(), false);
         self.boot(node);
@@ -295,8 +301,11 @@ impl Shop {
         name: &str,
         invitation: &Invitation,
     ) -> Result<Result<SiteJoinOutcome, JoinError>, String> {
-        let (host, name, invitation) = (self.host(node), name.to_owned(), invitation.clone());
-        let (env, data_dir) = (host.env(&self.ground, &self.users), host.data_dir().to_owned());
+        let host = self.host(node);
+        let name = name.to_owned();
+        let invitation = invitation.clone();
+        let env = host.env(&self.ground, &self.users);
+        let data_dir = host.data_dir().to_owned();
         self.complete(async move {
             let request =
                 JoinRequest { node: &name, domain: "consul", invitation: &invitation, site: None, data_dir: &data_dir };
@@ -329,7 +338,8 @@ impl Shop {
     }
 
     fn watch_for_restart(&mut self, till: Node) -> Result<JoinHandle<()>, String> {
-        let (reenrollment, life) = (self.load_reenrollment(till)?, self.host(till).life.as_ref());
+        let reenrollment = self.load_reenrollment(till)?;
+        let life = self.host(till).life.as_ref();
         let watcher = life.and_then(|life| life.with_agent(|agent| agent.wait_for_new_ca(Some(reenrollment))));
         Ok(self.users.spawn(watcher.ok_or("the till is not running")?))
     }

@@ -100,7 +100,8 @@ fn packet_loss_causes_no_false_failures() {
     let sum = |count: fn(&Counters) -> u64| -> u64 {
         world.running_members().map(|number| count(world.member(number).counters())).sum()
     };
-    let (failed, by_stream) = (sum(|counters| counters.probes_failed), sum(|counters| counters.probes_by_stream));
+    let failed = sum(|counters| counters.probes_failed);
+    let by_stream = sum(|counters| counters.probes_by_stream);
     println!("5 % loss: {failed} probes failed, {by_stream} were answered by stream alone");
     // Indirect probes compensate for lost datagrams. The TCP fallback is rarely needed, and nothing is logged.
     assert!(by_stream * 1000 < sum(|counters| counters.probes), "{by_stream}");
@@ -115,7 +116,8 @@ fn packet_loss_causes_no_false_failures() {
 fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
     const POOLS: u64 = 200;
     for (count, percent) in [(2, 20), (3, 20), (5, 20), (3, 30)] {
-        let (mut given_up, mut suspicions) = (0, 0);
+        let mut given_up = 0;
+        let mut suspicions = 0;
         for seed in 0..POOLS {
             let mut world = World::new_converged(
                 count,
@@ -178,7 +180,8 @@ fn local_health_awareness_makes_lagging_members_suspect_fewer_healthy_members() 
         let healthy = world.running_members().filter(|number| number % 20 != 0);
         healthy.map(|number| world.member(number).counters().refutations).sum::<u64>()
     };
-    let (with, without) = (healthy_accused(Timing::LAN.awareness_max), healthy_accused(1));
+    let with = healthy_accused(Timing::LAN.awareness_max);
+    let without = healthy_accused(1);
     println!(
         "   100 members  5 hear everything 2 s late: {with} healthy members accused, {without} without local health"
     );

@@ -40,7 +40,8 @@ fn invariants_hold_under_random_faults() {
 #[test]
 fn a_crash_loop_passes_no_gate_before_the_node_falls_back() {
     for flaw in [RevisionFlaw::CrashesTill, RevisionFlaw::CrashesServer] {
-        let (episodes, crash_delay) = (vec![staged_rollout(Some(flaw))], Duration::from_secs(10));
+        let episodes = vec![staged_rollout(Some(flaw))];
+        let crash_delay = Duration::from_secs(10);
         run(0, &StrandingPlan { episodes, crash_delay, ..StrandingPlan::default() }).assert_passed();
     }
 }

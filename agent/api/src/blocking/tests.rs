@@ -65,7 +65,8 @@ async fn a_watch_backs_off_and_resets_its_index_after_an_error() {
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_is_rate_limited_after_a_burst_of_changes() {
-    let (mut query, started) = (scripted_request((1..=151).map(Some)).watch(), Instant::now());
+    let mut query = scripted_request((1..=151).map(Some)).watch();
+    let started = Instant::now();
     for (requests, seconds) in [(51, 0), (100, 2)] {
         for _ in 0..requests {
             query.next().await.unwrap();

@@ -30,7 +30,9 @@ pub fn decode_plugin_tls(fields: &Fields<'_>) -> Result<Option<Arc<PluginTls>>, 
 }
 
 fn decode_tls_trust(fields: &Fields<'_>) -> Result<ServerTrust, DecodeError> {
-    let (pins, ca_file, ca_pem) = (decode_pins(fields)?, fields.string("TLSCAFile")?, decode_ca_pem(fields)?);
+    let pins = decode_pins(fields)?;
+    let ca_file = fields.string("TLSCAFile")?;
+    let ca_pem = decode_ca_pem(fields)?;
     let choices = [
         (fields.flag("TLSSkipVerify")? == Some(true)).then_some(ServerTrust::Any),
         (!pins.is_empty()).then_some(ServerTrust::Pins(pins)),

@@ -160,8 +160,11 @@ fn write_padding(out: &mut impl Write, size: u64) -> io::Result<()> {
 /// # Errors
 /// The archive is unreadable, malformed or damaged.
 pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T) -> Result<Archive<T>, String> {
-    let (mut tar, mut read_state) = (tar::Archive::new(Decompressor::new(from)), Some(read_state));
-    let (mut meta, mut state, mut sums) = (None, None, None);
+    let mut tar = tar::Archive::new(Decompressor::new(from));
+    let mut read_state = Some(read_state);
+    let mut meta = None;
+    let mut state = None;
+    let mut sums = None;
     for file in archive_entries(&mut tar)? {
         let (name, file) = file?;
         match name.as_str() {
@@ -344,7 +347,8 @@ mod tests {
 
     #[test]
     fn an_archive_round_trips_and_corruption_is_detected() {
-        let (state, mut packed) = (State { index: 7, ..State::default() }, Vec::new());
+        let state = State { index: 7, ..State::default() };
+        let mut packed = Vec::new();
         pack(&state, 3, 1_000, &mut packed).unwrap();
         let meta = verify_checksums(&packed[..]).unwrap();
         assert_eq!((&meta["ID"], &meta["Index"]), (&json!("3-7-1000"), &json!(7)));

@@ -24,7 +24,8 @@ pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>)
     let cores = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     scope(|scope| {
         let core = |_| {
-            let ((pieces, taken), (done, members)) = (sync_channel::<ChunkJob>(1), sync_channel(1));
+            let (pieces, taken) = sync_channel::<ChunkJob>(1);
+            let (done, members) = sync_channel(1);
             // Use `Builder`, because `scope.spawn` would panic if the process has reached its thread limit.
             Builder::new().spawn_scoped(scope, move || taken.into_iter().try_for_each(|job| done.send(job.run())))?;
             Ok(CompressionWorker { pieces, members })

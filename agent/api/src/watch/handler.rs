@@ -62,8 +62,9 @@ impl Handler {
     /// # Errors
     /// The handler is missing, duplicated, incomplete or of an unknown type. Messages match Consul's.
     pub fn take(fields: &mut Fields) -> Result<Handler, String> {
-        let (kind, line, args) =
-            (fields.take_string("handler_type")?, fields.take_string("handler")?, fields.take_string_list("args")?);
+        let kind = fields.take_string("handler_type")?;
+        let line = fields.take_string("handler")?;
+        let args = fields.take_string_list("args")?;
         match (kind.as_str(), line, args) {
             ("" | "script", line, Some(_)) if !line.is_empty() => Err("Only one watch handler allowed".to_owned()),
             ("" | "script", line, None) if !line.is_empty() => {
@@ -170,8 +171,10 @@ impl Script {
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0).kill_on_drop(true);
         let mut child = self.start(command, index)?;
         let group = ProcessGroup::led_by(&child);
-        let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        let (mut output, mut errors) = (Vec::new(), Vec::new());
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
+        let mut output = Vec::new();
+        let mut errors = Vec::new();
         let (status, (), ()) = tokio::join!(
             feed(&mut child, input),
             drain_and_capture_output(stdout, &mut output),

@@ -73,8 +73,9 @@ impl Plan {
     /// # Errors
     /// A field is missing, unknown or of the wrong type. Messages match Consul's.
     pub fn take(fields: &mut Fields) -> Result<Plan, String> {
-        let (datacenter, token, kind) =
-            (fields.take_string("datacenter")?, fields.take_string("token")?, fields.take_string("type")?);
+        let datacenter = fields.take_string("datacenter")?;
+        let token = fields.take_string("token")?;
+        let kind = fields.take_string("type")?;
         let kind = match kind.as_str() {
             "" => return Err("Watch type must be specified".to_owned()),
             "key" => Kind::Key(take_required_field(fields, "key", "Must specify a single key to watch")?),
@@ -184,7 +185,8 @@ impl Plan {
     /// The blocking query. `client` must already use the plan's token.
     pub fn query(&self, client: &Client) -> BlockingQuery<Value> {
         if let Kind::AgentService(_) = self.kind {
-            let (client, call) = (client.clone(), self.call());
+            let client = client.clone();
+            let call = self.call();
             let fetch = move |hash, wait| Box::pin(fetch_local_service(client.clone(), call.clone(), hash, wait)) as _;
             return BlockingQuery::from_fn(fetch).backoff(backoff);
         }

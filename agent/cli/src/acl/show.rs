@@ -101,7 +101,9 @@ impl LabeledTextBuilder {
 
     /// Appends a labeled line.
     pub fn append_row(&mut self, label: &str, value: &str) {
-        let (indent, width, label) = (self.indent, self.width, format!("{label}:"));
+        let indent = self.indent;
+        let width = self.width;
+        let label = format!("{label}:");
         self.text.push_str(&format!("{indent}{label:width$}{value}\n"));
     }
 

@@ -326,7 +326,8 @@ fn list_policies(run: &mut Invocation) -> Result<(), Failure> {
     let selector =
         |labels: &Labels, empty: &str| if labels.is_empty() { empty.to_owned() } else { format_labels(labels) };
     let show = |(name, policy): (&String, &SitePolicy)| {
-        let (from, to) = (selector(&policy.from, "all sites"), selector(&policy.to, "the hub"));
+        let from = selector(&policy.from, "all sites");
+        let to = selector(&policy.to, "the hub");
         let services = policy.services.iter().map(|service| format!("  service: {service}\n"));
         let lines: String = services.chain(policy.rules.lines().map(|line| format!("  {line}\n"))).collect();
         format!("{name}: from {from} to {to}\n{lines}")

@@ -120,8 +120,8 @@ fn with_label_if_nonempty(label: &str, value: &str) -> String {
 fn format_log_lines(node: &NodeDiagnostics) -> Vec<String> {
     let mut lines = Vec::new();
     for Crash { age_ms, version, reason, omitted, lines: last_lines } in &node.crashes {
-        let (age, version) =
-            (duration::format_ms(age_ms - age_ms % 1000), with_label_if_nonempty(" of lictor ", version));
+        let age = duration::format_ms(age_ms - age_ms % 1000);
+        let version = with_label_if_nonempty(" of lictor ", version);
         lines.extend((*omitted > 0).then(|| format!("Crashes that are not shown: {omitted}")));
         lines.push(format!("CRASH{version}, restarted {age} ago: {reason}"));
         lines.extend(last_lines.iter().map(|line| format!("  | {line}")));

@@ -49,13 +49,15 @@ fn forward(run: &mut Invocation) -> Result<(), Failure> {
     let [site, target] = run.args() else {
         return Err(Failure::new(format!("Specify a site name and NODE:PORT.\n\n{}", run.help)));
     };
-    let (site, target) = (site.clone(), target.parse::<Target>().map_err(Failure::new)?);
+    let site = site.clone();
+    let target = target.parse::<Target>().map_err(Failure::new)?;
     let limit = run
         .flags
         .last("time-limit")
         .map_or(Ok(CONNECTION_TIME_LIMIT_DEFAULT), parse_time_limit)
         .map_err(Failure::new)?;
-    let (listen, client) = (listen_address(run)?, run.client()?);
+    let listen = listen_address(run)?;
+    let client = run.client()?;
     let forward = SiteForwarder { client: &client, site, target, deadline: Instant::now() + limit };
     client.block_on(async {
         let work = async {
@@ -135,7 +137,8 @@ impl SiteForwarder<'_> {
         let mut test = self.connect().await?;
         test.shutdown().await.map_err(|error| self.failure(error))?;
         drop(test);
-        let (mut signals, mut connections) = (Signals::listen()?, FuturesUnordered::new());
+        let mut signals = Signals::listen()?;
+        let mut connections = FuturesUnordered::new();
         let local = listener.local_addr().map_err(failed)?;
         run.print_line(&format!("Forwarding {local} to {} at {}", self.target, self.site));
         // Ignore a write error, so that a closed pipe does not end the command.

@@ -45,7 +45,8 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 fn repair(run: &mut Invocation) -> Result<(), Failure> {
-    let (site, action) = (only_positional_argument(run, "site name")?, run.flags.last("action").map(str::to_owned));
+    let site = only_positional_argument(run, "site name")?;
+    let action = run.flags.last("action").map(str::to_owned);
     if let Some(unknown) = action.as_deref().filter(|name| !ACTIONS.contains(name)) {
         return Err(Failure::new(format!("Unknown -action {unknown:?}: use one of {}", ACTIONS.join(", "))));
     }

@@ -18,8 +18,10 @@ impl Writer<'_> {
     /// Imports the catalog. A node that already runs lictor keeps its ID and the current results of its checks.
     pub fn import_catalog(&mut self, registrations: &[Value]) -> Result<(), String> {
         self.progress.start("Importing the catalog", registrations.len() as u64);
-        let (nodes, checks) = (self.get("/v1/catalog/nodes")?, self.get("/v1/health/state/any")?);
-        let (nodes, checks) = (json_array_items(&nodes), json_array_items(&checks));
+        let nodes = self.get("/v1/catalog/nodes")?;
+        let checks = self.get("/v1/health/state/any")?;
+        let nodes = json_array_items(&nodes);
+        let checks = json_array_items(&checks);
         let ids: BTreeMap<String, &Value> = nodes.iter().map(|node| (node_key(node), &node["ID"])).collect();
         let used_ids: BTreeSet<&str> = ids.values().filter_map(|id| id.as_str()).collect();
         let is_agent = |check: &&Value| check["CheckID"] == SERF_HEALTH && check["Notes"] != IMPORTED_NODE_NOTES;
@@ -32,7 +34,8 @@ impl Writer<'_> {
         let newer_nodes: BTreeSet<String> = nodes.iter().filter(|node| is_newer(node)).map(node_key).collect();
         let mut with_new_directory = BTreeSet::new();
         for saved in registrations.iter().filter(|saved| !current.contains(&check_key(&saved["Check"]))) {
-            let (node, mut registration) = (node_key(saved), saved.clone());
+            let node = node_key(saved);
+            let mut registration = saved.clone();
             match ids.get(&node) {
                 // The agent has Consul's registrations, and may have changed them since.
                 Some(id) if **id == saved["ID"] && agents.contains(&node) && !self.destination.pending => continue,

@@ -20,7 +20,8 @@ const BATCH_BYTES_MAX: usize = 128 << 10;
 
 impl Writer<'_> {
     pub fn import_keys_and_sessions(&mut self, saved: &ConsulState) -> Result<(), String> {
-        let (mut free, mut locked) = (Vec::new(), Vec::new());
+        let mut free = Vec::new();
+        let mut locked = Vec::new();
         self.progress.start("Comparing keys", saved.keys.len() as u64);
         for entry in &saved.keys {
             self.progress.advance(1);

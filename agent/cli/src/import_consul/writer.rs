@@ -322,7 +322,8 @@ impl Writer<'_> {
             kinds.iter().position(|kind| entry["Kind"] == *kind).unwrap_or(kinds.len())
         });
         loop {
-            let (attempted, reported) = (pending.len(), self.report.rejected.len());
+            let attempted = pending.len();
+            let reported = self.report.rejected.len();
             self.progress.start("Importing config entries", attempted as u64);
             for entry in std::mem::take(&mut pending) {
                 let [kind, name] = ["Kind", "Name"].map(|field| escape_path(entry[field].as_str().unwrap_or("mesh")));

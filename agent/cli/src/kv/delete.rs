@@ -10,7 +10,9 @@ pub fn delete(run: &mut Invocation) -> Result<(), Failure> {
         [key] => key.clone(),
         more => return Err(too_many_arguments_error(1, more.len())),
     };
-    let (cas, recurse, index) = (run.flags.bool("cas"), run.flags.bool("recurse"), run.flags.uint("modify-index"));
+    let cas = run.flags.bool("cas");
+    let recurse = run.flags.bool("recurse");
+    let index = run.flags.uint("modify-index");
     let refusal = match (cas, recurse) {
         (_, false) if key.is_empty() => Some("Error! Missing KEY argument"),
         (_, true) if key.is_empty() => {

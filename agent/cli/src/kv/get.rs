@@ -17,7 +17,8 @@ pub fn get(run: &mut Invocation) -> Result<(), Failure> {
         more => return Err(too_many_arguments_error(1, more.len())),
     }
     .to_owned();
-    let (keys, recurse) = (run.flags.bool("keys"), run.flags.bool("recurse"));
+    let keys = run.flags.bool("keys");
+    let recurse = run.flags.bool("recurse");
     if key.is_empty() && !keys && !recurse {
         return Err(Failure::new("Error! Missing KEY argument"));
     }
@@ -52,7 +53,8 @@ fn entry_json(entry: &KvEntry) -> Value {
 }
 
 fn print_entries(run: &mut Invocation, entries: &[KvEntry], recurse: bool) -> Result<(), Failure> {
-    let (detailed, encoded) = (run.flags.bool("detailed"), run.flags.bool("base64"));
+    let detailed = run.flags.bool("detailed");
+    let encoded = run.flags.bool("base64");
     for (at, entry) in entries.iter().enumerate() {
         let value = if encoded { STANDARD.encode(&entry.value).into_bytes() } else { entry.value.clone() };
         if detailed {

@@ -23,7 +23,9 @@ pub fn put(run: &mut Invocation) -> Result<(), Failure> {
     };
     let flags = &run.flags;
     let session = flags.last("session").unwrap_or_default().to_owned();
-    let (cas, acquire, release) = (flags.bool("cas"), flags.bool("acquire"), flags.bool("release"));
+    let cas = flags.bool("cas");
+    let acquire = flags.bool("acquire");
+    let release = flags.bool("release");
     if cas && flags.uint("modify-index") == 0 {
         return Err(Failure::new("Must specify -modify-index with -cas!"));
     }

@@ -160,7 +160,8 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     // Both formats are JSON.
     run.wants_json()?;
-    let (kind, name) = (required_flag(run, "kind")?, required_flag(run, "name")?);
+    let kind = required_flag(run, "kind")?;
+    let name = required_flag(run, "name")?;
     let failed = |error: String| Failure::new(format!("Error reading config entry {kind}/{name}: {error}"));
     let response =
         run.client()?.send_expecting_200(Call::new("GET", config_entry_path(&kind, &name))).map_err(failed)?;

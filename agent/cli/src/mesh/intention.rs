@@ -126,7 +126,8 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
     for one in intentions_from_args(run)? {
         let failed =
             |error| Failure::new(format!("Error creating intention \"{}\": {error}", describe_intention(&one)));
-        let (source, destination) = (json_field_text(&one, "SourceName"), json_field_text(&one, "DestinationName"));
+        let source = json_field_text(&one, "SourceName");
+        let destination = json_field_text(&one, "DestinationName");
         let before = match run.flags.bool("replace") {
             true => find_intention(&client, &source, &destination)?,
             false => None,
@@ -168,7 +169,8 @@ fn match_intentions(run: &mut Invocation) -> Result<(), Failure> {
     if run.flags.bool("source") && run.flags.bool("destination") {
         return Err(Failure::new("Error: only one of -source and -destination may be specified"));
     }
-    let (by, service) = (if run.flags.bool("source") { "source" } else { "destination" }, service.clone());
+    let by = if run.flags.bool("source") { "source" } else { "destination" };
+    let service = service.clone();
     let call = Call::new("GET", format!("{INTENTIONS_PATH}/match")).with("by", by).with("name", service.as_str());
     let found = run
         .client()?
@@ -249,7 +251,8 @@ fn list_intentions(run: &mut Invocation) -> Result<(), Failure> {
     let members = ["ID", "SourceName", "Action", "DestinationName", "Precedence"];
     let heads = ["ID", "Source", "Action", "Destination", "Precedence"].map(str::to_owned).to_vec();
     let cell = |one: &Value, member: &str| {
-        let (shown, peer) = (json_field_text(one, member), json_field_text(one, "SourcePeer"));
+        let shown = json_field_text(one, member);
+        let peer = json_field_text(one, "SourcePeer");
         if member == "SourceName" && !peer.is_empty() { format!("{shown} (peer {peer})") } else { shown }
     };
     let rows = json_array_items(&found).iter().map(|one| members.map(|member| cell(one, member)).to_vec());

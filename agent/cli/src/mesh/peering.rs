@@ -128,7 +128,8 @@ fn encode_json_body(value: &Value) -> Vec<u8> {
 }
 
 fn generate_peering_token(run: &mut Invocation) -> Result<(), Failure> {
-    let (name, as_json) = (required_name_flag(run)?, is_json_output_requested(run)?);
+    let name = required_name_flag(run)?;
+    let as_json = is_json_output_requested(run)?;
     let addresses = run.flags.last("server-external-addresses").unwrap_or_default();
     let addresses: Vec<&str> = addresses.split(',').map(str::trim).filter(|address| !address.is_empty()).collect();
     let wanted = json!({"PeerName": name, "Meta": metadata_from_flags(run), "ServerExternalAddresses": addresses});

@@ -75,7 +75,8 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
 
 fn rotate(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    let (call, is_compromised) = (Call::new("POST", "/v1/operator/ca/rotate"), run.flags.bool("compromised"));
+    let call = Call::new("POST", "/v1/operator/ca/rotate");
+    let is_compromised = run.flags.bool("compromised");
     let call = if is_compromised { call.with("compromised", "1") } else { call };
     let list: CaList = request_json(run, "rotating the CA", call)?;
     report_rotation(run, &list, is_compromised);

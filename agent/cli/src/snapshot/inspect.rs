@@ -73,7 +73,9 @@ fn saved_by_consul_error() -> Failure {
 }
 
 pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
-    let (path, is_json, has_details) = (file_argument(run)?, run.wants_json()?, run.flags.bool("kvdetails"));
+    let path = file_argument(run)?;
+    let is_json = run.wants_json()?;
+    let has_details = run.flags.bool("kvdetails");
     if !has_details && (run.flags.is_set("kvdepth") || run.flags.is_set("kvfilter")) {
         return Err(Failure::new("-kvdepth and -kvfilter require -kvdetails"));
     }
@@ -107,8 +109,10 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
 fn totals_by_type_and_key_prefix(run: &Invocation, path: &str) -> Result<(RecordTotals, RecordTotals), Failure> {
     let depth = if run.flags.is_set("kvdepth") { run.flags.uint("kvdepth").max(1) } else { 2 };
     let depth = usize::try_from(depth).unwrap_or(usize::MAX);
-    let (has_details, prefix) = (run.flags.bool("kvdetails"), run.flags.last("kvfilter").unwrap_or_default());
-    let (mut types, mut keys) = (RecordTotals::default(), RecordTotals::default());
+    let has_details = run.flags.bool("kvdetails");
+    let prefix = run.flags.last("kvfilter").unwrap_or_default();
+    let mut types = RecordTotals::default();
+    let mut keys = RecordTotals::default();
     read_records(path, |record| {
         types.add(record.type_name(), record.size_bytes());
         if let Some(key) = record.key().filter(|key| has_details && key.starts_with(prefix)) {

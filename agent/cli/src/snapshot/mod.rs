@@ -109,7 +109,8 @@ pub fn open(file: &str) -> Result<File, Failure> {
 }
 
 fn save(run: &mut Invocation) -> Result<(), Failure> {
-    let (mut file, client) = (file_argument(run)?, run.client()?);
+    let mut file = file_argument(run)?;
+    let client = run.client()?;
     if let Some(parts) = run.flags.last("append-filename").filter(|parts| !parts.is_empty()) {
         let suffix = build_filename_suffix(&client, parts)
             .map_err(|error| Failure::new(format!("-append-filename: {error}")))?;

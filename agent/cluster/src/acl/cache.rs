@@ -49,7 +49,8 @@ impl ResolvedTokens {
             *self = ResolvedTokens { version, ..ResolvedTokens::new(self.bytes_max) };
         }
         let bytes = ENTRY_OVERHEAD_BYTES + secret.len() + resolved.rights.share_rules(&mut self.rules);
-        let (resolved, key) = (Arc::new(resolved), cache_key(secret));
+        let resolved = Arc::new(resolved);
+        let key = cache_key(secret);
         if bytes <= self.bytes_max {
             while self.bytes + bytes > self.bytes_max
                 && let Some((_, evicted)) = evict_neighbor(&mut self.found, &key)
@@ -98,7 +99,8 @@ mod tests {
 
     #[test]
     fn tokens_with_a_large_common_policy_and_identities_of_their_own_all_stay_cached() {
-        let (mut kept, secret) = (ResolvedTokens::new(512 << 10), |number: usize| format!("{number:08}-secret"));
+        let mut kept = ResolvedTokens::new(512 << 10);
+        let secret = |number: usize| format!("{number:08}-secret");
         let rule = |name: String| Rule::exact(ResourceKind::Service, &name, Grant::Write);
         for number in 0..200 {
             let rules = (0..500).map(|n| rule(format!("service-{n}"))).chain([rule(format!("service-{number}-till"))]);

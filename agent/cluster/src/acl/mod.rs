@@ -281,7 +281,8 @@ impl AccessControl {
 
     /// Returns a future that resolves when the agent's token for `wanted` changes from its current value.
     pub fn wait_for_token_change(&self, wanted: TokenPurpose) -> impl Future<Output = ()> {
-        let (mut changes, before) = (self.tokens_changed.subscribe(), self.token(wanted));
+        let mut changes = self.tokens_changed.subscribe();
+        let before = self.token(wanted);
         async move { while changes.changed().await.is_ok() && self.token(wanted) == before {} }
     }
 

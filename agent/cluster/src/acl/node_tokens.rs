@@ -117,7 +117,8 @@ impl AccessControl {
         if self.issued.demand.is_closed() {
             return;
         }
-        let (mut refreshed, mut number) = (self.issued.refreshed.subscribe(), 0);
+        let mut refreshed = self.issued.refreshed.subscribe();
+        let mut number = 0;
         self.issued.demand.send_modify(|demand| {
             demand.refresh += 1;
             number = demand.refresh;

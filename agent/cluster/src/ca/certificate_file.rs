@@ -118,7 +118,8 @@ mod tests {
         let kept = CertificateFile::for_agent(folder.path());
         assert_eq!(kept.load().expect("a missing file is no error"), None);
         let block = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
-        let (ours, authority) = (block("CERTIFICATE").replace("AAAA", "BBBB"), block("CERTIFICATE"));
+        let ours = block("CERTIFICATE").replace("AAAA", "BBBB");
+        let authority = block("CERTIFICATE");
         let chain = format!("{ours}{authority}");
         let issued =
             IssuedCertificate { chain, key: block("PRIVATE KEY"), authority, holders: CaRolloutStatus::AllServers };

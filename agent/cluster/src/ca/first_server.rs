@@ -63,7 +63,8 @@ impl FirstServerCa {
         if let Some(stored) = FirstServerCa::load(data_dir)? {
             return Ok(stored);
         }
-        let (ca, path) = (generate_ca(env, datacenter).map_err(io::Error::other)?, ca_file_path(data_dir));
+        let ca = generate_ca(env, datacenter).map_err(io::Error::other)?;
+        let path = ca_file_path(data_dir);
         mirrored::write(&path, &serde_json::to_vec(&ca)?).map_err(|error| add_file_name_to_error(&path, &error))?;
         Ok(FirstServerCa { ca, path })
     }
@@ -92,7 +93,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_server_moves_its_generated_ca_from_a_file_into_the_cluster_state() {
-        let (test, directory) = (TestServer::start().await, tempfile::tempdir().unwrap());
+        let test = TestServer::start().await;
+        let directory = tempfile::tempdir().unwrap();
         let create = || FirstServerCa::load_or_create(test.server().env, "dc1", directory.path()).unwrap();
         let first = create();
         assert!(create().ca == first.ca, "a repeated init must keep the identity that the hub may know");

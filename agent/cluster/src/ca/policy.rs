@@ -55,8 +55,10 @@ impl fmt::Debug for CertificatePolicy {
 impl CertificatePolicy {
     /// Creates the policy, and applies it to all connections of `tls`.
     pub fn install_on(tls: &AgentTls, store: Arc<Store>, clock: Arc<dyn Clock>) -> Arc<CertificatePolicy> {
-        let (settings, provisional) = (tls.settings(), ArcSwapOption::empty());
-        let (datacenter, domain) = (settings.datacenter, settings.domain);
+        let settings = tls.settings();
+        let provisional = ArcSwapOption::empty();
+        let datacenter = settings.datacenter;
+        let domain = settings.domain;
         let policy = Arc::new(CertificatePolicy { store, clock, datacenter, domain, provisional });
         tls.set_peer_policy(policy.clone());
         policy

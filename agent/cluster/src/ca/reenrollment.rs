@@ -153,7 +153,8 @@ impl Reenrollment {
     /// Resolves once the agent has stored new credentials: either a certificate from another CA, or the gossip keys
     /// from a key rotation that the agent missed. The agent must then restart.
     pub async fn wait_for_new_ca(mut self, gossip: GossipHandle, tls: Arc<AgentTls>, servers: Arc<Servers>) {
-        let (mut retries, mut is_first) = (EnrollmentRetries::new(), true);
+        let mut retries = EnrollmentRetries::new();
+        let mut is_first = true;
         while !self.try_redeem_invitation(std::mem::take(&mut is_first)).await {
             let live = self.live_servers(&gossip.roster());
             let addresses = live.iter().map(|(_, address)| *address).collect();
@@ -283,7 +284,9 @@ impl Reenrollment {
         connection: ServerConnection,
     ) -> Result<(), SiteAdmissionError> {
         let Device { key, membership } = device;
-        let (node, domain, trust) = (&self.applicant.node, &self.domain, HubTrust::Pinned(&membership.hub_ca));
+        let node = &self.applicant.node;
+        let domain = &self.domain;
+        let trust = HubTrust::Pinned(&membership.hub_ca);
         let applicant = Applicant {
             node,
             domain,
@@ -302,7 +305,8 @@ impl Reenrollment {
     /// Writes the credentials to disk, and retries until the write succeeds. Lost credentials could not be requested
     /// again, because an invitation cannot be redeemed twice.
     async fn persist_credentials(&self, membership: Option<SiteMembership>, credentials: Credentials) {
-        let (enrolled, mut backoff) = (Arc::new((membership, credentials)), HUB_ATTEMPT_BACKOFF);
+        let enrolled = Arc::new((membership, credentials));
+        let mut backoff = HUB_ATTEMPT_BACKOFF;
         loop {
             let enrolled = Arc::clone(&enrolled);
             let storing = on_blocking_thread(&self.data_dir, move |data_dir| {

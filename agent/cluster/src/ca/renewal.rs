@@ -83,7 +83,8 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
             log_install_error(https.install_issued(stored).await);
         }
     }
-    let (mut backoff, mut announced) = (BACKOFF, BTreeSet::new());
+    let mut backoff = BACKOFF;
+    let mut announced = BTreeSet::new();
     let mut is_unchecked = !deps.tls.settings().asks_for_certificate;
     let mut may_be_reinvited = true;
     loop {
@@ -141,7 +142,8 @@ fn issuer_fingerprint(held: Option<&IssuedCertificate>) -> Option<String> {
 /// Waits until a gossip member's tags advertise a new CA: one that did not issue `held`, and is not in `handled`.
 /// `handled` holds the fingerprints of the CAs that were already advertised at the last renewal attempt.
 async fn wait_for_new_ca(deps: &Deps, held: Option<&IssuedCertificate>, handled: &BTreeSet<String>) {
-    let (own, mut roster) = (issuer_fingerprint(held), deps.gossip.roster());
+    let own = issuer_fingerprint(held);
+    let mut roster = deps.gossip.roster();
     while announced_cas(&roster).difference(handled).all(|ca| Some(ca) == own.as_ref()) {
         roster = deps.gossip.wait_for_roster_change(roster.version).await;
     }
@@ -200,7 +202,8 @@ async fn wait_for_rejection_by_inviters(deps: &Deps, held: Option<&IssuedCertifi
 /// A certificate that is not valid yet usually shows that this host's clock is slow. But the issuer's clock may have
 /// been ahead instead, and once that is corrected, the servers reject the certificate.
 async fn wait_for_server_clock_correction(deps: &Deps, held: Option<&IssuedCertificate>) {
-    let (from_ms, mut backoff) = (held.map(validity_period).unwrap_or_default().from_ms, CLOCK_TEST_BACKOFF);
+    let from_ms = held.map(validity_period).unwrap_or_default().from_ms;
+    let mut backoff = CLOCK_TEST_BACKOFF;
     while let Some(held) = held.filter(|_| deps.env.clock.wall_ms() < from_ms) {
         sleep(backoff.next_delay()).await;
         let servers = wait_for_live_servers(deps, Some(held)).await;
@@ -236,7 +239,8 @@ async fn request_certificate(
     held: Option<&IssuedCertificate>,
 ) -> Result<Credentials, RenewalError> {
     let Deps { env, applicant, tls, .. } = deps;
-    let (settings, mut errors) = (tls.settings(), Vec::new());
+    let settings = tls.settings();
+    let mut errors = Vec::new();
     if settings.asks_for_certificate {
         let https = deps.https.is_some().then_some(settings.alternative_names);
         let token = deps.access.configured_token(TokenPurpose::Agent).unwrap_or_default();

@@ -216,7 +216,8 @@ impl CaOperations<'_> {
     }
 
     async fn replace_ca(&self, trusted_until_ms: UnixMs) -> Result<(), CaOperationError> {
-        let (next, now_ms) = (generate_ca(self.server.env, self.server.datacenter)?, self.server.env.clock.wall_ms());
+        let next = generate_ca(self.server.env, self.server.datacenter)?;
+        let now_ms = self.server.env.clock.wall_ms();
         self.write_with_retries(|state| rotation::rotate(state, next.clone(), now_ms, trusted_until_ms)).await?;
         tracing::info!(fingerprint = next.fingerprint(), "replaced the built-in CA");
         Ok(())

@@ -99,7 +99,8 @@ impl CertificateInputs {
         (node, datacenter, domain): (&str, &str, &str),
         validity: issue::Validity,
     ) -> Result<String, OwnCertificateError> {
-        let (signer, current_ca) = (read_ca(&self.current)?, &self.current.certificate);
+        let signer = read_ca(&self.current)?;
+        let current_ca = &self.current.certificate;
         let names = agent_certificate_names(node, true, datacenter, domain);
         let mut chain = signer.sign(&key.public_key_der(), &names, validity)? + current_ca.as_str();
         // Put the cross-signed certificates before the former CAs, because some verifiers consider only the start of the
@@ -153,8 +154,8 @@ async fn renew_periodically(issuer: &Issuer<'_>, policy: &CertificatePolicy) {
     let mut stored = StoredCertificate::FromEarlierRun;
     loop {
         let timer = RenewalTimer::start(issuer.server.env);
-        let (is_provisional, inputs) =
-            (policy.uses_provisional_ca_state(), policy.read_state(CertificateInputs::from_state));
+        let is_provisional = policy.uses_provisional_ca_state();
+        let inputs = policy.read_state(CertificateInputs::from_state);
         if let Some(inputs) = &inputs
             && let Err(error) = issue_own_certificate(issuer, inputs, &mut stored).await
         {
@@ -191,7 +192,8 @@ async fn keep_server_key_recorded(issuer: &Issuer<'_>) {
     let Issuer { server, tls, node_name, .. } = *issuer;
     let [record, revocation] = node_topics(node_name);
     let mut changed = server.store.watch(&[record, revocation, current_ca_topic()]);
-    let (mut certificates, mut backoff) = (tls.subscribe_to_changes(), RECORD_KEY_BACKOFF);
+    let mut certificates = tls.subscribe_to_changes();
+    let mut backoff = RECORD_KEY_BACKOFF;
     loop {
         let key = installed_key(tls).filter(|_| !tls.uses_certificate_files());
         let key = key.map(|key| Digest::of(&key.public_key_der()));
@@ -283,7 +285,8 @@ async fn issue_own_certificate(
     inputs: &CertificateInputs,
     origin: &mut StoredCertificate,
 ) -> Result<(), OwnCertificateError> {
-    let (current_ca, key) = (&inputs.current.certificate, load_or_generate_key(issuer).await?);
+    let current_ca = &inputs.current.certificate;
+    let key = load_or_generate_key(issuer).await?;
     let file = issuer.data_dir.map(CertificateFile::for_server);
     let stored = match &file {
         Some(file) => file.load_or_warn().await,
@@ -341,8 +344,8 @@ pub fn issue_without_raft(
 ) -> Result<Option<IssuedCertificate>, OwnCertificateError> {
     let Some(inputs) = CertificateInputs::from_state(state) else { return Ok(None) };
     let key = CertificateKeyPair::generate()?;
-    let (mut chain, authority) =
-        (inputs.sign(&key, names, validity_from_now(now_ms, lifetime))?, inputs.current.certificate);
+    let mut chain = inputs.sign(&key, names, validity_from_now(now_ms, lifetime))?;
+    let authority = inputs.current.certificate;
     if !chain.ends_with(&authority) {
         chain.push_str(&authority);
     }

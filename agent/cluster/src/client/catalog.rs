@@ -42,11 +42,13 @@ impl ClientAgentCatalog {
         head: CatalogRequestHead,
         payload: Bytes,
     ) -> Result<Bytes, ForwardError> {
-        let (servers, is_write) = (&self.servers, matches!(head, CatalogRequestHead::Write));
+        let servers = &self.servers;
+        let is_write = matches!(head, CatalogRequestHead::Write);
         // Retries are safe, because registrations are idempotent: they describe a state, not a change.
         let policy = Policy { needs_leader: is_write, hold: servers.hold_time, ..Policy::ONE_ROUND };
         let send = |Attempt { to, .. }| {
-            let (head, payload) = (build_request_head(token, head.clone()), payload.clone());
+            let head = build_request_head(token, head.clone());
+            let payload = payload.clone();
             async move {
                 let reply = servers.pool.call_unary(to, TrafficLane::Requests, &head, payload).await?;
                 match reports_no_leader(&reply, is_write) {

@@ -109,10 +109,13 @@ impl Servers {
     {
         self.metrics.increment(Counter::Rpc);
         let mut shortcut = policy.needs_leader.then(|| self.shortcut_to_leader(policy.is_repeatable)).flatten();
-        let (started, mut attempts, mut failure) = (Instant::now(), Attempts::new(policy), ForwardError::NoServers);
+        let started = Instant::now();
+        let mut attempts = Attempts::new(policy);
+        let mut failure = ForwardError::NoServers;
         let mut running = Vec::new();
         loop {
-            let (seen, targets) = (self.happened.changed.get(), self.server_list().targets(shortcut));
+            let seen = self.happened.changed.get();
+            let targets = self.server_list().targets(shortcut);
             match attempts.next_step(started.elapsed(), &targets, |server| self.pool.has_recent_handshake(server)) {
                 Step::Send(attempt) => {
                     self.compare_if_slow(attempt.to);

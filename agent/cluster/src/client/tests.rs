@@ -87,7 +87,8 @@ async fn a_request_with_an_unknown_outcome_is_retried_only_if_idempotent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_is_held_until_a_server_appears() {
-    let (servers, started) = (no_servers(), Instant::now());
+    let servers = no_servers();
+    let started = Instant::now();
     let appears = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         servers.update_server_list(Input::Servers(vec![server_candidate(1, GossipPresence::Alive)]));
@@ -154,9 +155,11 @@ async fn server_errors_are_not_cached() {
 #[tokio::test(start_paused = true)]
 async fn only_a_repeatable_request_moves_on_from_a_silent_leader() {
     for (repeatable, seconds) in [(true, 2), (false, 5)] {
-        let (servers, started) = (three_servers(), Instant::now());
+        let servers = three_servers();
+        let started = Instant::now();
         let order: Vec<_> = servers.server_list().addresses_by_preference().collect();
-        let (usual, leader) = (order[0], order[2]);
+        let usual = order[0];
+        let leader = order[2];
         let ask = async |to| {
             tokio::time::sleep(Duration::from_secs(if to == leader { 5 } else { 0 })).await;
             Ok(to)

@@ -11,7 +11,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Resolves `hosts`. Returns the addresses, and Consul's error message for each host that failed.
 pub async fn resolve(network: &dyn Network, hosts: &[String], default_port: u16) -> (Vec<SocketAddr>, Vec<String>) {
-    let (mut found, mut reasons) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut reasons = Vec::new();
     for host in hosts {
         if let Some(name) = provider_name(host) {
             // The error omits the rest of the entry, which may contain credentials.

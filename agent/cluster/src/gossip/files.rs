@@ -144,7 +144,8 @@ impl GossipFiles {
 
     /// Whether an operator has removed this key from the keyring.
     pub(super) fn was_removed(&self, key: &Key) -> bool {
-        let (text, line) = (read_validated_text(&self.removed_keys, |_| true), encode_key(&key.fingerprint()));
+        let text = read_validated_text(&self.removed_keys, |_| true);
+        let line = encode_key(&key.fingerprint());
         text.is_ok_and(|text| text.lines().any(|removed| removed == line))
     }
 
@@ -205,7 +206,8 @@ pub(super) async fn persist_peers(
             Some(text) => !String::is_empty(text) && written.as_ref() != Some(text),
         };
         if is_news {
-            let (files, to_store) = (files.clone(), text.clone());
+            let files = files.clone();
+            let to_store = text.clone();
             let stored = spawn_blocking(move || files.store_peers(to_store.as_deref())).await;
             if let Err(error) = stored.unwrap_or_else(|error| Err(io::Error::other(error))) {
                 tracing::warn!(%error, "could not save the list of known members");

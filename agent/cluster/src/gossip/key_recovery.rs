@@ -53,7 +53,8 @@ pub struct KeyRecovery<'a> {
 
 /// Whether a server sees a quorum of the Raft voters in gossip. Its keyring is then the datacenter's.
 pub fn gossips_with_quorum(gossip: &GossipHandle, consensus: &Consensus, datacenter: &str) -> bool {
-    let (known, mut voters) = (roster::servers_in_datacenter(&gossip.roster(), datacenter), consensus.servers());
+    let known = roster::servers_in_datacenter(&gossip.roster(), datacenter);
+    let mut voters = consensus.servers();
     voters.retain(|server| server.voter);
     let is_alive =
         |id: &str| known.iter().any(|found| found.server.id == id && found.server.presence == GossipPresence::Alive);
@@ -103,7 +104,8 @@ impl KeyRecovery<'_> {
     }
 
     async fn ask_servers(&self) {
-        let (gossip, members) = (self.transfer.gossip, self.former_members().await);
+        let gossip = self.transfer.gossip;
+        let members = self.former_members().await;
         let known = roster::servers_in_datacenter(&gossip.roster(), self.transfer.datacenter);
         let in_raft = self.consensus.map(Consensus::servers).unwrap_or_default();
         let servers = known.iter().map(|found| found.server.address).chain(in_raft.iter().map(|server| server.address));

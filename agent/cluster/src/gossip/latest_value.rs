@@ -67,7 +67,8 @@ mod tests {
             let published = LatestValue::new(0);
             let (woken, mut order) = mpsc::channel(10);
             for number in 0..10 {
-                let (published, woken) = (published.clone(), woken.clone());
+                let published = published.clone();
+                let woken = woken.clone();
                 tokio::spawn(async move {
                     published.wait_for(|value| *value == 1).await;
                     woken.send(number).await.expect("the test reads them");

@@ -148,8 +148,10 @@ pub async fn start(
     let machine = Gossip::new(env.now(), config, seeded_rng(&env));
 
     let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-    let (roster, heard) = (LatestValue::new(Roster::of(&machine, 1)), LatestValue::new(ReceivedEvents::default()));
-    let (rosters, events) = (roster.clone(), heard.clone());
+    let roster = LatestValue::new(Roster::of(&machine, 1));
+    let heard = LatestValue::new(ReceivedEvents::default());
+    let rosters = roster.clone();
+    let events = heard.clone();
     let (peers, changed) = watch::channel(Arc::default());
     let port = bound.address.port();
     let limits = Arc::new(streams::StreamLimits::default());

@@ -209,8 +209,11 @@ mod tests {
 
     #[test]
     fn an_agent_detects_that_it_is_cut_off_from_its_cluster() {
-        let (client, server) = (|status| test_member(1, false, status), |status| test_member(2, true, status));
-        let (alive, failed, left) = (Status::Alive, Status::Failed, Status::Left);
+        let client = |status| test_member(1, false, status);
+        let server = |status| test_member(2, true, status);
+        let alive = Status::Alive;
+        let failed = Status::Failed;
+        let left = Status::Left;
         for (who, is_server, others, expected) in [
             ("a client alone", false, vec![], true),
             ("a client among clients", false, vec![client(alive)], true),
@@ -274,7 +277,9 @@ mod tests {
         env: Env,
         tasks: &mut JoinSet<()>,
     ) -> (GossipHandle, SocketAddr) {
-        let (name, id, datacenter) = (name.to_owned(), env.uuid(), "dc1".to_owned());
+        let name = name.to_owned();
+        let id = env.uuid();
+        let datacenter = "dc1".to_owned();
         let identity = MemberIdentity { name, id, datacenter, server_port, ..MemberIdentity::default() };
         let settings = PoolSettings::lan(identity, (Ipv4Addr::LOCALHOST, 0).into());
         let bound = bind(&env, settings.bind).await.expect("a free port");
@@ -288,13 +293,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_resolves_the_retry_join_hostname_again_after_its_server_has_left() {
-        let (real, mut tasks) = (Env::real(), JoinSet::new());
+        let real = Env::real();
+        let mut tasks = JoinSet::new();
         let (first, address) = start_test_member("s1", Some(8300), real.clone(), &mut tasks).await;
         let leads_to = Arc::new(Mutex::new(address));
         let network = FixedResolver { network: real.network.clone(), leads_to: leads_to.clone() };
         let env = Env::new(real.clock.clone(), real.random.clone(), Arc::new(network));
         let (client, _) = start_test_member("c1", None, env, &mut tasks).await;
-        let (addresses, interval) = (vec!["servers.internal".to_owned()], Duration::from_millis(20));
+        let addresses = vec!["servers.internal".to_owned()];
+        let interval = Duration::from_millis(20);
         tasks.spawn({
             let pool = client.clone();
             async move {

@@ -153,7 +153,8 @@ mod tests {
     #[test]
     fn a_server_announces_its_request_limits() {
         let may_limit = |has_request_limits| {
-            let (datacenter, server_port) = ("dc1".to_owned(), Some(8300));
+            let datacenter = "dc1".to_owned();
+            let server_port = Some(8300);
             let identity = MemberIdentity { datacenter, server_port, has_request_limits, ..Default::default() };
             let tags = identity.tags();
             let tags: Vec<_> = tags.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();

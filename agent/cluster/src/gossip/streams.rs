@@ -126,7 +126,8 @@ pub(super) async fn accept(
                     continue;
                 }
                 *open.entry(address).or_default() += 1;
-                let (arrivals, limits) = (arrivals.clone(), Arc::clone(&limits));
+                let arrivals = arrivals.clone();
+                let limits = Arc::clone(&limits);
                 streams.spawn_boxed(async move {
                     serve(stream, from, arrivals, &limits).await;
                     address
@@ -243,7 +244,8 @@ async fn read_body(
     let _turn = if length > LARGE_FRAME_THRESHOLD_BYTES { large.acquire().await.ok() } else { None };
     // The buffer grows with the bytes received, not with the announced length.
     let mut body = Vec::with_capacity(length.min(LARGE_FRAME_THRESHOLD_BYTES));
-    let (mut rest, started) = (stream.take(length as u64), Instant::now());
+    let mut rest = stream.take(length as u64);
+    let started = Instant::now();
     while body.len() < length && rest.read_buf(&mut body).await? > 0 {
         silence::report(started + transfer_time(body.len()));
     }

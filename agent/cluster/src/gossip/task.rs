@@ -91,7 +91,8 @@ struct Task {
 /// Runs until `stop` turns true.
 pub(super) async fn run(parts: GossipTaskInputs, published: GossipPublishers, mut stop: watch::Receiver<bool>) {
     let GossipTaskInputs { env, machine, socket, mut arrivals, mut requests, limits, keys } = parts;
-    let (dials, waiting) = (JoinSet::new(), PendingReplies::default());
+    let dials = JoinSet::new();
+    let waiting = PendingReplies::default();
     let mut task = Task { env, machine, socket, limits, keys, published, dials, waiting };
     let mut buffer = [0; BUFFER_BYTES];
     loop {

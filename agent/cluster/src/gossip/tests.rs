@@ -54,7 +54,8 @@ async fn a_lone_member_schedules_no_timer() {
 
 #[tokio::test]
 async fn members_see_each_other_join_and_leave() {
-    let (one, two) = (start_member("one").await, start_member("two").await);
+    let one = start_member("one").await;
+    let two = start_member("two").await;
     assert_eq!(two.handle.join(&[one.address.to_string()]).await, Ok(1));
     wait_for_status(&one.handle, "two", Status::Alive).await;
     two.handle.leave().await.expect("it is running");
@@ -64,7 +65,8 @@ async fn members_see_each_other_join_and_leave() {
 
 #[tokio::test]
 async fn a_refused_join_is_reported_with_consuls_message() {
-    let (one, gone) = (start_member("one").await, start_member("gone").await);
+    let one = start_member("one").await;
+    let gone = start_member("gone").await;
     let address = gone.address;
     drop((gone.stop, gone.tasks));
     let error = one.handle.join(&[address.to_string()]).await.expect_err("nobody is there").to_string();
@@ -157,8 +159,8 @@ async fn inbound_streams_are_limited_per_address() {
 async fn every_member_responds_when_the_gossip_keys_are_listed() {
     let key = Key::new(&[1; 16]).expect("16 bytes");
     let with_key = |settings: &mut PoolSettings| settings.key = Some(Key::new(&[1; 16]).expect("16 bytes"));
-    let (one, two) =
-        (start_member_with_settings("one", with_key).await, start_member_with_settings("two", with_key).await);
+    let one = start_member_with_settings("one", with_key).await;
+    let two = start_member_with_settings("two", with_key).await;
     assert_eq!(two.handle.join(&[one.address.to_string()]).await, Ok(1));
     wait_for_status(&one.handle, "two", Status::Alive).await;
     let report = one.handle.run_keyring_operation(KeyOperation::List).await.expect("it is running");

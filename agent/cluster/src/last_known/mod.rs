@@ -183,7 +183,8 @@ impl SavedResultHandle {
     /// For access-control data (`SavedResultKind::Restriction`), waits up to `WRITE_TIMEOUT` for the disk write.
     /// Otherwise a power cut could bring the old data back.
     pub async fn set(&self, context: Digest, value: Option<Vec<u8>>, order: ResponseOrder) {
-        let (store, record) = (&self.store, value.map(|value| SavedResult { class: self.class, context, value }));
+        let store = &self.store;
+        let record = value.map(|value| SavedResult { class: self.class, context, value });
         if !store.table.lock().update(&self.key, record, order) {
             tracing::warn!(class = ?self.class, "not saving data for use during an outage: it exceeds the size limit");
         }

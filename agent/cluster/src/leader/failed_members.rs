@@ -17,11 +17,13 @@ use crate::gossip::GossipHandle;
 pub(super) async fn run(deps: &Deps, leader: Leader) {
     let mut deadlines = BTreeMap::new();
     loop {
-        let (roster, now) = (deps.gossip.roster(), Instant::now());
+        let roster = deps.gossip.roster();
+        let now = Instant::now();
         record_pruned_members(deps, &leader).await;
         let failed = roster.members.iter().filter(|member| member.status == Status::Failed);
         let expiring = failed.filter_map(|member| {
-            let (name, deadline) = (member.profile.name.to_string(), now.checked_add(failed_time_max(deps, member)?)?);
+            let name = member.profile.name.to_string();
+            let deadline = now.checked_add(failed_time_max(deps, member)?)?;
             Some((name.clone(), deadlines.get(&name).copied().unwrap_or(deadline)))
         });
         deadlines = expiring.collect();

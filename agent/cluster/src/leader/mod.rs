@@ -87,10 +87,12 @@ async fn perform_duties(deps: &Deps, leader: Leader, documents: &mut DocumentExp
 
 /// Keeps the catalog in line with the gossip members.
 async fn reconcile_catalog(deps: &Deps, leader: &Leader) {
-    let (leads_since, mut failures) = (deps.env.now(), PendingFailures::default());
+    let leads_since = deps.env.now();
+    let mut failures = PendingFailures::default();
     let mut nodes_changed = deps.store.watch(&[Topic::Nodes, Topic::documents(Collection::Revocation)]);
     loop {
-        let (now, roster) = (deps.env.now(), deps.gossip.roster());
+        let now = deps.env.now();
+        let roster = deps.gossip.roster();
         let reconcile = async {
             let members = roster::agents_in_datacenter(&roster, &deps.datacenter);
             let unknown = reconcile::UnknownAgents {
@@ -123,7 +125,8 @@ async fn reconcile_catalog(deps: &Deps, leader: &Leader) {
 
 /// Removes expired documents, idle plugin uploads, and the tombstones of deleted keys.
 async fn remove_expired_records(deps: &Deps, leader: &Leader, documents: &mut DocumentExpiryTimer) {
-    let (mut tombstones, mut expiries_changed) = (TombstoneTimer::default(), deps.store.watch(&[Topic::EXPIRIES]));
+    let mut tombstones = TombstoneTimer::default();
+    let mut expiries_changed = deps.store.watch(&[Topic::EXPIRIES]);
     let mut uploads = UploadTimer::default();
     loop {
         let deleted = deps.store.read(|state| (!state.tombstones.is_empty()).then_some(state.indexes.kv));

@@ -80,7 +80,8 @@ pub async fn propose_checked<E>(
     command: &Command,
     check: impl Fn(&State, Index) -> Result<(), E>,
 ) -> Result<Result<Reply, E>, ServerError> {
-    let (deadline, mut refused) = (Instant::now() + CONFLICT_RETRY_TIME, None);
+    let deadline = Instant::now() + CONFLICT_RETRY_TIME;
+    let mut refused = None;
     loop {
         let state = store.snapshot();
         let prepared = ConditionalWrite::prepare(&state, command);

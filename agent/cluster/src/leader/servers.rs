@@ -89,13 +89,19 @@ pub async fn run(deps: Deps) {
 }
 
 async fn announce_and_bootstrap(deps: &Deps) {
-    let (mut warned, mut told, mut counted_term, mut logged) = (None, deps.identity.clone(), 0, None);
-    let (mut complete_since, mut is_unregistered) = (None, deps.is_unregistered.clone());
-    let (mut ca_changed, mut wan_port) = (deps.store.watch(&[current_ca_topic()]), deps.wan_port.clone());
+    let mut warned = None;
+    let mut told = deps.identity.clone();
+    let mut counted_term = 0;
+    let mut logged = None;
+    let mut complete_since = None;
+    let mut is_unregistered = deps.is_unregistered.clone();
+    let mut ca_changed = deps.store.watch(&[current_ca_topic()]);
+    let mut wan_port = deps.wan_port.clone();
     loop {
         record_metrics(deps, &mut counted_term);
         publish_gossip_tags(deps, &mut told).await;
-        let (leadership, known) = (deps.consensus.leadership(), deps.gossip.roster());
+        let leadership = deps.consensus.leadership();
+        let known = deps.gossip.roster();
         if let Some(leader) = leadership.leader.as_ref().filter(|_| logged != Some(leadership.term)) {
             // Log filters expect `agent.server`, as in Consul.
             tracing::info!(target: "agent_cluster::leader", payload = %leader.node, "New leader elected");
@@ -121,7 +127,8 @@ async fn announce_and_bootstrap(deps: &Deps) {
 }
 
 async fn run_autopilot(deps: &Deps, leader: Leader) {
-    let (mut autopilot, mut warned_of_old) = (Autopilot::default(), BTreeSet::new());
+    let mut autopilot = Autopilot::default();
+    let mut warned_of_old = BTreeSet::new();
     let mut warned_of_strangers = BTreeSet::new();
     let removals_start = deps.env.now() + REMOVAL_GRACE_PERIOD;
     loop {
@@ -163,7 +170,8 @@ async fn pruned_raft_servers(deps: &Deps, candidates: &[autopilot::CandidateServ
 
 /// Runs outside autopilot's loop, which waits for commits and so cannot report that they are stuck.
 fn track_unhealthy_servers(deps: &Deps, is_leader: bool, candidates: &[autopilot::CandidateServer]) {
-    let (Deps { consensus, server_health, .. }, now) = (deps, deps.env.now());
+    let Deps { consensus, server_health, .. } = deps;
+    let now = deps.env.now();
     let report = is_leader.then(|| {
         let known =
             autopilot::servers_managed_by_leader(consensus.cluster_id(), deps.levels.current_level(), candidates);

@@ -43,7 +43,8 @@ impl SessionDeadlines {
 
 /// Destroys the sessions that are not renewed in time.
 pub(super) async fn expire_sessions(deps: &Deps, leader: &Leader) {
-    let (timer, mut changed) = (&deps.sessions.0, deps.store.watch(&[Topic::SESSIONS]));
+    let timer = &deps.sessions.0;
+    let mut changed = deps.store.watch(&[Topic::SESSIONS]);
     let mut known = OrdMap::new();
     loop {
         let current = deps.store.read(|state| state.sessions.clone());

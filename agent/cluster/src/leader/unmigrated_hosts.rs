@@ -33,7 +33,8 @@ pub(super) async fn probe_unmigrated_hosts(deps: &Deps, leader: &Leader) {
         for batch in hosts.chunks(CONCURRENT_PROBES_MAX) {
             let mut probes = JoinSet::new();
             for (node, address) in batch.iter().cloned() {
-                let (env, port) = (deps.env.clone(), deps.gossip.port());
+                let env = deps.env.clone();
+                let port = deps.gossip.port();
                 probes.spawn_boxed(async move { Some((node, is_reachable(&env, address, port).await?)) });
             }
             for (node, is_reachable) in probes.join_all().await.into_iter().flatten() {

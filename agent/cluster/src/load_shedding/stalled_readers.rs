@@ -98,13 +98,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_stalled_reader_is_disconnected_and_only_while_another_response_waits() {
-        let (budget, hour) = (ResponseBudget::for_memory_limit(64 << 20), Duration::from_secs(3600));
+        let budget = ResponseBudget::for_memory_limit(64 << 20);
+        let hour = Duration::from_secs(3600);
         let send = || {
-            let ((writer, reader), charge) = (duplex(1), budget.try_reserve(6 << 20).unwrap());
+            let (writer, reader) = duplex(1);
+            let charge = budget.try_reserve(6 << 20).unwrap();
             let mut writer = EvictableStream::new(writer, budget.clone(), CLIENT_PATIENCE);
             (tokio::spawn(async move { (writer.write_all(&[0; 1000]).await, charge).0 }), reader)
         };
-        let ((stalled, _reader), (slow, mut reader)) = (send(), send());
+        let (stalled, _reader) = send();
+        let (slow, mut reader) = send();
         tokio::spawn(async move {
             while reader.read_u8().await.is_ok() {
                 sleep(CLIENT_PATIENCE / 2).await;

@@ -105,8 +105,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn moderate_memory_pressure_closes_only_some_tunnels() {
-        let (shedding, wait) = (LoadShedding::with_limit(4 * MEMORY_BUDGET_PER_TUNNEL_BYTES), Duration::from_secs(1));
-        let (first, second) = (shedding.admit_tunnel().unwrap(), shedding.admit_tunnel().unwrap());
+        let shedding = LoadShedding::with_limit(4 * MEMORY_BUDGET_PER_TUNNEL_BYTES);
+        let wait = Duration::from_secs(1);
+        let first = shedding.admit_tunnel().unwrap();
+        let second = shedding.admit_tunnel().unwrap();
         shedding.set_shedding_level(Level::Caches);
         assert!(timeout(wait, second.wait_for_memory_pressure()).await.is_ok() && shedding.admit_tunnel().is_err());
         assert!(timeout(wait, first.wait_for_memory_pressure()).await.is_err() && shedding.admit_tunnel().is_ok());
@@ -114,7 +116,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn memory_pressure_rejects_new_tunnels_and_then_closes_open_ones() {
-        let (shedding, wait) = (LoadShedding::with_limit(64 << 20), Duration::from_secs(1));
+        let shedding = LoadShedding::with_limit(64 << 20);
+        let wait = Duration::from_secs(1);
         let mut closed = pin!(shedding.admit_tunnel().unwrap().wait_for_memory_pressure());
         shedding.set_shedding_level(Level::BlockingQueries);
         assert!(shedding.admit_tunnel().is_err() && timeout(wait, &mut closed).await.is_err());

@@ -83,7 +83,9 @@ impl Issuer {
         if let Some(due) = due {
             // Fetch in a separate task. Otherwise a client could cancel the fetch by disconnecting, and so evade the
             // key cache's backoff between fetches.
-            let (issuer, env, method) = (Arc::clone(&self), env.clone(), method.to_owned());
+            let issuer = Arc::clone(&self);
+            let env = env.clone();
+            let method = method.to_owned();
             let refresh = spawn(async move {
                 issuer.refresh(&env, &method, due).await;
                 drop(turn);

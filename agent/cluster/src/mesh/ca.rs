@@ -122,7 +122,8 @@ impl MeshCa<'_> {
             }
             stored => stored?,
         };
-        let (ca, source) = (&mut content.known, RootSource::from_config(&config).map_err(invalid)?);
+        let ca = &mut content.known;
+        let source = RootSource::from_config(&config).map_err(invalid)?;
         if source != RootSource::Generated {
             if let Some(cluster_id) = cluster_id {
                 ca.trust_domain = format!("{cluster_id}.consul");
@@ -142,7 +143,8 @@ impl MeshCa<'_> {
     pub async fn sign(self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, CaError> {
         self.server.barrier().await?;
         let stored = self.renew_if_due(self.get_or_create().await?).await?;
-        let (ca, now_ms) = (&stored.content.known, self.now_ms());
+        let ca = &stored.content.known;
+        let now_ms = self.now_ms();
         let LeafTemplate { root, common_name, uri, valid_ms } =
             ca.leaf_template(self.server.datacenter, service, now_ms)?;
         let _permit = self.limits.try_acquire_permit(&ca.config, self.server.env.now())?;
@@ -155,7 +157,8 @@ impl MeshCa<'_> {
         let dns_names =
             ingress.map_or_else(Vec::new, |entry| gateway::certificate_names(&entry, self.server.datacenter));
         let names = CertificateNames { common_name, dns_names, uris: vec![uri.clone()], ..CertificateNames::default() };
-        let (from_ms, until_ms) = (valid_ms.start, valid_ms.end);
+        let from_ms = valid_ms.start;
+        let until_ms = valid_ms.end;
         let certificate = signer
             .sign(public_key, &names, Validity { from_ms, until_ms })
             .map_err(|error| CaError::InvalidRequest(error.to_string()))?;
@@ -178,7 +181,8 @@ impl MeshCa<'_> {
     }
 
     async fn renew_if_due(self, mut stored: StoredCa) -> Result<StoredCa, CaError> {
-        let (ca, now_ms) = (&mut stored.content.known, self.now_ms());
+        let ca = &mut stored.content.known;
+        let now_ms = self.now_ms();
         let Some(source) = ca.root_renewal_if_due(now_ms, issue::mesh::common_name) else { return Ok(stored) };
         let next = new_root(ca, source, &ca.config, now_ms)?;
         ca.activate(next, now_ms);

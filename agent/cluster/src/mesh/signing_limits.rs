@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn signing_is_limited_by_both_concurrency_and_rate() {
-        let (limits, config) = (SigningLimits::default(), json!({"CSRMaxConcurrent": 1, "CSRMaxPerSecond": 2}));
+        let limits = SigningLimits::default();
+        let config = json!({"CSRMaxConcurrent": 1, "CSRMaxPerSecond": 2});
         let admit = || {
             limits.try_acquire_permit(config.as_object().unwrap(), Instant::START).map_err(|error| error.to_string())
         };

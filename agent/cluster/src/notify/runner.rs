@@ -53,11 +53,14 @@ pub(super) async fn run(
     let mut machine = Notifier::<FleetAlertSource>::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
     let mut changed =
         deps.store.watch(&[Topic::Checks, Topic::documents(Collection::Alert), Topic::documents(Collection::Rollout)]);
-    let (mut sites, mut records) = (deps.fleet.site_changes(), deps.store.watch(&[Topic::documents(Collection::Site)]));
-    let (mut has_sites, mut sites_read_at) = (settings.sources.watches_sites(), None);
+    let mut sites = deps.fleet.site_changes();
+    let mut records = deps.store.watch(&[Topic::documents(Collection::Site)]);
+    let mut has_sites = settings.sources.watches_sites();
+    let mut sites_read_at = None;
     let mut statuses = deps.fleet.node_status_changes();
     machine.set_withdrawn_checks(deps.fleet.withdrawn_checks());
-    let (mut delivery, mut repetition) = (JoinSet::new(), JoinSet::new());
+    let mut delivery = JoinSet::new();
+    let mut repetition = JoinSet::new();
     let mut next_findings = settings.sources.findings.then(Instant::now);
     loop {
         if next_findings.is_some_and(|due| due <= Instant::now()) {
@@ -68,7 +71,8 @@ pub(super) async fn run(
             machine.source_mut().set_sites(if has_sites { deps.fleet.site_overviews() } else { Vec::new() });
             Instant::now()
         }) + SITE_SCAN_INTERVAL_MIN;
-        let (now, state) = (deps.env.now(), deps.store.snapshot());
+        let now = deps.env.now();
+        let state = deps.store.snapshot();
         let ops = machine.plan_alert_updates(now, deps.env.clock.wall_ms(), &state);
         if let Some(message) = machine.start_delivery(now, &state) {
             delivery.spawn_boxed(deliver(Arc::clone(&deps), name.clone(), leader.clone(), message));
@@ -116,7 +120,8 @@ async fn confirm_leadership(leader: &Leader) -> Result<(), DeliveryError> {
 
 async fn deliver(deps: Arc<Deps>, name: String, leader: Leader, message: Notification) -> Result<(), DeliveryError> {
     confirm_leadership(&leader).await?;
-    let (id, title) = (message.id.clone(), message.title.clone());
+    let id = message.id.clone();
+    let title = message.title.clone();
     let result = deliver_on_any_server(&deps, &name, Delivery::Message(Box::new(message))).await.map(drop);
     match &result {
         Ok(()) => tracing::info!(notifier = %name, %id, %title, "delivered a notification"),

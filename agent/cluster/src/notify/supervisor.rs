@@ -87,7 +87,8 @@ impl Deps {
 
 /// Supervises this server's notifiers until the future is dropped.
 pub async fn run(deps: Deps) {
-    let (scope, deps) = (LeaderScope::new(&deps.consensus, &deps.levels, &deps.metrics), Arc::new(deps));
+    let scope = LeaderScope::new(&deps.consensus, &deps.levels, &deps.metrics);
+    let deps = Arc::new(deps);
     let lead = async {
         loop {
             scope.run_for_one_term(|leader| run_notifiers(&deps, leader)).await;
@@ -112,7 +113,8 @@ fn op_to_record_names(deps: &Deps, declared: &NotifierDeclarations) -> Option<Do
 }
 
 async fn keep_names_recorded(deps: &Deps) {
-    let (mut reloaded, mut recorded) = (deps.notifiers.declared.subscribe(), watch_recorded_names(deps));
+    let mut reloaded = deps.notifiers.declared.subscribe();
+    let mut recorded = watch_recorded_names(deps);
     loop {
         let declared = Arc::clone(&reloaded.borrow_and_update());
         let work = async {
@@ -144,8 +146,10 @@ async fn record_names(deps: &Deps, declared: &NotifierDeclarations) -> Result<()
 
 /// Runs one task for each `notify` block, and deletes the state of notifiers that no server declares.
 async fn run_notifiers(deps: &Arc<Deps>, leader: Leader) {
-    let (mut reloaded, mut recorded) = (deps.notifiers.declared.subscribe(), watch_recorded_names(deps));
-    let (mut runners, mut cleanup) = (BTreeMap::new(), UnusedNotifierCleanup::default());
+    let mut reloaded = deps.notifiers.declared.subscribe();
+    let mut recorded = watch_recorded_names(deps);
+    let mut runners = BTreeMap::new();
+    let mut cleanup = UnusedNotifierCleanup::default();
     let mut is_reloaded = false;
     loop {
         let declared = Arc::clone(&reloaded.borrow_and_update());
@@ -157,7 +161,8 @@ async fn run_notifiers(deps: &Arc<Deps>, leader: Leader) {
         if has_alert_state(deps) && op_to_record_names(deps, &declared).is_none() {
             for (name, settings) in all {
                 let (current, _task) = runners.entry(name.clone()).or_insert_with(|| {
-                    let (current, mut task) = (watch::Sender::new(settings.clone()), JoinSet::new());
+                    let current = watch::Sender::new(settings.clone());
+                    let mut task = JoinSet::new();
                     task.spawn_boxed(runner::run(Arc::clone(deps), name, current.subscribe(), leader.clone()));
                     (current, task)
                 });

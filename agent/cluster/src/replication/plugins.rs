@@ -101,7 +101,9 @@ async fn replicate_plugin_version(
             "the file has no valid signature by a key in plugin_trust".to_owned(),
         ));
     }
-    let (version, summary, size) = (remote.version.clone(), remote.summary.clone(), remote.size);
+    let version = remote.version.clone();
+    let summary = remote.summary.clone();
+    let size = remote.size;
     let version = PluginVersion { digest, version, summary, size, signature, publish_index: 0 };
     let stored = deps.store.read(|state| state.plugins.get(name).cloned());
     let mut stored = stored.iter().flat_map(|plugin| &plugin.versions);

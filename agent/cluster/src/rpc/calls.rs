@@ -170,7 +170,8 @@ impl ClientConnection {
     ) -> Result<RpcResponse, CallError> {
         self.places.acquire().await.expect("the semaphore is never closed").forget();
         let mut asked = InFlightRequest { calling: self.clone(), id: 0, is_over: true };
-        let ((sender, mut answer), sent_at) = (oneshot::channel(), Instant::now());
+        let (sender, mut answer) = oneshot::channel();
+        let sent_at = Instant::now();
         asked.id = self.shared.link.with_state(|state| state.enqueue_request(head, payload, sender))?;
         asked.is_over = false;
         let answer = poll_fn(|context| {
@@ -461,7 +462,8 @@ mod tests {
         let leaves = ask(1_000);
         // Read a few bytes, so that the write of the first request has certainly started.
         there.read_exact(&mut [0; 9]).await.unwrap();
-        let (short, long) = (ask(10), ask(100_000));
+        let short = ask(10);
+        let long = ask(100_000);
         while calling.shared.link.with_state(|state| state.side.waiting.len()) < 3 {
             tokio::task::yield_now().await;
         }

@@ -92,7 +92,8 @@ async fn start_test_server(id: usize, listener: Box<dyn agent_runtime::env::List
         RpcConnectionLimits::for_open_files(None),
         Box::pin(stopped),
     ));
-    let (store, env) = (Arc::new(Store::new(State::default())), Env::real());
+    let store = Arc::new(Store::new(State::default()));
+    let env = Env::real();
     let pool = Pool::new(env.clone(), identity);
     let server = raft_server(id, address);
     let config = Config {
@@ -125,7 +126,8 @@ async fn leader_seen_by(consensus: &Consensus) -> String {
 
 /// Starts and bootstraps three servers, keyed by node name.
 async fn start_three_servers() -> (Vec<Server>, BTreeMap<String, TestServer>) {
-    let (mut servers, mut running) = (Vec::new(), BTreeMap::new());
+    let mut servers = Vec::new();
+    let mut running = BTreeMap::new();
     for id in 0..3 {
         let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
         let (server, started) = start_test_server(id, Env::real().network.listen(&any).await.unwrap()).await;

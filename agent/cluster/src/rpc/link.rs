@@ -164,8 +164,10 @@ impl<T: Send> Link<T> {
         buffer: &mut BytesMut,
     ) -> Result<(), FrameError> {
         self.lock().out.is_paused = true;
-        let (mut taken, mut taken_at) = (self.lock().out.batch_count(), Instant::now());
-        let (mut scanned, mut read_ahead_to) = (0, buffer.len() + BODY_BYTES_MAX);
+        let mut taken = self.lock().out.batch_count();
+        let mut taken_at = Instant::now();
+        let mut scanned = 0;
+        let mut read_ahead_to = buffer.len() + BODY_BYTES_MAX;
         let mut room = pin!(poll_fn(|context| {
             let mut state = self.lock();
             if state.out.size_bytes() <= READ_PAUSE_THRESHOLD_BYTES {
@@ -257,7 +259,8 @@ impl<T: Send> Link<T> {
     where
         S: FrameHandler<Shared = T>,
     {
-        let (mut buffer, started) = (BytesMut::new(), Instant::now());
+        let mut buffer = BytesMut::new();
+        let started = Instant::now();
         let mut is_greeted = false;
         loop {
             if side.pauses() && self.lock().out.size_bytes() > READ_PAUSE_THRESHOLD_BYTES {

@@ -87,8 +87,10 @@ mod tests {
     fn transfer(round_trip_ms: u64, bytes_per_second: u32, busy: Duration) -> (f64, Duration) {
         let started = Instant::now();
         let mut window = SendWindow::new(started);
-        let (mut now, mut free_at, mut waited, mut receipts) =
-            (started, started + busy, Duration::ZERO, VecDeque::new());
+        let mut now = started;
+        let mut free_at = started + busy;
+        let mut waited = Duration::ZERO;
+        let mut receipts = VecDeque::new();
         while now < started + Duration::from_secs(60) {
             while window.is_open(now) {
                 let bytes = window.frame_bytes(now);

@@ -331,7 +331,9 @@ impl Pool {
             if opening.not_before.is_some_and(|at| Instant::now() < at) {
                 return Err(opening.why.clone());
             }
-            let (pool, peer, line) = (self.clone(), Arc::clone(peer), Arc::clone(line));
+            let pool = self.clone();
+            let peer = Arc::clone(peer);
+            let line = Arc::clone(line);
             let (tx, rx) = tokio::sync::oneshot::channel();
             spawn(async move { drop(tx.send(pool.connect(&peer, to, &line, &mut opening).await)) });
             rx.await.unwrap_or_else(|_| Err("the agent is shutting down".to_owned()))

@@ -387,7 +387,8 @@ async fn serve_connection(
     mut closing: watch::Receiver<bool>,
 ) {
     let tls = &handler.identity.tls;
-    let (limits, accepted_at) = (tls.limits(), Instant::now());
+    let limits = tls.limits();
+    let accepted_at = Instant::now();
     let mut stream = BufReader::with_capacity(1, ReportingStream::new(stream, Duration::ZERO));
     let begins_tls = tokio::select! {
         biased;
@@ -436,8 +437,8 @@ async fn serve_connection(
         }
     };
     let mut is_anonymous = std::pin::pin!(is_anonymous);
-    let (mut is_stopping, mut writes) =
-        (closing.clone(), link.with_state(|state| state.side.watch_in_flight_write_count()));
+    let mut is_stopping = closing.clone();
+    let mut writes = link.with_state(|state| state.side.watch_in_flight_write_count());
     let drained = async {
         // Ignore the error: it means that the server has stopped, so this connection must end too.
         let _ = is_stopping.wait_for(|closing| *closing).await;

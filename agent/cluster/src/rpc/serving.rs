@@ -336,9 +336,12 @@ impl ServerConnection {
 
     /// Spawns a task to finish a pending request.
     fn spawn_request(&self, id: u64, work: PendingResponse, permit: Option<OwnedSemaphorePermit>) {
-        let (may_end, writes) = (work.is_cancelable(), work.may_change_state());
+        let may_end = work.is_cancelable();
+        let writes = work.may_change_state();
         let credit = may_end.then(|| Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX)));
-        let (handler, caller, link) = (self.handler.clone(), self.caller.clone(), self.link.clone());
+        let handler = self.handler.clone();
+        let caller = self.caller.clone();
+        let link = self.link.clone();
         let pieces_credit = credit.clone();
         self.link.with_state(|state| {
             // Spawn while holding the lock; otherwise the task could finish before it is registered.

@@ -184,7 +184,8 @@ async fn raft_messages_round_trip() {
 #[tokio::test]
 async fn messages_of_every_size_round_trip() {
     let (address, _) = start_echo_server(EchoHandlers::default()).await;
-    let (pool, frame) = (client_pool(), wire::BODY_BYTES_MAX);
+    let pool = client_pool();
+    let frame = wire::BODY_BYTES_MAX;
     let around = |size: usize| [size - 3, size - 2, size - 1, size, size + 1];
     for size in [0, 1].into_iter().chain(around(16 << 10)).chain(around(frame)).chain(around(3 * frame)) {
         let bytes: Bytes = (0..size).map(|place| (place % 251) as u8).collect();

@@ -116,7 +116,8 @@ pub fn encode_header(kind: FrameKind, id: u64, size: usize) -> [u8; HEADER_BYTES
 /// # Errors
 /// The peer uses another protocol or version.
 pub fn check_preamble(bytes: &[u8]) -> Result<Option<()>, FrameError> {
-    let (magic, version) = (&PREAMBLE[..7], bytes.get(7));
+    let magic = &PREAMBLE[..7];
+    let version = bytes.get(7);
     if !bytes.iter().zip(magic).all(|(byte, expected)| byte == expected) {
         // A TLS handshake record starts with these bytes.
         return Err(if bytes.starts_with(&[0x16, 0x03]) { FrameError::UnexpectedTls } else { FrameError::Foreign });

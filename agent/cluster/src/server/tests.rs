@@ -33,9 +33,11 @@ pub(crate) struct TestServer {
 
 impl TestServer {
     pub(crate) async fn start() -> TestServer {
-        let (real, clock) = (Env::real(), Arc::new(ManualClock(AtomicU64::new(1_790_000_000_000))));
+        let real = Env::real();
+        let clock = Arc::new(ManualClock(AtomicU64::new(1_790_000_000_000)));
         let env = Env::new(clock.clone(), real.random, real.network);
-        let (store, counter) = (Arc::new(Store::new(State::default())), AtomicU64::new(1));
+        let store = Arc::new(Store::new(State::default()));
+        let counter = AtomicU64::new(1);
         let consensus = Consensus::start(Config {
             server: agent_raft::Server {
                 id: env.uuid(),

@@ -241,7 +241,8 @@ impl Views {
     /// Returns a handle to a view, and starts the view's subscription if necessary. Returns `None` if there is no
     /// capacity for the view.
     pub fn subscribe(self: &Arc<Self>, key: ViewKey, upstream: &Upstream) -> Option<Subscription> {
-        let (now, mut table) = (self.env.now(), self.table());
+        let now = self.env.now();
+        let mut table = self.table();
         let known = table.slots.get_key_value(&key).map(|(key, slot)| (Arc::clone(key), slot.status.link));
         let (key, link) = known.map_or_else(|| (Arc::new(key), None), |(key, link)| (key, Some(link)));
         let start = |changed: &Arc<Notify>| Poller::spawn(self, &key, changed, upstream);
@@ -269,7 +270,8 @@ impl Views {
             std::mem::replace(&mut slot.task, start(&slot.changed)).abort();
             slot.status.link = SubscriptionState::Connecting;
         }
-        let (changed, connect_grace) = (Arc::clone(&slot.changed), upstream.timing().connect_grace);
+        let changed = Arc::clone(&slot.changed);
+        let connect_grace = upstream.timing().connect_grace;
         Some(Subscription { views: Arc::clone(self), key, changed, connect_grace })
     }
 
@@ -357,7 +359,9 @@ impl Subscription {
         deadline: tokio::time::Instant,
         accepts_outdated: bool,
     ) -> Option<ViewSnapshot> {
-        let (mut permissions, mut grace_ends, mut is_blocked) = (None, None, false);
+        let mut permissions = None;
+        let mut grace_ends = None;
+        let mut is_blocked = false;
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();

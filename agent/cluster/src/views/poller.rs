@@ -56,7 +56,9 @@ pub(super) struct Poller {
 
 impl Poller {
     pub fn spawn(views: &Arc<Views>, key: &Arc<ViewKey>, slot: &Arc<Notify>, upstream: &Upstream) -> AbortHandle {
-        let (views, key, upstream) = (Arc::clone(views), Arc::clone(key), upstream.clone());
+        let views = Arc::clone(views);
+        let key = Arc::clone(key);
+        let upstream = upstream.clone();
         spawn(Poller { views, key, slot: Arc::downgrade(slot), upstream }.run()).abort_handle()
     }
 
@@ -97,10 +99,12 @@ impl Poller {
 
     /// Polls until a poll is rejected. Returns how long to wait before the next subscription.
     async fn poll_until_rejected(&self) -> Duration {
-        let (timing, mut failures) = (self.upstream.timing(), 0_u32);
+        let timing = self.upstream.timing();
+        let mut failures = 0_u32;
         let backoff = Backoff::new(INITIAL_BACKOFF, timing.backoff_max);
         while let Some((link, old)) = self.update_slot(|slot, _| (slot.status.link, slot.contents.clone())) {
-            let (started, old_index) = (Instant::now(), old.as_ref().map(|old| old.index));
+            let started = Instant::now();
+            let old_index = old.as_ref().map(|old| old.index);
             let result = self.poll(old, link == SubscriptionState::Live).await;
             match result.and_then(|contents| self.publish(contents)) {
                 Ok(index) => {
@@ -137,7 +141,8 @@ impl Poller {
 
     /// Replaces the contents, and returns their index.
     fn publish(&self, contents: ViewContents) -> Result<u64, PollError> {
-        let (index, bytes) = (contents.index, contents.size_bytes());
+        let index = contents.index;
+        let bytes = contents.size_bytes();
         let mut table = self.views.table();
         let Some(old_bytes) = self.view_slot(&mut table).map(|slot| slot.size_bytes()) else { return Ok(index) };
         while table.bytes - old_bytes + bytes > self.views.bytes_max {
@@ -206,8 +211,11 @@ impl Poller {
             if status == StatusCode::NOT_FOUND {
                 return Err(PollError::lasting_rejection("the server does not support subscriptions"));
             }
-            let (is_small, has_base) = (wire::is_small_and_uncompressed(&message), old.is_some());
-            let (views, subject, base) = (Arc::clone(&self.views), subject.clone(), old.take());
+            let is_small = wire::is_small_and_uncompressed(&message);
+            let has_base = old.is_some();
+            let views = Arc::clone(&self.views);
+            let subject = subject.clone();
+            let base = old.take();
             let apply = move || decode_and_apply_update(&views, &subject, base.as_deref(), &message);
             let applied = match is_small {
                 true => apply(),
@@ -241,7 +249,8 @@ impl Poller {
         let uri = target.parse().map_err(PollError::lasting_rejection)?;
         let request =
             Request::new(Method::GET, &uri, &HeaderMap::new(), body, None).map_err(PollError::lasting_rejection)?;
-        let (authorizer, agent) = (Authorizer::new(self.key.token.clone()), Some(self.views.node.as_str().into()));
+        let authorizer = Authorizer::new(self.key.token.clone());
+        let agent = Some(self.views.node.as_str().into());
         let request = Request { authorizer, agent, delivery: Delivery::Streamed, ..request };
         let limit = wait + self.upstream.poll_timeout(&request);
         let Response { status, headers, body } =

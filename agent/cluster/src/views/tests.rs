@@ -15,7 +15,8 @@ fn views_with_capacity(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option
     let identity =
         PeerIdentity { datacenter: "dc1".into(), node: "c1".into(), cluster: Arc::new(|| None), tls: Arc::default() };
     let metrics = Arc::new(Metrics::new(env.clock.clone(), NamingConfig::default(), &[]));
-    let (pool, access) = (Pool::new(env.clone(), identity), AccessControl::with_acls_disabled(env.clone()));
+    let pool = Pool::new(env.clone(), identity);
+    let access = AccessControl::with_acls_disabled(env.clone());
     let upstream = Upstream::Servers(Servers::new(env.clone(), pool, Arc::clone(&metrics), access, Duration::ZERO, 0));
     let views = Views::new(env, metrics, "c1", count_max * ESTIMATED_BYTES_PER_VIEW, Default::default());
     (Arc::clone(&views), move |name: &str| {
@@ -30,7 +31,8 @@ fn views_with_capacity(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option
 #[tokio::test(start_paused = true)]
 async fn a_view_is_evicted_from_a_full_cache_only_if_it_has_no_subscriber() {
     let (views, subscribe) = views_with_capacity(2);
-    let (first, second) = (subscribe("a").unwrap(), subscribe("b").unwrap());
+    let first = subscribe("a").unwrap();
+    let second = subscribe("b").unwrap();
     assert!(subscribe("c").is_none() && subscribe("a").is_some());
     drop(second);
     assert!(subscribe("c").is_some());

@@ -138,9 +138,11 @@ impl Attempts<'_> {
         F: Future<Output = Result<H, CallError>>,
         B: Future<Output = Result<T, CallError>>,
     {
-        let (started, failures) = (Instant::now(), &self.links.request_failures);
+        let started = Instant::now();
+        let failures = &self.links.request_failures;
         let mut remaining = self.limit;
-        let (mut result, mut tried) = (Err(no_route_error(self.to)), Vec::new());
+        let mut result = Err(no_route_error(self.to));
+        let mut tried = Vec::new();
         for _ in 0..ATTEMPTS_MAX {
             let paths = self.wait_for_paths(started).await;
             let mut untried = paths.into_iter().filter(|(server, _)| !tried.contains(server));
@@ -199,7 +201,8 @@ impl Attempts<'_> {
     async fn wait_for_head<H>(&self, path: &ServerPath, limit: Duration, head: impl Future<Output = H>) -> Option<H> {
         let mut head = pin!(head);
         loop {
-            let (started, is_intact) = (Instant::now(), self.links.is_intact(path));
+            let started = Instant::now();
+            let is_intact = self.links.is_intact(path);
             let waiting = poll_fn(|context| {
                 // A relay may have found a full queue since the request was sent.
                 if started.elapsed() >= limit && !path.behind.is_empty() {

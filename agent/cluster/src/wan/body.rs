@@ -57,7 +57,8 @@ pub async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>) -> io
     };
     let is_long = length.is_some_and(|length| length >= UNSTREAMED_BODY_BYTES_MAX);
     let start_bytes = if is_long { CHUNK_BYTES } else { UNSTREAMED_BODY_BYTES_MAX };
-    let (mut start, mut limited) = (Vec::new(), (&mut stream).take(start_bytes as u64));
+    let mut start = Vec::new();
+    let mut limited = (&mut stream).take(start_bytes as u64);
     while silence::timeout(STALL_TIMEOUT, limited.read_buf(&mut start)).await?? > 0 {}
     if start.len() < start_bytes {
         return check_length(start.len()).map(|()| Content::Whole(start.into()));

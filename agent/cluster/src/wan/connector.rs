@@ -118,7 +118,8 @@ pub(super) async fn run(
     let mut certificates = deps.tls.subscribe_to_changes();
     let mut connector = Connector::start(wan, deps, Arc::clone(&fleet)).await?;
     let mut changed = connector.links.changed.subscribe();
-    let (mut becomes_hub, mut is_hub) = (fleet.until_hub(), false);
+    let mut becomes_hub = fleet.until_hub();
+    let mut is_hub = false;
     let mut tcp_port = TcpPort::new(&wan.settings, &connector.links);
     loop {
         tcp_port.open_or_close_as_needed(&connector.links, &mut connector.quic).await;
@@ -165,7 +166,8 @@ impl Connector {
             }
         };
         let settings = &wan.settings;
-        let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
+        let data_dir = settings.data_dir.clone();
+        let env = wan.env.clone();
         let key = spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
         let key = key.await??;
         let quic = QuicEndpoint::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
@@ -191,7 +193,8 @@ impl Connector {
         if settings.peering_enabled {
             tasks.spawn_boxed(super::peers::maintain_peer_connections(Arc::clone(&links)));
         }
-        let (dials, inbound) = (JoinSet::new(), JoinSet::new());
+        let dials = JoinSet::new();
+        let inbound = JoinSet::new();
         Ok(Connector {
             links,
             quic,
@@ -235,7 +238,8 @@ impl Connector {
     }
 
     fn dial(&mut self, target: DialTarget, keep_alive: Duration) {
-        let (links, tls) = (Arc::clone(&self.links), Arc::clone(&self.tls));
+        let links = Arc::clone(&self.links);
+        let tls = Arc::clone(&self.tls);
         self.dials.spawn_boxed(dial(links, self.quic.dialer(), tls, target, keep_alive));
     }
 

@@ -78,7 +78,8 @@ impl Wan {
         token: &str,
         client: QueryClient,
     ) -> Result<FailoverResult, FailoverError> {
-        let (mut found, mut failure) = (FailoverResult::default(), None);
+        let mut found = FailoverResult::default();
+        let mut failure = None;
         let nearest = self.trusted_datacenters();
         let others =
             query.failover_datacenters(&nearest).into_iter().filter(|other| *other != self.identity.datacenter);
@@ -121,7 +122,8 @@ impl Wan {
         route_wait: RouteWait,
     ) -> Result<Option<Vec<Value>>, ApiError> {
         let is_site_route = self.has_fleet_route_to(datacenter);
-        let (mut sent, mut token) = (query.clone(), token);
+        let mut sent = query.clone();
+        let mut token = token;
         if is_site_route {
             // Send only the service definition, because the query's token and ID must not cross a site connection. The
             // ID is a secret too: any client that knows the ID can execute the query.
@@ -223,7 +225,8 @@ async fn decode_instances(response: Response) -> Result<Vec<Value>, ApiError> {
 
 /// Decodes the fields that DNS needs from a `/v1/health/service` entry.
 pub(super) fn decode_health_instance(listed: &Value) -> HealthInstance {
-    let (node, service) = (&listed["Node"], &listed["Service"]);
+    let node = &listed["Node"];
+    let service = &listed["Service"];
     let tagged = |(tag, address): (&String, &Value)| {
         (
             tag.clone(),

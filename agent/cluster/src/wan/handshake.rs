@@ -236,7 +236,8 @@ fn verify_inviter(
     is_trusted: bool,
 ) -> Result<VerifiedServer, ConnectError> {
     let verified = identify_server_by_ca_digest(&uplink.chain, invitation.authority, links)?;
-    let (inviter, name) = (&invitation.datacenter, &verified.datacenter);
+    let inviter = &invitation.datacenter;
+    let name = &verified.datacenter;
     if !inviter.eq_ignore_ascii_case(name) {
         return Err(format!(
             "the invitation was issued by datacenter {inviter}, but the server that responded is in \

@@ -82,7 +82,8 @@ pub async fn run_one_interval(
     ping: &impl Serialize,
     tuner: &mut KeepAliveTuner,
 ) -> IntervalOutcome {
-    let (interval, validations) = (tuner.interval(), uplink.path_challenges_received());
+    let interval = tuner.interval();
+    let validations = uplink.path_challenges_received();
     let probe = if tuner.is_probe_due(env.now()) {
         Some(probe(uplink, ping, interval).await.unwrap_or(NatProbeResult::Inconclusive))
     } else {
@@ -103,7 +104,8 @@ pub async fn run_one_interval(
 async fn probe(uplink: &Uplink, ping: &impl Serialize, interval: Duration) -> io::Result<NatProbeResult> {
     let delay = interval.saturating_sub(KEEP_ALIVE_DELAY_AFTER_REPLY);
     let mut stream = timeout(PROBE_SEND_TIMEOUT, send_probe(uplink, ping, delay)).await??;
-    let (sent, round_trip) = (Instant::now(), Duration::from_micros(uplink.rtt_us().into()));
+    let sent = Instant::now();
+    let round_trip = Duration::from_micros(uplink.rtt_us().into());
     sleep((PROBE_SEND_TIMEOUT + round_trip).min(delay / 2)).await;
     let datagrams = uplink.traffic_counters().datagrams;
     sleep_until(sent + delay.saturating_sub(SILENCE_CHECK_MARGIN)).await;

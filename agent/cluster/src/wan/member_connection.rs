@@ -39,7 +39,8 @@ impl MemberConnection {
     /// Serves the connection until it closes.
     pub async fn run(self) {
         let MemberConnection { links, server, uplink, introduction, keep_alive } = &self;
-        let (since, is_dialed) = (Instant::now(), introduction.dialed.is_some());
+        let since = Instant::now();
+        let is_dialed = introduction.dialed.is_some();
         let is_local = *server.datacenter == links.identity.datacenter;
         let report = |responds| self.report_responsiveness(responds);
         let rejected = wait_until_certificate_rejected(links, uplink, &server.datacenter, introduction.has_shared_ca);
@@ -115,7 +116,8 @@ impl MemberConnection {
             (is_surplus && uplink.is_responsive() && uplink.tunnel_count() == 0).then(|| uplink.stream_activity())
         };
         loop {
-            let (before, sent_before) = (activity_if_surplus(), uplink.traffic_counters().bytes_sent);
+            let before = activity_if_surplus();
+            let sent_before = uplink.traffic_counters().bytes_sent;
             sleep(SURPLUS_GRACE_PERIOD).await;
             let is_sending = uplink.traffic_counters().bytes_sent - sent_before > SURPLUS_SENT_BYTES_MAX;
             if before.is_some() && before == activity_if_surplus() && !is_sending {

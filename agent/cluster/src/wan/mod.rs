@@ -257,7 +257,8 @@ impl Wan {
     pub fn new(env: Env, settings: WanSettings, identity: ServerIdentity) -> Arc<Wan> {
         let (joins, to_join) = mpsc::channel(PENDING_JOINS_MAX);
         let is_wanted = watch::Sender::new(settings.is_open || !settings.join.is_empty());
-        let (to_join, opened) = (Mutex::new(Some(to_join)), watch::Sender::default());
+        let to_join = Mutex::new(Some(to_join));
+        let opened = watch::Sender::default();
         let peer_cache = StaleResponses::new(env.clone(), PEER_CACHE_BYTES_MAX);
         let cache = SharedRemoteCache::new(env.clone());
         Arc::new(Wan {

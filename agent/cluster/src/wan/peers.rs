@@ -156,7 +156,8 @@ impl Peers {
         let open = self.lock_open_connections();
         let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| open.uplink.is_responsive());
         let path = |open: &PeerConnection| {
-            let (uplink, rtt_us) = (open.uplink.clone(), open.uplink.rtt_us().into());
+            let uplink = open.uplink.clone();
+            let rtt_us = open.uplink.rtt_us().into();
             (
                 Arc::clone(&open.server),
                 ServerPath { uplink, first: Arc::clone(&open.server), behind: Vec::new(), rtt_us },
@@ -368,7 +369,8 @@ pub(super) async fn serve_peer_connection(
         of_peer.iter().for_each(|older| older.uplink.expect_reply());
         of_peer.push(open);
     }
-    let (_guard, since) = (ConnectionGuard { links, name, uplink: &uplink }, Instant::now());
+    let _guard = ConnectionGuard { links, name, uplink: &uplink };
+    let since = Instant::now();
     tracing::info!(peer = name, server, "connected to peer");
     links.notify_change_subscribers();
     let serving = serve(Arc::clone(links), uplink.clone(), Some(name.into()));
@@ -515,7 +517,8 @@ impl Wan {
         let dialling = links.peers.dialer_and_tls.borrow().clone();
         let (dialer, tls) = dialling.ok_or(PeeringRedeemError::NoCertificate)?;
         let mut failure = PeeringRedeemError::NoAddress;
-        let (addresses, mut has_timed_out) = (&token.server_addresses, true);
+        let addresses = &token.server_addresses;
+        let mut has_timed_out = true;
         for (attempt, address) in addresses.iter().cycle().enumerate() {
             if attempt >= addresses.len() && (attempt >= REDEMPTION_ATTEMPTS_MIN || !has_timed_out) {
                 break;

@@ -34,7 +34,8 @@ impl Wan {
         invitation: &Invitation,
         access: &AccessControl,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let (env, own) = (&self.env, &self.identity.datacenter);
+        let env = &self.env;
+        let own = &self.identity.datacenter;
         let issued = self.read_state(|state| replication_secret(state, own));
         let is_wanted = access.settings.replication_source_datacenter() == Some(&invitation.datacenter)
             && (issued.is_some() || access.configured_token(TokenPurpose::Replication).is_none());

@@ -38,7 +38,8 @@ pub(super) struct Introduction {
 
 /// Writes the operations that `plan` derives from the state, until they are stored. Returns whether there were any.
 pub(super) async fn write_with_retries(links: &Links, plan: impl Fn(&State) -> Vec<DocumentOp>) -> bool {
-    let (server, mut was_needed) = (local_server(links), false);
+    let server = local_server(links);
+    let mut was_needed = false;
     loop {
         let ops = server.read(&plan);
         if ops.is_empty() {
@@ -97,7 +98,8 @@ pub(super) async fn track_pool(links: Arc<Links>) {
 }
 
 async fn track_pool_as_leader(links: &Links, leader: Leader) {
-    let (mut pool_changed, mut state_changed) = (links.changed.subscribe(), links.deps.store.watch(&records::topics()));
+    let mut pool_changed = links.changed.subscribe();
+    let mut state_changed = links.deps.store.watch(&records::topics());
     loop {
         let ops = next_update(links, &links.deps.store.snapshot());
         if ops.is_empty() {

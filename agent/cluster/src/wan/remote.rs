@@ -95,7 +95,8 @@ fn remote_request_head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'
     match to {
         RemoteTarget::Datacenter(_) => HttpHead::of(request, agent),
         RemoteTarget::Peer(_) => {
-            let (method, uri) = (request.method.as_str(), super::peers::peer_request_target(request).into());
+            let method = request.method.as_str();
+            let uri = super::peers::peer_request_target(request).into();
             HttpHead { method, uri, ..HttpHead::default() }
         }
     }
@@ -166,7 +167,8 @@ impl Wan {
         if self.is_local_token(head.token) {
             head = without_token(head, request);
         }
-        let (head, started) = (&head, Instant::now());
+        let head = &head;
+        let started = Instant::now();
         let ask = |path: ServerPath| async move {
             let shortened =
                 request.remaining_wait(started.elapsed()).map(|wait| Box::new(head.clone().with_wait(wait)));
@@ -263,8 +265,8 @@ impl Wan {
 
     fn dns_request(&self, question: &DnsQuestion, token: &str) -> Result<Request, CallError> {
         let query = (&question.head, self.settings.wan_addresses, &question.packet[..]);
-        let (uri, body) =
-            (Uri::from_static("/v1/internal/dns"), postcard::to_vec(&query).map_err(connection_lost_error)?);
+        let uri = Uri::from_static("/v1/internal/dns");
+        let body = postcard::to_vec(&query).map_err(connection_lost_error)?;
         let request =
             Request::new(Method::GET, &uri, &HeaderMap::new(), body.into(), None).map_err(connection_lost_error)?;
         Ok(Request { authorizer: Authorizer::new(token.to_owned()), ..request })

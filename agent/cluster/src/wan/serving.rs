@@ -59,7 +59,9 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
             Err(error) => return error.to_string(),
         };
         while streams.try_join_next().is_some() {}
-        let (links, asked_by, peer) = (Arc::clone(&links), uplink.clone(), peer.clone());
+        let links = Arc::clone(&links);
+        let asked_by = uplink.clone();
+        let peer = peer.clone();
         streams.spawn(async move {
             // On an error, only log: the requester notices the failure because the stream closes.
             if let Err(error) = serve_request(&links, &asked_by, peer, stream).await {
@@ -334,7 +336,9 @@ async fn copy_with_lazy_buffer(
     let mut first = [0; 64];
     let length = from.read(&mut first).await?;
     to.write_all(&first[..length]).await?;
-    let (mut buffer, mut copied, mut charge) = (vec![0; BUFFER_BYTES], 0, None);
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut copied = 0;
+    let mut charge = None;
     loop {
         let length = from.read(&mut buffer).await?;
         if length == 0 {

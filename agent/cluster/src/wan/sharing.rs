@@ -147,7 +147,8 @@ async fn receive(mut stream: impl AsyncRead + Unpin, tx: &watch::Sender<Records>
 
 /// Merges after each change on either side, because a local change can make an earlier record apply.
 async fn merge(links: &Links, recipient: &Recipient, sender: &str, mut rx: watch::Receiver<Records>) -> Infallible {
-    let (mut changed, mut logged) = (links.deps.store.watch(&records::topics()), BTreeSet::new());
+    let mut changed = links.deps.store.watch(&records::topics());
+    let mut logged = BTreeSet::new();
     loop {
         tokio::select! {
             biased;

@@ -25,7 +25,8 @@ impl Wan {
     ///
     /// A site sends no ping over its uplink, and returns false: its requests wait for as long as its connection lasts.
     pub async fn is_silent(&self, target: RemoteTarget<'_>) -> bool {
-        let (started, mut missed) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut missed = 0;
         while self.misses_ping(target).await {
             missed += 1;
             if missed >= MISSED_PINGS_MIN && started.elapsed() >= SILENCE_MIN {

@@ -42,7 +42,8 @@ pub(super) fn identify_server_by_certificate(
     tls: &WanTls,
     links: &Links,
 ) -> Result<VerifiedServer, String> {
-    let (ours, shared) = (&links.identity, tls.verify_chain_and_get_names(chain, &*links.env.clock));
+    let ours = &links.identity;
+    let shared = tls.verify_chain_and_get_names(chain, &*links.env.clock);
     let by_ours = shared
         .clone()
         .map_err(|error| error.to_string())

@@ -4,7 +4,8 @@
 #[must_use]
 pub fn matches(pattern: &str, text: &str) -> bool {
     let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
-    let (mut at, mut place) = (0, 0);
+    let mut at = 0;
+    let mut place = 0;
     // The pattern position of the last `*`, and the text position up to which that `*` has matched so far.
     let mut star: Option<(usize, usize)> = None;
     loop {

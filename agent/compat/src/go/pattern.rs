@@ -256,7 +256,8 @@ mod tests {
 
     #[test]
     fn a_regex_compiler_limits_the_total_cost_of_all_its_patterns() {
-        let (mut compiler, pattern) = (RegexCompiler::new(1 << 20), r"\p{Zl}".repeat(600));
+        let mut compiler = RegexCompiler::new(1 << 20);
+        let pattern = r"\p{Zl}".repeat(600);
         assert!(compiler.compile(&pattern).is_ok());
         assert!(compiler.compile(&pattern).is_err());
     }

@@ -63,7 +63,8 @@ pub fn parse_time_with_layout(example: &str, text: &str) -> Result<i64, String> 
         format!("parsing time {text} as {example}: cannot parse {rest} as {part}")
     };
     let mut time = ParsedTimeFields::default();
-    let (mut wanted, mut rest) = (example, text);
+    let mut wanted = example;
+    let mut rest = text;
     while !wanted.is_empty() {
         if let Some(written) = leading_fractional_seconds(wanted) {
             rest = time.parse_fraction_by_layout(written, rest).ok_or_else(|| mismatch(rest, written))?;
@@ -214,7 +215,8 @@ impl ParsedTimeFields {
             Some(false) if self.hour == 12 => 0,
             _ => self.hour,
         };
-        let (month, day) = (self.month.unwrap_or(1), self.day.unwrap_or(1));
+        let month = self.month.unwrap_or(1);
+        let day = self.day.unwrap_or(1);
         for (field, value, range) in [
             ("month", month, 1..=12),
             ("hour", hour, 0..=23),

@@ -37,7 +37,8 @@ impl KeyOrder {
     fn record(&mut self, nodes: &[&Node], value: &Value, at: &str) {
         match (value, nodes.last().map(|node| &node.content)) {
             (Value::Object(object), Some(NodeContent::Object(fields))) => {
-                let (mut keys, mut written) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+                let mut keys = Vec::new();
+                let mut written = BTreeMap::<_, Vec<_>>::new();
                 for (key, node) in fields {
                     keys.extend((!written.contains_key(key)).then(|| key.clone()));
                     written.entry(key).or_default().push(node);

@@ -99,7 +99,8 @@ impl Scanner<'_> {
         let content = if self.consume_bracket('{') {
             let mut fields = Vec::new();
             while !self.consume_bracket('}') {
-                let (line, key) = (self.line, self.parse_scalar()?.as_str()?.to_owned());
+                let line = self.line;
+                let key = self.parse_scalar()?.as_str()?.to_owned();
                 fields.push((key, Node { line, ..self.parse_node()? }));
             }
             NodeContent::Object(fields)

@@ -227,7 +227,8 @@ impl<'a> Jwt<'a> {
     pub fn verify(&self, keys: &KeySet, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, JwtError> {
         // Check the setting types again, because earlier versions stored auth methods without this check.
         check_setting_types(settings)?;
-        let (algorithm, supported) = (&self.algorithm, as_string_list(settings.get("JWTSupportedAlgs")));
+        let algorithm = &self.algorithm;
+        let supported = as_string_list(settings.get("JWTSupportedAlgs"));
         if !supported.is_empty() && !supported.contains(algorithm) {
             return Err(JwtError::UnlistedAlgorithm(algorithm.clone()));
         }
@@ -270,7 +271,8 @@ fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_
     if !issuer.is_empty() && claims.get("iss").and_then(Value::as_str) != Some(issuer) {
         return Err(ClaimError::WrongIssuer);
     }
-    let (wanted, audiences) = (as_string_list(settings.get("BoundAudiences")), as_string_list(claims.get("aud")));
+    let wanted = as_string_list(settings.get("BoundAudiences"));
+    let audiences = as_string_list(claims.get("aud"));
     if wanted.is_empty() && !audiences.is_empty() {
         return Err(ClaimError::UnexpectedAudience);
     }
@@ -286,7 +288,9 @@ fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_
 /// at its issue time. If the issue time is missing too, the token starts `NotBeforeLeeway` before it expires.
 fn check_times(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s: u64) -> Result<(), ClaimError> {
     let time = |name: &str| claims.get(name).and_then(Value::as_f64).map_or(0, |seconds| seconds as u64);
-    let (issued, from, until) = (time("iat"), time("nbf"), time("exp"));
+    let issued = time("iat");
+    let from = time("nbf");
+    let until = time("exp");
     if issued.max(from).max(until) == 0 {
         return Err(ClaimError::NoTime);
     }
@@ -336,7 +340,8 @@ fn identity_from_claims(claims: &Value, settings: &Map<String, Value>) -> Result
         })
     };
     let wrong_type = |path: &str, expected| JwtError::Mapping { path: path.to_owned(), expected };
-    let (mut values, mut lists) = (BTreeMap::new(), BTreeMap::new());
+    let mut values = BTreeMap::new();
+    let mut lists = BTreeMap::new();
     for (path, name, value) in mapped("ClaimMappings") {
         values.insert(name, scalar_to_string(value).ok_or_else(|| wrong_type(path, "a string"))?);
     }

@@ -149,7 +149,8 @@ mod tests {
     #[test]
     fn logins_with_unknown_signing_keys_cause_about_two_fetches_per_minute() {
         for result in [key_set_of_issuer("a"), None] {
-            let (mut cache, mut fetches) = (KeyCache::new(KEY_CACHE_TTL_DEFAULT), 0);
+            let mut cache = KeyCache::new(KEY_CACHE_TTL_DEFAULT);
+            let mut fetches = 0;
             for second in 0..3600 {
                 if cache.next_fetch_time(instant_at_seconds(second), instant_at_seconds(second))
                     == Some(instant_at_seconds(second))

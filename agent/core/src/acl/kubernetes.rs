@@ -56,7 +56,8 @@ impl ApiServer {
             "" => Err(ApiServerError::Missing(name)),
             value => Ok(value),
         };
-        let (host, token) = (required("Host")?, required("ServiceAccountJWT")?);
+        let host = required("Host")?;
+        let token = required("ServiceAccountJWT")?;
         Jwt::parse(token).map_err(ApiServerError::MalformedToken)?;
         let url = if host.contains("://") { host.to_owned() } else { format!("https://{host}") };
         Ok(ApiServer { url, ca_pem: string("CACert")?.to_owned(), token: token.to_owned() })

@@ -215,7 +215,8 @@ impl Record {
     /// Creates a record with no fields.
     #[must_use]
     pub fn new(collection: Collection, id: &str, name: &str) -> Record {
-        let (id, name) = (id.to_owned(), name.to_owned());
+        let id = id.to_owned();
+        let name = name.to_owned();
         Record { collection, id, name, members: Map::new(), expires_ms: 0, create_index: 0, modify_index: 0 }
     }
 

@@ -25,7 +25,8 @@ impl RuleTable {
         default: DefaultPolicy,
         merge: fn(Grant, Grant) -> Grant,
     ) -> Self {
-        let (mut exact, mut prefixes) = (Vec::new(), Vec::new());
+        let mut exact = Vec::new();
+        let mut prefixes = Vec::new();
         for Rule { kind, name, is_prefix, grant } in rules {
             let table = if is_prefix { &mut prefixes } else { &mut exact };
             table.push((kind, name.into_boxed_str(), grant));

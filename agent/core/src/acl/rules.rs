@@ -411,15 +411,18 @@ fn parse_grant(said: &str, kind: ResourceKind) -> Option<Grant> {
 /// Formats rules as HCL.
 #[must_use]
 pub(crate) fn format_rules(rules: &[Rule]) -> String {
-    let (mut rules, mut written) = (rules.iter().peekable(), Vec::new());
+    let mut rules = rules.iter().peekable();
+    let mut written = Vec::new();
     while let Some(Rule { kind, name, is_prefix, grant }) = rules.next() {
-        let (word, grant) = (kind.resource_keyword(), grant.policy_keyword());
+        let word = kind.resource_keyword();
+        let grant = grant.policy_keyword();
         // An intention rule comes directly after its service rule in `rules`, and is written inside that service's
         // block.
         let intentions = rules.next_if(|next| next.kind == ResourceKind::Intention);
         let intentions =
             intentions.map(|rule| format!("  intentions = {:?}\n", rule.grant.policy_keyword())).unwrap_or_default();
-        let (suffix, name) = (if *is_prefix { "_prefix" } else { "" }, hcl::quote(name));
+        let suffix = if *is_prefix { "_prefix" } else { "" };
+        let name = hcl::quote(name);
         written.push(match kind.has_named_resources() {
             false => format!("{word} = {grant:?}"),
             true => format!("{word}{suffix} {name} {{\n  policy = {grant:?}\n{intentions}}}"),

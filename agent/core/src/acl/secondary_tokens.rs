@@ -50,7 +50,8 @@ impl SecondaryTokens {
 
     /// Returns the writes that create the tokens, and the replication policy unless it exists.
     pub fn create_ops(&self, state: &State, datacenter: &str, now_ms: UnixMs) -> Vec<DocumentOp> {
-        let (policy_id, mut records) = (record_id("policy", POLICY_NAME), Vec::new());
+        let policy_id = record_id("policy", POLICY_NAME);
+        let mut records = Vec::new();
         if Record::by_id(state, Collection::AclPolicy, &policy_id).is_none() {
             let mut policy = Record::new(Collection::AclPolicy, &policy_id, POLICY_NAME);
             policy.set("Description", "Lets secondary datacenters replicate".into());

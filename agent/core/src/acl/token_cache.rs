@@ -128,7 +128,8 @@ mod tests {
     fn the_down_policy_applies_once_a_cached_token_is_stale() {
         let policies = [DownPolicy::ExtendCache, DownPolicy::Deny, DownPolicy::Allow];
         for (policy, expected) in policies.into_iter().zip([[true, false], [false, false], [true, true]]) {
-            let (mut cache, start) = (TokenCache::new(TTL, policy, 1 << 20), Instant::default());
+            let mut cache = TokenCache::new(TTL, policy, 1 << 20);
+            let start = Instant::default();
             cache.record_lookup(start, "cached", lookup_of_read_only_token());
             assert_eq!(cache.last_lookup(start + TTL, "cached"), Some((lookup_of_read_only_token(), false)));
             let allowed = ["cached", "other"].map(|secret| {
@@ -148,7 +149,8 @@ mod tests {
 
     #[test]
     fn deleted_and_expired_tokens_stay_invalid_during_an_outage() {
-        let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
+        let mut cache = TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10);
+        let now = Instant::default();
         cache.record_lookup(now, "deleted", lookup_of_read_only_token());
         cache.record_lookup(now, "deleted", TokenLookupOutcome::Unknown);
         assert_eq!(
@@ -160,7 +162,8 @@ mod tests {
 
     #[test]
     fn failed_lookups_do_not_evict_valid_tokens_from_the_cache() {
-        let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
+        let mut cache = TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10);
+        let now = Instant::default();
         cache.record_lookup(now, "valid", lookup_of_read_only_token());
         (0..5_000)
             .for_each(|number| drop(cache.record_lookup(now, &number.to_string(), TokenLookupOutcome::Unreachable)));

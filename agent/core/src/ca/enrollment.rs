@@ -297,7 +297,8 @@ mod tests {
 
     #[test]
     fn an_invitation_is_valid_for_one_agent_until_it_expires() {
-        let (ours, other) = (("n1", Digest::of(b"our key")), ("n1", Digest::of(b"another key")));
+        let ours = ("n1", Digest::of(b"our key"));
+        let other = ("n1", Digest::of(b"another key"));
         let used = stored_invitation().redeem(SECRET, ours, false, 1000).unwrap().expect("it is used now");
         assert_eq!(stored_invitation().redeem(b"another", ours, false, 1000), Err(Refusal::WrongSecret));
         assert_eq!(stored_invitation().redeem(SECRET, ours, false, 1001), Err(Refusal::Late));
@@ -310,7 +311,8 @@ mod tests {
 
     #[test]
     fn a_used_datacenter_invitation_is_accepted_again_only_with_the_same_ca() {
-        let (theirs, other) = (Digest::of(b"their authority"), Digest::of(b"another authority"));
+        let theirs = Digest::of(b"their authority");
+        let other = Digest::of(b"another authority");
         let for_site = StoredInvitation { site: true, ..stored_invitation() };
         let used = for_site.redeem_for_datacenter(SECRET, theirs, 1000).unwrap().expect("it is used now");
         assert_eq!(used.redeem_for_datacenter(SECRET, theirs, 9000), Ok(None));

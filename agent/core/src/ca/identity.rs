@@ -212,7 +212,8 @@ fn principal_from_uri(uri: &str, domain: &str) -> Option<Principal> {
 
 /// Returns the part of `name` before `.domain`.
 fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
-    let (name, domain) = (name.trim_end_matches('.'), domain.trim_matches('.'));
+    let name = name.trim_end_matches('.');
+    let domain = domain.trim_matches('.');
     let (below, end) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
     below.strip_suffix('.').filter(|below| !below.is_empty() && eq_ignoring_case(end, domain))
 }
@@ -221,7 +222,8 @@ fn principal_for_role(role: &str, datacenter: &str, node: Option<&str>) -> Optio
     if datacenter.is_empty() || node.is_some_and(str::is_empty) {
         return None;
     }
-    let (datacenter, node) = (datacenter.to_ascii_lowercase(), node.map(str::to_owned));
+    let datacenter = datacenter.to_ascii_lowercase();
+    let node = node.map(str::to_owned);
     match role.to_ascii_lowercase().as_str() {
         "client" => Some(Principal::Client { datacenter, node }),
         "server" => Some(Principal::Server { datacenter, node }),

@@ -172,7 +172,8 @@ pub struct InviteeSettings {
 impl InviteeSettings {
     /// Returns a site invitation that admits nobody, but lets the invitee recognize its hub.
     pub fn hub_reference(&self) -> Option<Invitation> {
-        let ((datacenter, authority), (servers, addresses, id, secret)) = (self.hub.clone()?, Default::default());
+        let (datacenter, authority) = self.hub.clone()?;
+        let (servers, addresses, id, secret) = Default::default();
         Some(Invitation { datacenter, servers, authority, id, secret, is_site: true, addresses, membership: None })
     }
 }

@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn conflicting_invitation_options_are_rejected() {
-        let (client, addresses) = (InvitationOptions::default(), ["hub.example".to_owned()]);
+        let client = InvitationOptions::default();
+        let addresses = ["hub.example".to_owned()];
         for (options, error) in [
             (InvitationOptions { server: true, site: true, ..client }, OptionsError::ServerWithDatacenter),
             (InvitationOptions { wan: true, site: true, ..client }, OptionsError::WanWithSite),

@@ -260,7 +260,8 @@ pub fn certificate_issuance_ops(
     let change = |record: &mut NodeKeys| record.set_certificate(node.is_server, keys, ca);
     // Make the write fail if the CA has been rotated since the checks above. The rotation may have withdrawn the CA of
     // the certificate that authorized this renewal.
-    let (collection, id) = (Collection::Authority, SIGNING_CA_DOCUMENT_ID.to_owned());
+    let collection = Collection::Authority;
+    let id = SIGNING_CA_DOCUMENT_ID.to_owned();
     let same_ca = DocumentOp::Expect { index: state.document(collection, &id).index, collection, id };
     Ok(update_node_record_op(state, node.node, change).map(|op| vec![op, same_ca]).unwrap_or_default())
 }

@@ -188,14 +188,16 @@ pub fn rotate(
 ) -> Result<Vec<DocumentOp>, RotationError> {
     check_can_rotate(state)?;
     let AgentCa { certificate, private_key } = state.agent_ca().ok_or(RotationError::NoCa)?;
-    let (mut ops, mut invitations) = (Vec::new(), usable_invitations(state, now_ms));
+    let mut ops = Vec::new();
+    let mut invitations = usable_invitations(state, now_ms);
     for (id, VersionedRecord { mut content, index }) in former_ca_documents(state) {
         let former = &mut content.known;
         former.trusted_until_ms = Some(former.trusted_until_ms.unwrap_or(UnixMs::MAX).min(trusted_until_ms));
         invitations.retain(|invitation| !former.invitations.contains(invitation));
         ops.push(put_document_op(id, &content, index));
     }
-    let (id, trusted_until_ms) = (ca_document_id(FORMER_CA_ID_PREFIX, &certificate), Some(trusted_until_ms));
+    let id = ca_document_id(FORMER_CA_ID_PREFIX, &certificate);
+    let trusted_until_ms = Some(trusted_until_ms);
     let former = FormerCa { certificate, private_key, replaced_ms: now_ms, trusted_until_ms, invitations };
     let current_index = state.document(Collection::Authority, SIGNING_CA_DOCUMENT_ID).index;
     ops.extend([

@@ -27,7 +27,8 @@ fn renewal_credential(key: u8) -> RequestCredential {
 }
 
 fn try_write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
-    let (index, command) = (state.index + 1, Command::Documents(ops));
+    let index = state.index + 1;
+    let command = Command::Documents(ops);
     apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply == Reply::Bool(true)
 }
 
@@ -84,7 +85,8 @@ fn a_withdrawn_ca_cannot_be_used_to_forge_node_certificates() {
 
 #[test]
 fn a_certificate_renewal_can_be_retried_with_the_old_key_after_a_lost_response() {
-    let (state, renewal) = (&mut state_with_admitted_node(client_node_key(1)), renewal_credential(1));
+    let state = &mut state_with_admitted_node(client_node_key(1));
+    let renewal = renewal_credential(1);
     assert_eq!(certificate_issuance_ops(state, client_node_key(1), &ca(0), renewal, 10), Ok(Vec::new()));
     for key in [2, 3] {
         write(state, |state| certificate_issuance_ops(state, client_node_key(key), &ca(0), renewal, 10).unwrap());

@@ -298,7 +298,8 @@ mod tests {
     }
 
     fn server_candidate(place: u8, presence: GossipPresence, cluster: Option<u128>) -> CandidateServer {
-        let (id, name) = (format!("id-{place}"), format!("s{place}"));
+        let id = format!("id-{place}");
+        let name = format!("s{place}");
         let server = GossipServer { id, name, address: server_address(place), presence };
         CandidateServer { server, expect: 3, bootstrap: false, cluster, level: 1, may_limit_requests: false }
     }
@@ -399,7 +400,8 @@ mod tests {
     #[test]
     fn a_write_goes_to_the_leader_only_if_that_has_just_responded() {
         let (mut list, servers) = list_with_leader();
-        let (direct, indirect) = (Some(servers[2]), None);
+        let direct = Some(servers[2]);
+        let indirect = None;
 
         assert_eq!(list.route_to_leader(at(900), false), LeaderRoute { shortcut: direct, needs_lookup: false });
         assert_eq!(list.route_to_leader(at(1_100), true), LeaderRoute { shortcut: direct, needs_lookup: false });

@@ -200,7 +200,8 @@ impl RecordedCatalog {
             }
         };
         let passing = (0..2).filter(|at| {
-            let (node, service) = (&*self.nodes[*at], &*self.services[*at]);
+            let node = &*self.nodes[*at];
+            let service = &*self.services[*at];
             let health = HealthRow { node, service, checks: &self.checks[*at], datacenter: "dc1" };
             let instance = InstanceRow { node, service, datacenter: "dc1" };
             filter.matches(if family == RecordKind::Health { &health as &dyn Filterable } else { &instance })

@@ -98,12 +98,13 @@ impl Attempts {
         has_new_connection: impl Fn(SocketAddr) -> bool,
     ) -> Step {
         let Policy { is_repeatable, hold, slow_server, .. } = self.policy;
-        let (leaderless, slow) = (self.count(Some(Outcome::NoLeader)), self.count(Some(Outcome::Slow)));
+        let leaderless = self.count(Some(Outcome::NoLeader));
+        let slow = self.count(Some(Outcome::Slow));
         if !is_retryable_request(leaderless + self.count(Some(Outcome::Unknown)) > 0, is_repeatable) {
             return Step::Fail;
         }
-        let (is_pending, asks_all) =
-            (self.count(None) > 0, matches!(slow_server, SlowServer::RaceAllAfterRoundTripAnd(_)));
+        let is_pending = self.count(None) > 0;
+        let asks_all = matches!(slow_server, SlowServer::RaceAllAfterRoundTripAnd(_));
         if is_pending && !(asks_all && slow > 0) {
             return Step::Receive(slow_server);
         }
@@ -177,7 +178,9 @@ mod tests {
     fn steps(policy: Policy, alive: u16, outcomes: &[Outcome]) -> String {
         let target =
             |port| Target { address: ([10, 0, 0, 1], port).into(), is_alive: port <= alive, is_shortcut: false };
-        let (mut attempts, mut outcomes, mut steps) = (Attempts::new(policy), outcomes.iter(), Vec::new());
+        let mut attempts = Attempts::new(policy);
+        let mut outcomes = outcomes.iter();
+        let mut steps = Vec::new();
         loop {
             let attempt = match attempts.next_step(HOLD, &[1, 2, 3].map(target), |_| false) {
                 Step::Send(attempt) => attempt,
@@ -223,8 +226,9 @@ mod tests {
 
     #[test]
     fn pauses_grow_and_end_with_the_hold_time() {
-        let (mut attempts, mut elapsed, mut pauses) =
-            (Attempts::new(policy(RouteNeeds::WRITE)), Duration::ZERO, vec![]);
+        let mut attempts = Attempts::new(policy(RouteNeeds::WRITE));
+        let mut elapsed = Duration::ZERO;
+        let mut pauses = vec![];
         while let Step::Pause(pause) = attempts.next_step(elapsed, &[], |_| false) {
             elapsed += pause;
             pauses.push(pause.as_millis());

@@ -125,7 +125,8 @@ fn a_saved_query_result_is_removed_from_disk_if_its_replacement_is_too_large() {
 
 #[test]
 fn a_full_dns_cache_evicts_only_unused_dns_results() {
-    let (mut table, half) = (SavedQueryResults::default(), vec![0; SavedResultKind::DnsInstances.bytes_max() / 2]);
+    let mut table = SavedQueryResults::default();
+    let half = vec![0; SavedResultKind::DnsInstances.bytes_max() / 2];
     table.insert_from_disk(START, key(1), record(SavedResultKind::ProxyInstances, &half));
     table.insert_from_disk(START, key(2), record(SavedResultKind::DnsInstances, &half));
     assert_eq!([3, 4].map(|number| save(&mut table, number, SavedResultKind::DnsInstances, &half)), [true, false]);

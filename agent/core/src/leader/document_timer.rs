@@ -45,7 +45,8 @@ impl DocumentExpiryTimer {
     }
 
     fn without_recent_jumps(&mut self, now: Instant, wall_ms: UnixMs) -> UnixMs {
-        let (offset, [previous, current]) = (clock_offset_ms(now, wall_ms), &mut self.offsets_ms);
+        let offset = clock_offset_ms(now, wall_ms);
+        let [previous, current] = &mut self.offsets_ms;
         if now.saturating_since(self.period_start) >= CLOCK_JUMP_PERIOD {
             (self.period_start, *previous, *current) = (now, *current, offset);
         }
@@ -110,10 +111,8 @@ mod tests {
 
     #[test]
     fn the_timer_sleeps_until_the_earliest_expiration() {
-        let (mut timer, state) = (
-            DocumentExpiryTimer::new(Instant::START, 0),
-            state_with_expiring_documents(&[("late", 9_000), ("soon", 3_000), ("never", 0)]),
-        );
+        let mut timer = DocumentExpiryTimer::new(Instant::START, 0);
+        let state = state_with_expiring_documents(&[("late", 9_000), ("soon", 3_000), ("never", 0)]);
         assert_eq!(timer.step(instant_at(10), 1_000, &state), None);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(12)));
         assert_eq!(timer.step(instant_at(12), 3_000, &state), expected_expiry(&["soon"]));
@@ -128,8 +127,8 @@ mod tests {
 
     #[test]
     fn the_leader_retries_the_deletion_of_expired_documents_while_they_remain() {
-        let (mut timer, state) =
-            (DocumentExpiryTimer::new(Instant::START, 0), state_with_expiring_documents(&[("b", 2), ("a", 1)]));
+        let mut timer = DocumentExpiryTimer::new(Instant::START, 0);
+        let state = state_with_expiring_documents(&[("b", 2), ("a", 1)]);
         assert_eq!(timer.step(instant_at(1), 5, &state), expected_expiry(&["a", "b"]));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + DELETE_RETRY_DELAY));
         assert_eq!(timer.step(instant_at(2), 5, &state), expected_expiry(&["a", "b"]));
@@ -137,8 +136,8 @@ mod tests {
 
     #[test]
     fn a_distant_expiration_time_does_not_overflow() {
-        let (mut timer, state) =
-            (DocumentExpiryTimer::new(Instant::START, 0), state_with_expiring_documents(&[("a", UnixMs::MAX)]));
+        let mut timer = DocumentExpiryTimer::new(Instant::START, 0);
+        let state = state_with_expiring_documents(&[("a", UnixMs::MAX)]);
         timer.step(instant_at(1), 5, &state);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + SLEEP_MAX));
     }
@@ -146,8 +145,8 @@ mod tests {
     #[test]
     fn only_a_lasting_jump_of_the_clock_deletes_documents() {
         const DAY_MS: u64 = 86_400_000;
-        let (mut timer, state) =
-            (DocumentExpiryTimer::new(Instant::START, 0), state_with_expiring_documents(&[("a", DAY_MS)]));
+        let mut timer = DocumentExpiryTimer::new(Instant::START, 0);
+        let state = state_with_expiring_documents(&[("a", DAY_MS)]);
         let mut step = |minute: u64, ahead_ms| timer.step(instant_at(minute * 60), minute * 60_000 + ahead_ms, &state);
         assert!((600..629).all(|minute| step(minute, DAY_MS).is_none()));
         assert_eq!(step(629, 0), None);

@@ -22,7 +22,8 @@ impl PendingFailures {
     /// Removes the unconfirmed failures from the result of [`super::reconcile::plan`]. Returns the agents that the
     /// leader must contact now.
     pub fn hold_back(&mut self, now: Instant, plan: &mut Vec<Command>) -> Vec<NodeName> {
-        let (known, mut new) = (std::mem::take(&mut self.0), Vec::new());
+        let known = std::mem::take(&mut self.0);
+        let mut new = Vec::new();
         plan.retain(|command| match command {
             Command::Register(register) if register.checks.iter().any(|check| check.status == Status::Critical) => {
                 let name = &register.node.name;

@@ -143,7 +143,8 @@ mod tests {
         }
 
         fn write(&mut self, second: u64, now_ms: UnixMs, command: Command) -> Reply {
-            let (now, index) = (Instant::from_start(Duration::from_secs(second)), self.0.index + 1);
+            let now = Instant::from_start(Duration::from_secs(second));
+            let index = self.0.index + 1;
             let mut proposal = Proposal { id: 0, now_ms, command };
             match self.1.decide(now, &self.0, &proposal) {
                 LockDecision::Refuse(reply) => return reply,

@@ -39,7 +39,8 @@ impl UploadTimer {
     /// reply to them with a refusal.
     pub fn step(&mut self, now: Instant, is_memory_short: bool, state: &State) -> Vec<Command> {
         let idle_time_max = if is_memory_short { IDLE_TIME_MAX_IN_SHORTAGE } else { IDLE_TIME_MAX };
-        let (mut before, mut commands) = (std::mem::take(&mut self.uploads), finish_interrupted_discards(state));
+        let mut before = std::mem::take(&mut self.uploads);
+        let mut commands = finish_interrupted_discards(state);
         for (digest, file) in state.plugin_uploads() {
             let progress = Progress { create_index: file.create_index, chunks: file.chunks.len() };
             let mut since = before.remove(digest).filter(|(last, _)| *last == progress).map_or(now, |(_, since)| since);
@@ -65,7 +66,8 @@ fn discard(state: &State, digest: Digest, file: &PluginFile) -> Vec<Command> {
     if state.plugins.contains_key(&name) {
         return Vec::new();
     }
-    let (version, summary) = (String::new(), String::new());
+    let version = String::new();
+    let summary = String::new();
     let version = Box::new(PluginVersion { digest, version, summary, size: 0, signature: None, publish_index: 0 });
     vec![Command::PluginSet { name: name.clone(), version, cas: Some(0) }, Command::PluginRemove { name }]
 }
@@ -95,16 +97,20 @@ mod tests {
     }
 
     fn publish(name: &str) -> Command {
-        let (digest, version, summary) = (Digest::of(COMPLETE), String::new(), String::new());
+        let digest = Digest::of(COMPLETE);
+        let version = String::new();
+        let summary = String::new();
         let version = Box::new(PluginVersion { digest, version, summary, size: 0, signature: None, publish_index: 0 });
         Command::PluginSet { name: name.to_owned(), version, cas: None }
     }
 
     /// Returns a state with a partial and a complete upload, and a timer that has seen them at the start.
     fn two_uploads() -> (StateHarness, UploadTimer) {
-        let (mut trial, mut timer) = (StateHarness::new(), UploadTimer::default());
+        let mut trial = StateHarness::new();
+        let mut timer = UploadTimer::default();
         trial.apply(partial_chunk(0));
-        let (digest, size) = (Digest::of(COMPLETE), COMPLETE.len() as u64);
+        let digest = Digest::of(COMPLETE);
+        let size = COMPLETE.len() as u64;
         trial.apply(Command::PluginChunk { digest, size, offset: 0, bytes: COMPLETE.into() });
         assert_eq!(timer.step(Instant::START, true, &trial.state), []);
         (trial, timer)

@@ -197,7 +197,8 @@ impl Progress {
 /// # Errors
 /// The import could undo changes.
 pub fn record_step(state: &State, step: ImportStep) -> Result<(Command, ImportPlan), LaterChanges> {
-    let (earlier, mut keep_after) = (Progress::stored(state), None);
+    let earlier = Progress::stored(state);
+    let mut keep_after = None;
     let progress = match step {
         ImportStep::Start { snapshot, force } => {
             // While the servers wait, only the import writes.

@@ -136,7 +136,8 @@ pub struct Document {
 impl Document {
     /// Creates a document that has no secondary lookup keys (`names`) and never expires.
     pub fn new(collection: Collection, id: &str, text: Arc<str>) -> Document {
-        let (id, names) = (id.to_owned(), Vec::new());
+        let id = id.to_owned();
+        let names = Vec::new();
         Document { collection, id, names, text, expires_ms: 0, create_index: 0, modify_index: 0 }
     }
 
@@ -389,7 +390,8 @@ impl State {
 
     /// Iterates over the config entries of one kind that refer to a service.
     pub fn entries_referring_to(&self, kind: &str, service: &str) -> impl Iterator<Item = &Arc<Document>> {
-        let (service, prefix) = (service.to_lowercase(), format!("{kind}/"));
+        let service = service.to_lowercase();
+        let prefix = format!("{kind}/");
         let references = self.documents.references.range((service.clone(), prefix.clone())..);
         let found = references.take_while(move |((to, id), ())| *to == service && id.starts_with(&prefix));
         found.filter_map(|((_, id), ())| self.documents.records.get(&(Collection::ConfigEntry, id.clone())))

@@ -268,7 +268,8 @@ proptest! {
 
     #[test]
     fn a_conditional_write_has_the_effect_of_its_command(commands in prop::collection::vec(command(), 1..40)) {
-        let (mut plain, mut conditional) = (StateHarness::new(), StateHarness::new());
+        let mut plain = StateHarness::new();
+        let mut conditional = StateHarness::new();
         for command in commands {
             let expected = plain.apply(command.clone());
             let reply = match super::catalog::ConditionalWrite::prepare(&conditional.state, &command) {

@@ -321,7 +321,8 @@ mod tests {
         let mut trial = StateHarness::new();
         trial.set("k/1", "newer");
         trial.set("new", "1");
-        let (before, commands) = (trial.state.clone(), restore_commands(&bytes, 7));
+        let before = trial.state.clone();
+        let commands = restore_commands(&bytes, 7);
         assert!(commands.len() > 2);
         for (place, command) in commands.iter().enumerate() {
             let entries = (trial.state.kv.clone(), before.kv.clone());
@@ -344,8 +345,10 @@ mod tests {
         for number in 0..CHUNKS_PER_STAGING_BUFFER + 2 {
             saved.set(&format!("k/{number}"), &format!("{number:04}").repeat(RESTORE_CHUNK_BYTES_USIZE / 4));
         }
-        let (mut trial, mut commands) = (StateHarness::new(), restore_commands(&snapshot::encode(&saved.state), 1));
-        let (last, staged) = (commands.pop().unwrap(), commands.len());
+        let mut trial = StateHarness::new();
+        let mut commands = restore_commands(&snapshot::encode(&saved.state), 1);
+        let last = commands.pop().unwrap();
+        let staged = commands.len();
         commands.into_iter().for_each(|command| assert_eq!(trial.apply(command), Reply::Done));
         assert_eq!(trial.state.restoring.as_ref().unwrap().pieces.len(), staged - CHUNKS_PER_STAGING_BUFFER + 1);
         assert_eq!(trial.state.pending_restore_records().count(), staged);

@@ -76,7 +76,8 @@ impl StateHarness {
 
     pub fn deregister(&mut self, node: &str, service_id: Option<&str>, check_id: Option<&str>) {
         let owned = |id: &str| id.to_string();
-        let (service_id, check_id) = (service_id.map(owned), check_id.map(owned));
+        let service_id = service_id.map(owned);
+        let check_id = check_id.map(owned);
         assert_eq!(self.apply(Command::Deregister { node: node.to_string(), service_id, check_id }), Reply::Done);
     }
 

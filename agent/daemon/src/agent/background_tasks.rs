@@ -44,7 +44,8 @@ impl BackgroundTasks {
     /// Starts the background tasks that the settings enable.
     pub fn spawn_configured_tasks(&mut self, settings: &Settings, api: &Arc<Api>) {
         self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
-        let (data_dir, stopped) = (settings.config.data_dir.clone(), self.until_stopped());
+        let data_dir = settings.config.data_dir.clone();
+        let stopped = self.until_stopped();
         self.tasks.spawn_boxed(agent_endpoints::monitor_findings(Arc::clone(api), data_dir, stopped));
         self.spawn_until_stopped(agent_endpoints::acl::node_tokens::run(Arc::clone(api)));
         self.spawn_until_stopped(gossip_keys::keep_current(settings, Arc::clone(api)));
@@ -53,7 +54,9 @@ impl BackgroundTasks {
         self.watch_containers(&settings.config.containers, &api.local);
         self.spawn_subscriptions_task(api);
         if let Some(plugins) = api.plugins.clone() {
-            let (local, saved, stopped) = (api.local.clone(), Arc::clone(&plugins), self.until_stopped());
+            let local = api.local.clone();
+            let saved = Arc::clone(&plugins);
+            let stopped = self.until_stopped();
             self.tasks.spawn_boxed(async move { saved.save_lasting_states(stopped).await });
             self.spawn_until_stopped(async move { plugins.histories.prune(&local).await });
         }
@@ -76,7 +79,8 @@ impl BackgroundTasks {
     }
 
     fn spawn_subscriptions_task(&mut self, api: &Arc<Api>) {
-        let (api, stopped) = (Arc::clone(api), self.until_stopped());
+        let api = Arc::clone(api);
+        let stopped = self.until_stopped();
         self.tasks.spawn_boxed(async move { api.subscriptions.run(stopped).await });
     }
 
@@ -90,7 +94,8 @@ impl BackgroundTasks {
     /// Pushes metrics to the configured collectors.
     pub fn spawn_metrics_sender(&mut self, collectors: Vec<Collector>, api: &Arc<Api>) {
         if !collectors.is_empty() {
-            let (metrics, api) = (Arc::clone(&api.metrics), Arc::clone(api));
+            let metrics = Arc::clone(&api.metrics);
+            let api = Arc::clone(api);
             let look = move || -> BoxFuture<'static, _> {
                 let api = Arc::clone(&api);
                 Box::pin(async move { agent_endpoints::collect_current_gauges(&api).await })
@@ -126,7 +131,8 @@ impl BackgroundTasks {
         api: &Arc<Api>,
         supervise: impl for<'a> FnOnce(&'a Arc<Api>, &'a mut JoinSet<()>) -> BoxFuture<'a, ()> + Send + 'static,
     ) {
-        let (api, stopped) = (Arc::clone(api), self.until_stopped());
+        let api = Arc::clone(api);
+        let stopped = self.until_stopped();
         self.tasks.spawn_boxed(async move {
             let mut proxies = JoinSet::new();
             tokio::select! {

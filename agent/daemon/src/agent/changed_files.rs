@@ -61,7 +61,8 @@ async fn forward_changes(path: PathBuf, changed: mpsc::Sender<()>) {
 }
 
 fn watched_paths(given: &ParsedFlags, config: &Config) -> Vec<PathBuf> {
-    let (agents, https) = (&config.agent_tls, &config.https_tls);
+    let agents = &config.agent_tls;
+    let https = &config.https_tls;
     let certificates = [&agents.cert_file, &agents.key_file, &agents.ca_file, &agents.ca_path].into_iter().chain([
         &https.cert_file,
         &https.key_file,

@@ -55,7 +55,8 @@ impl ClientComponents {
     /// Starts tracking the servers in the LAN pool.
     pub(super) fn start(self, agent: AgentApi, settings: &Settings, running: &mut BackgroundTasks) -> Arc<ClientApi> {
         let ClientComponents { servers } = self;
-        let (pool, datacenter) = (agent.gossip.clone(), agent.identity.datacenter.clone());
+        let pool = agent.gossip.clone();
+        let datacenter = agent.identity.datacenter.clone();
         if settings.issued.is_some() || settings.config.agent_tls.asks_for_certificate {
             let deps = renewal::Deps {
                 env: agent.env.clone(),
@@ -73,7 +74,8 @@ impl ClientComponents {
         if settings.expects_import {
             // No server is known yet, so this precedes every call.
             servers.expect_import();
-            let (servers, data_dir) = (Arc::clone(&servers), settings.config.data_dir.clone());
+            let servers = Arc::clone(&servers);
+            let data_dir = settings.config.data_dir.clone();
             running.spawn_until_stopped(async move {
                 servers.wait_for_import().await;
                 if let Some(data_dir) = data_dir {

@@ -204,7 +204,8 @@ async fn run_agent(
         began: tokio::time::Instant::now(),
         failures: 0,
     };
-    let (mut end, mut banner) = (retries.wait_after_crashes(&mut signals).await, Some(name));
+    let mut end = retries.wait_after_crashes(&mut signals).await;
+    let mut banner = Some(name);
     let StartedAgent { mut agent, retry_join, reenrollment, pid_file } = loop {
         if let Some(end) = end {
             manager.notify_state(end.state_for_service_manager());
@@ -286,8 +287,8 @@ async fn start_agent(
         log.print(&banner::banner_text(name, config, &node_id));
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     }
-    let (disks, mut settings) =
-        (system_disks(config), Settings::from_config(config, node_id, definitions.clone(), env.random.u64()));
+    let disks = system_disks(config);
+    let mut settings = Settings::from_config(config, node_id, definitions.clone(), env.random.u64());
     (settings.expects_import, settings.crashes) = (expects_import, crash_guard::crash_series());
     settings.config.limits.memory_bytes_max = prepared.memory_limit;
     settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
@@ -305,7 +306,8 @@ async fn start_agent(
     };
     settings.adjustable.summary = config.summary(ignored, &[], &prepared.loaded.needs());
     settings.template_destinations = super::templates::template_destination_paths(templates.as_ref());
-    let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
+    let start_join = settings.gossip.start_join.clone();
+    let retry_join = settings.gossip.retry_join.clone();
     let mut agent = Agent::start(settings, env.clone(), system_dependencies(config, disks, log, updates)).await?;
     match announce_start(&mut agent, &start_join, config, log).await {
         Ok(pid_file) => {

@@ -21,7 +21,8 @@ pub(super) struct StoredIdentity {
 
 /// Performs blocking I/O. An error names the file.
 pub(super) fn prepare(config: &Config, env: &Env) -> io::Result<StoredIdentity> {
-    let (mut expects_import, mut has_consuls_id) = (false, false);
+    let mut expects_import = false;
+    let mut has_consuls_id = false;
     if let Some(directory) = config.data_dir.as_deref().and_then(ConsulDirectory::around) {
         let adoption = match directory.earlier_adoption()? {
             Some(adoption) => adoption,

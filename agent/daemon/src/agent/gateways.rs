@@ -33,9 +33,10 @@ pub async fn supervise(api: &Arc<Api>, settings: GatewaySettings, tasks: &mut Jo
                 match spec {
                     Ok(spec) => {
                         let source = AgentProxySource::new(Arc::clone(api), &known.token);
-                        let (host, key_directory) =
-                            (source.clone().into_proxy_dependencies(), settings.key_directory.clone());
-                        let (source, capacity) = (Arc::new(source), Arc::clone(&capacity));
+                        let host = source.clone().into_proxy_dependencies();
+                        let key_directory = settings.key_directory.clone();
+                        let source = Arc::new(source);
+                        let capacity = Arc::clone(&capacity);
                         let gateway = Gateway { spec, host, source, capacity, key_directory };
                         let (denied_tx, denied_rx) = watch::channel(false);
                         tasks.spawn_boxed(token_check::run(api.local.clone(), known.service.id.clone(), denied_rx));

@@ -16,14 +16,16 @@ const SERVER_PORT: u16 = 8300;
 pub(super) fn keep_current(settings: &Settings, api: Arc<Api>) -> impl Future<Output = ()> + use<> {
     let servers = settings.config.gossip.invitation.iter().flat_map(|invitation| &invitation.servers);
     let invited_by = servers.map(|server| SocketAddr::new(server.address, server.server_port)).collect();
-    let (applicant, server_port) = (settings.enrollment_identity(), settings.config.network.ports.server);
+    let applicant = settings.enrollment_identity();
+    let server_port = settings.config.network.ports.server;
     let settings = settings.gossip.clone();
     async move {
         let consensus = match &*api {
             Api::Server(server) => Some(&server.consensus),
             Api::Client(_) => None,
         };
-        let (transfer, server_port) = (key_transfer(&api), server_port.unwrap_or(SERVER_PORT));
+        let transfer = key_transfer(&api);
+        let server_port = server_port.unwrap_or(SERVER_PORT);
         let recovery = KeyRecovery {
             env: &api.env,
             access: &api.access,

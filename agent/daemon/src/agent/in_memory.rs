@@ -27,7 +27,8 @@ const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCAL
 pub async fn start(model: Option<&Config>) -> Result<(Agent, agent_api::Client), AgentError> {
     let mut env = Env::real();
     env.network = Arc::new(Disconnected);
-    let (node_id, token) = (env.uuid(), env.uuid());
+    let node_id = env.uuid();
+    let token = env.uuid();
     let mut config = single_server_config(&node_id, SocketAddr::new(ADDRESS.ip(), 8500));
     config.access.enabled = model.is_none_or(|model| model.access.enabled);
     config.access.first_secret = Secret(token.clone());

@@ -29,7 +29,8 @@ pub(super) fn dns_fallback(
     store: Arc<LastKnownResults>,
     access: &Arc<AccessControl>,
 ) -> Option<Arc<LastKnownDns>> {
-    let (network, node) = (&settings.config.network, settings.local.node.clone());
+    let network = &settings.config.network;
+    let node = settings.local.node.clone();
     let is_enabled = !network.dns.is_empty() || !network.encrypted_dns.is_empty();
     is_enabled.then(|| Arc::new(LastKnownDns::new(store, Arc::clone(access), &settings.identity.datacenter, node)))
 }

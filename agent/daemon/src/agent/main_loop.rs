@@ -291,7 +291,8 @@ impl MainLoop {
         let needs = loaded.needs();
         let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars, .. } = loaded;
         super::sidecars::check_registered_sidecars_stay_valid(&agent.local().view(), &invalid_sidecars)?;
-        let (old, new) = (ReloadableConfig::of(&self.config), ReloadableConfig::of(&config));
+        let old = ReloadableConfig::of(&self.config);
+        let new = ReloadableConfig::of(&config);
         let config = config::config_after_reload(&self.config, &config);
         let summary = config.summary(&ignored, pending, &needs);
         agent.reload(&old, new, definitions, summary).await.map_err(|error| error.to_string())?;

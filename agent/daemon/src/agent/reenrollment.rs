@@ -29,7 +29,8 @@ const APPLICATION_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Durati
 impl Settings {
     /// Applies to the hub with a new device key, until the hub admits the device or lets it wait for approval.
     pub(super) async fn apply_as_new_device(&self, env: &Env, invitation: &Invitation, data_dir: &Path) {
-        let (identity, mut backoff) = (&self.identity, APPLICATION_BACKOFF);
+        let identity = &self.identity;
+        let mut backoff = APPLICATION_BACKOFF;
         let request = JoinRequest {
             node: &identity.node_name,
             domain: &identity.domain,

@@ -75,7 +75,8 @@ impl ServerResources {
             tls,
         };
         let pool = rpc::Pool::new(env.clone(), identity.clone());
-        let (store, book) = (Arc::new(Store::new(State::default())), Arc::default());
+        let store = Arc::new(Store::new(State::default()));
+        let book = Arc::default();
         // DNS is served while Raft is still loading the state. Mark the store as behind, so that DNS does not report
         // services as missing before they are loaded.
         store.reset_readiness(StateReadiness::Behind);
@@ -166,8 +167,11 @@ impl ServerResources {
             // Cannot fail: the cell has not been set yet.
             let _ = self.cluster.set(known);
         }
-        let (store, levels, metrics) = (Arc::clone(&self.store), Arc::clone(&self.levels), Arc::clone(metrics));
-        let (access, node) = (Arc::clone(&self.access), identity.node_name.clone());
+        let store = Arc::clone(&self.store);
+        let levels = Arc::clone(&self.levels);
+        let metrics = Arc::clone(metrics);
+        let access = Arc::clone(&self.access);
+        let node = identity.node_name.clone();
         let catalog =
             RaftCatalog { consensus: consensus.clone(), levels, store, metrics, access, node, pool: self.pool.clone() };
         let catalog = Arc::new(catalog);
@@ -284,7 +288,10 @@ fn fleet_deps(
     RaftCatalog { store, consensus, levels, metrics, access, .. }: &RaftCatalog,
     agent: &AgentApi,
 ) -> FleetDeps {
-    let (store, levels, metrics, access) = (store.clone(), levels.clone(), metrics.clone(), access.clone());
+    let store = store.clone();
+    let levels = levels.clone();
+    let metrics = metrics.clone();
+    let access = access.clone();
     FleetDeps {
         store,
         consensus: consensus.clone(),

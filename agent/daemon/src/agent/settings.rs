@@ -84,7 +84,8 @@ pub struct Settings {
 
 /// Returns the address, port and telemetry settings that the API exposes to clients.
 fn debug_config(config: &Config) -> Map<String, Value> {
-    let (ports, telemetry) = (&config.network.ports, &config.telemetry);
+    let ports = &config.network.ports;
+    let telemetry = &config.telemetry;
     let port = |port: Option<u16>| port.map_or(-1, i32::from);
     let network = &config.network;
     let dns = ["tcp", "udp"].map(|scheme| Vec::from_iter(network.dns.iter().map(|at| format!("{scheme}://{at}"))));

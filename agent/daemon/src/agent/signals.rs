@@ -59,7 +59,8 @@ pub(crate) async fn watchdog_tick(beats: &mut Option<Interval>) {
 /// process that takes too long to start.
 pub(crate) async fn wait_as_ready_service<T>(manager: &ServiceManager, work: impl Future<Output = T>) -> T {
     manager.notify_state(ServiceState::Ready);
-    let (mut work, mut beats) = (Box::pin(work), manager.watchdog_interval());
+    let mut work = Box::pin(work);
+    let mut beats = manager.watchdog_interval();
     loop {
         tokio::select! {
             biased;

@@ -65,7 +65,8 @@ impl Agent {
         let mut running = BackgroundTasks { stop: watch::Sender::new(false), tasks: JoinSet::new() };
         let checks = parts.prober.with_agent_tls(agent_tls).unwrap_or_else(|| Arc::clone(&parts.prober));
         restored.save_start_count().await;
-        let (who, catalog) = (settings.gossip.identity.clone(), role.catalog());
+        let who = settings.gossip.identity.clone();
+        let catalog = role.catalog();
         let started = async {
             let local = start_local_state(&settings, &env, catalog, &checks, &mut running).await?;
             Ok::<_, AgentError>((start_gossip(&settings, &env, bound, &local, &mut running).await?, local))
@@ -88,7 +89,8 @@ impl Agent {
         let subsystems = Subsystems { shared, https_tls, views, last_known, local, gossip, control: door };
         let agent = subsystems.into_api(&settings, env, &parts);
         let api = Arc::new(role.start(agent, &settings, who, parts.notification_sender, &mut running));
-        let (http, https) = (listener_addresses(&plain), listener_addresses(&secure));
+        let http = listener_addresses(&plain);
+        let https = listener_addresses(&secure);
         // The memory limit must apply to the first request, and collectors must get its metrics.
         if parts.measures_memory {
             running.enforce_memory_limit(settings.config.limits.memory_bytes_max, &api, &dns);
@@ -204,11 +206,13 @@ fn start_hub_tasks(
     let hub = restored.start(api);
     running.spawn_until_stopped(Arc::clone(&hub).run());
     if let Some(updates) = updates {
-        let (identity, assignments) = (settings.gossip.identity.clone(), hub.release_assignment.subscribe());
+        let identity = settings.gossip.identity.clone();
+        let assignments = hub.release_assignment.subscribe();
         running.spawn_until_stopped(run_updater(Arc::clone(api), updates, identity, assignments));
     }
     let selections = hub.value_selection.subscribe();
-    let (data_dir, stopped) = (settings.config.data_dir.clone(), running.until_stopped());
+    let data_dir = settings.config.data_dir.clone();
+    let stopped = running.until_stopped();
     running.tasks.spawn_boxed(agent_endpoints::report_node_values(
         Arc::clone(api),
         checks,
@@ -239,7 +243,8 @@ async fn open_audit_log(settings: &Settings, env: &Env) -> Result<Option<Arc<Aud
     if settings.config.audit.is_empty() {
         return Ok(None);
     }
-    let (outputs, clock) = (settings.config.audit.clone(), Arc::clone(&env.clock));
+    let outputs = settings.config.audit.clone();
+    let clock = Arc::clone(&env.clock);
     let opened =
         spawn_blocking(move || AuditLog::open(&outputs, &clock)).await.unwrap_or_else(|error| Err(error.into()));
     Ok(Some(Arc::new(opened.map_err(AgentError::Audit)?)))

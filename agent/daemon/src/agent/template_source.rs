@@ -116,7 +116,8 @@ impl PluginRenderer for PluginTemplateRenderer {
     fn wait_until_loading_is<'a>(&'a self, plugin: &'a str, wanted: bool) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             loop {
-                let (mut states, swaps) = (self.plugins.subscribe_to_changes(), self.version_changes(plugin));
+                let mut states = self.plugins.subscribe_to_changes();
+                let swaps = self.version_changes(plugin);
                 if self.is_loading(plugin) == wanted {
                     return;
                 }

@@ -128,7 +128,8 @@ async fn check_reload(api: &Api, source: &Arc<ConfigSource>) -> Result<(), Strin
 async fn wait_for_dns(api: Arc<Api>) {
     let own = InProcessApi::new(api);
     own.wait_for_first_check_results().await;
-    let (client, (_, node)) = (own.agent_client(), own.datacenter_and_node_name());
+    let client = own.agent_client();
+    let (_, node) = own.datacenter_and_node_name();
     loop {
         if let Ok(checks) = client.health().node_checks(node).await
             && !checks.iter().any(|check| check.id == "serfHealth" && check.status == CheckStatus::Critical)

@@ -40,7 +40,8 @@ pub(super) async fn pod_addresses(query: &PodQuery) -> Result<Vec<String>, Strin
 }
 
 async fn list_pod_addresses(server: &ApiServer, query: &PodQuery) -> Result<Vec<String>, String> {
-    let (mut addresses, mut next_page) = (Vec::new(), String::new());
+    let mut addresses = Vec::new();
+    let mut next_page = String::new();
     let mut warnings = 0;
     loop {
         let mut url = append_path(&server.url, &format!("/api/v1/namespaces/{}/pods", query.namespace));
@@ -73,7 +74,8 @@ fn has_invalid_port(pod: &Value, host_network: bool) -> bool {
 
 fn warn_of_invalid_port(pod: &Value, query: &PodQuery) {
     let text = |value: &Value| value.as_str().unwrap_or_default().chars().take(253).collect::<String>();
-    let (name, port) = (text(&pod["metadata"]["name"]), text(&pod["metadata"]["annotations"][PORT_ANNOTATION]));
+    let name = text(&pod["metadata"]["name"]);
+    let port = text(&pod["metadata"]["annotations"][PORT_ANNOTATION]);
     let named = if query.host_network { "a container port with a hostPort" } else { "a container port" };
     tracing::warn!(
         "provider=k8s: skipping pod {name:?} in namespace {}: the annotation {PORT_ANNOTATION} must be a port number \

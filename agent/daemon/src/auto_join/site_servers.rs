@@ -56,7 +56,9 @@ pub async fn find_site_servers(hub: &str, site: Option<&str>) -> Result<SiteServ
 }
 
 fn select_site_servers(instances: &[Instance], hub: &str, site: Option<&str>) -> Result<SiteServers, FindServersError> {
-    let (mut sites, mut servers, mut names) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let mut sites = BTreeSet::new();
+    let mut servers = BTreeSet::new();
+    let mut names = Vec::new();
     for instance in instances {
         let port = instance.attribute("port").and_then(|port| port.parse().ok());
         if let (Some(datacenter), Some(hubs), Some(port)) = (instance.attribute("dc"), instance.attribute("hub"), port)

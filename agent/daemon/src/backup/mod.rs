@@ -112,8 +112,12 @@ async fn back_up(
     // Without the barrier, a partitioned server would mistake its outdated state for an unchanged state.
     barrier(api, Consistency::Default).await.map_err(io::Error::other)?;
     wait_for_nonempty_catalog(api).await?;
-    let (state, term, now_ms) = (api.store.snapshot(), api.consensus.stats().term, api.env.clock.wall_ms());
-    let (last, retain, has_command) = (newest.clone(), settings.retain, settings.command.is_some());
+    let state = api.store.snapshot();
+    let term = api.consensus.stats().term;
+    let now_ms = api.env.clock.wall_ms();
+    let last = newest.clone();
+    let retain = settings.retain;
+    let has_command = settings.command.is_some();
     let current = run_blocking_io(directory, move |directory| {
         directory.set_aside_backups_newer_than(state.index)?;
         let backup = match last.filter(|last| last.is_up_to_date(&state)) {

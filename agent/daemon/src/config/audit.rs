@@ -35,7 +35,8 @@ pub(super) fn read_audit_sinks(reader: &mut SettingsReader<'_>) -> Vec<AuditOutp
 }
 
 fn parse_sinks(document: &ConfigDocument) -> Result<Vec<AuditOutput>, String> {
-    let (mut sinks, mut paths) = (Vec::new(), BTreeSet::new());
+    let mut sinks = Vec::new();
+    let mut paths = BTreeSet::new();
     for block in document.definitions("audit.sink") {
         for (name, body) in block.as_object().ok_or(MISSING_NAME_ERROR)? {
             if !body.is_object() && !body.is_array() {

@@ -14,8 +14,9 @@ const RETAINED_BACKUPS_DEFAULT: i64 = 30;
 pub(super) fn read_backup_settings(reader: &mut SettingsReader<'_>) -> Option<BackupSettings> {
     let document = reader.document;
     let text = |path| document.text(path).filter(|text| !text.is_empty());
-    let (directory, command, retain) =
-        (text("backup.directory"), text("backup.command"), document.int("backup.retain"));
+    let directory = text("backup.directory");
+    let command = text("backup.command");
+    let retain = document.int("backup.retain");
     if directory.or(command).or(text("backup.interval")).is_none() && retain.is_none() {
         return None;
     }

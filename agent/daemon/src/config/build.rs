@@ -390,7 +390,8 @@ const COLLECTOR_PORT: u16 = 8125;
 
 fn read_telemetry_settings(reader: &mut SettingsReader<'_>, warnings: &mut Vec<String>) -> Telemetry {
     let document = reader.document;
-    let (mut allow, mut block) = (Vec::new(), Vec::new());
+    let mut allow = Vec::new();
+    let mut block = Vec::new();
     for rule in document.list("telemetry.prefix_filter") {
         match (rule.strip_prefix('+'), rule.strip_prefix('-')) {
             (Some(prefix), _) => allow.push(prefix.to_owned()),

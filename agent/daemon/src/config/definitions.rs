@@ -52,7 +52,8 @@ fn separate_instances(
 
 /// Whether `later` only overrides `earlier`. It may also move an instance that has an ID of its own and no checks.
 fn is_same_instance(earlier: &ServiceSpec, later: &ServiceSpec) -> bool {
-    let (one, other) = (&earlier.service, &later.service);
+    let one = &earlier.service;
+    let other = &later.service;
     let is_same_place = one.name == other.name && one.address == other.address && one.port == other.port;
     is_same_place || one.id != one.name && earlier.checks.is_empty()
 }

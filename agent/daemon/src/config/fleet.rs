@@ -84,7 +84,8 @@ pub(super) fn read_fleet_limits(reader: &mut SettingsReader<'_>) -> FleetLimits 
         names.iter().filter_map(|name| check_name(name).err()).for_each(|error| report(key, &error.to_string()));
         names.into_iter().collect()
     };
-    let (usable_plugins, replaceable_plugins) = (plugins("usable_plugins"), plugins("replaceable_plugins"));
+    let usable_plugins = plugins("usable_plugins");
+    let replaceable_plugins = plugins("replaceable_plugins");
     let plugin_allow_blocks = document.definitions("fleet.plugin_allow");
     let plugin_allow = match &plugin_allow_blocks[..] {
         [] => Ok(Grants::default()),

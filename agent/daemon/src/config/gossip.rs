@@ -148,7 +148,8 @@ pub(super) fn find_join_invitation(document: &ConfigDocument) -> Result<Option<I
 }
 
 pub(super) fn allowed_cidrs(reader: &SettingsReader<'_>, key: &str) -> Result<Vec<Cidr>, ConfigError> {
-    let (mut networks, mut mistakes) = (Vec::new(), Vec::new());
+    let mut networks = Vec::new();
+    let mut mistakes = Vec::new();
     for text in &reader.document.list(key) {
         match Cidr::parse(text) {
             Some(network) => networks.push(network),

@@ -163,7 +163,9 @@ mod tests {
             let document = ConfigDocument::decode("test", json!({"connect": connect})).expect("the keys are known");
             initial_ca_config(&document, dev, &mut Vec::new()).unwrap().is_some()
         };
-        let (on, off, sidecars) = (json!({"enabled": true}), json!({"enabled": false}), json!({"sidecars": true}));
+        let on = json!({"enabled": true});
+        let off = json!({"enabled": false});
+        let sidecars = json!({"sidecars": true});
         assert_eq!([has_mesh(json!({}), false), has_mesh(json!({}), true)], [false, true]);
         assert_eq!([has_mesh(on, false), has_mesh(off, true), has_mesh(sidecars, false)], [true, false, true]);
     }

@@ -194,7 +194,8 @@ pub fn load_for_validation(given: &ParsedFlags) -> Result<LoadedConfig, ConfigEr
 /// # Errors
 /// A source cannot be read, or the merged settings are invalid, as in [`load`].
 pub fn load_directory_for_validation(directory: &Path) -> Result<LoadedConfig, ConfigError> {
-    let (mut document, mut warnings) = (ConfigDocument::default(), Vec::new());
+    let mut document = ConfigDocument::default();
+    let mut warnings = Vec::new();
     files::merge_config_files(&[directory.to_owned()], None, decode, &mut document, &mut warnings)?;
     build_for_validation(document, false, warnings)
 }
@@ -316,7 +317,8 @@ pub fn read_string_settings<const N: usize>(
 /// # Errors
 /// A file cannot be read, or the merged settings are invalid, as in [`load`].
 pub fn load_with_in_memory_files(unwritten: &[(&str, &str)], files: &[PathBuf]) -> Result<LoadedConfig, ConfigError> {
-    let (mut document, mut warnings) = (ConfigDocument::default(), Vec::new());
+    let mut document = ConfigDocument::default();
+    let mut warnings = Vec::new();
     for (name, text) in unwritten {
         document.merge(decode(name, text, Format::Hcl)?);
     }
@@ -357,7 +359,8 @@ fn decode(source: &str, text: &str, format: Format) -> Result<ConfigDocument, Co
         hcl::key_order::encode_in_written_order(&mut value, text, &[key, "config"]);
     }
     let listed = |many: &str| value.get(many).is_some();
-    let (services, checks) = (listed("services"), listed("checks"));
+    let services = listed("services");
+    let checks = listed("checks");
     let source = SourceText { name: source, text };
     let document = ConfigDocument::decode_with_source_text(source, value)?;
     reject_unknown_keys(source, &document, ["service", "services"], services, definition::decode_services)?;

@@ -111,7 +111,8 @@ pub struct Needs(pub BTreeSet<(Need, String)>);
 impl LoadedConfig {
     /// Lists what this configuration needs.
     pub fn needs(&self) -> Needs {
-        let (mut needs, config) = (Needs::default(), &self.config);
+        let mut needs = Needs::default();
+        let config = &self.config;
         needs.add_outputs(config);
         needs.add_inputs(config);
         self.vital_secrets.iter().for_each(|file| needs.add(Need::Load(file.clone()), "a secret"));
@@ -214,7 +215,8 @@ impl Needs {
     }
 
     fn add_inputs(&mut self, config: &Config) {
-        let (rpc, https) = (&config.agent_tls, &config.https_tls);
+        let rpc = &config.agent_tls;
+        let https = &config.https_tls;
         for file in [&rpc.cert_file, &rpc.key_file, &rpc.ca_file, &rpc.ca_path].into_iter().filter(|it| !it.is_empty())
         {
             self.add(if rpc.has_any_verify_setting() { Need::Load } else { Need::Read }(file.into()), "tls");

@@ -73,8 +73,8 @@ pub(super) fn read_network_settings(
         let address = SocketAddr::new(IPV6_LOOPBACK, port?);
         (!is_written && host.iter().any(|found| found.address == IPV6_LOOPBACK)).then_some(address)
     };
-    let (http_extra_loopback, dns_extra_loopback) =
-        (besides("addresses.http", ports.http), besides("addresses.dns", ports.dns));
+    let http_extra_loopback = besides("addresses.http", ports.http);
+    let dns_extra_loopback = besides("addresses.dns", ports.dns);
     let family_addresses = read_family_addresses(reader, host, warnings);
     let missed = fallbacks.warning();
     let is_fallback = is_fallback || missed.is_some();

@@ -136,7 +136,8 @@ mod tests {
             }"#,
         )
         .unwrap();
-        let (a, b) = (&loaded.config.notifiers["a"], &loaded.config.notifiers["b"]);
+        let a = &loaded.config.notifiers["a"];
+        let b = &loaded.config.notifiers["b"];
         assert_eq!((a.policy, a.config.to_unredacted_json().as_str()), (AlertPolicy::default(), "{}"));
         assert_eq!(
             b.policy,

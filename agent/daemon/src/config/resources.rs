@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn edge_limits_are_lower_than_the_default_limits() {
-        let (default, edge) = (ResourceLimits::default(), ResourceLimits::for_profile("edge").unwrap());
+        let default = ResourceLimits::default();
+        let edge = ResourceLimits::for_profile("edge").unwrap();
         assert!(edge.worker_threads_max < default.worker_threads_max);
         assert!(edge.blocking_threads_max < default.blocking_threads_max);
         assert!(edge.dns_sockets_max < default.dns_sockets_max);

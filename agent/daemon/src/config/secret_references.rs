@@ -77,7 +77,8 @@ fn replace_references<'a>(
     document: &'a ConfigDocument,
     lookup: &mut Lookup<'_>,
 ) -> Result<Cow<'a, ConfigDocument>, ConfigError> {
-    let (mut replacer, mut resolved) = (Replacer { document, lookup }, Cow::Borrowed(document));
+    let mut replacer = Replacer { document, lookup };
+    let mut resolved = Cow::Borrowed(document);
     let tokens = AGENT_TOKEN_CONFIG_KEYS.iter().flat_map(|(_, keys)| *keys).chain(INITIAL_MANAGEMENT_TOKEN_KEYS);
     for key in tokens.chain(&["encrypt", "containers.token"]) {
         if let Some(value) = replacer.value_of(key, document.text(key).unwrap_or_default())? {
@@ -85,7 +86,8 @@ fn replace_references<'a>(
         }
     }
     for key in DEFINITION_KEYS {
-        let (mut blocks, mut is_changed) = (document.definitions(key), false);
+        let mut blocks = document.definitions(key);
+        let mut is_changed = false;
         for block in &mut blocks {
             // A `discover` block is nested in its label.
             let definitions = match block {

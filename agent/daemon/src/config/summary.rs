@@ -10,7 +10,9 @@ impl Config {
     /// Summarizes the running configuration. `ignored` lists the ignored keys, and `restart_required` lists the changes
     /// that take effect after a restart.
     pub(crate) fn summary(&self, ignored: &[&str], restart_required: &[&str], needs: &Needs) -> ConfigSummary {
-        let (network, gossip, backup) = (&self.network, &self.gossip, self.backup.as_ref());
+        let network = &self.network;
+        let gossip = &self.gossip;
+        let backup = self.backup.as_ref();
         ConfigSummary {
             ignored: ignored.iter().map(ToString::to_string).collect(),
             restart_required: restart_required.iter().map(ToString::to_string).collect(),

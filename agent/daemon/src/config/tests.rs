@@ -257,7 +257,8 @@ fn the_agent_uses_a_fallback_address_if_the_host_lacks_the_configured_address() 
     let expected = |bind: &str, advertise: &str, http: &str, is_fallback| {
         (bind.to_owned(), advertise.to_owned(), http.to_owned(), is_fallback)
     };
-    let (offline, online) = (["127.0.0.1"], ["127.0.0.1", "10.1.2.3"]);
+    let offline = ["127.0.0.1"];
+    let online = ["127.0.0.1", "10.1.2.3"];
     let written = r#"bind_addr = "10.1.2.3" client_addr = "127.0.0.1 10.1.2.3""#;
     assert_eq!(bound(written, &offline), expected("127.0.0.1", "127.0.0.1", "127.0.0.1:8500", true));
     assert_eq!(bound(written, &online), expected("10.1.2.3", "10.1.2.3", "127.0.0.1:8500 10.1.2.3:8500", false));
@@ -274,7 +275,8 @@ fn the_agent_uses_a_fallback_address_if_the_host_lacks_the_configured_address() 
 
 #[test]
 fn http_and_dns_listen_on_ipv6_loopback_too_unless_their_address_is_configured() {
-    let (v4, v6) = (["127.0.0.1"], ["127.0.0.1", "::1"]);
+    let v4 = ["127.0.0.1"];
+    let v6 = ["127.0.0.1", "::1"];
     let besides = |hcl: &str, host: &[&str]| {
         let network = build_config_on_host(hcl, host).0.network;
         (
@@ -282,7 +284,8 @@ fn http_and_dns_listen_on_ipv6_loopback_too_unless_their_address_is_configured()
             network.dns_extra_loopback.map(|found| found.to_string()),
         )
     };
-    let (http, dns) = (Some("[::1]:8500".to_owned()), Some("[::1]:8600".to_owned()));
+    let http = Some("[::1]:8500".to_owned());
+    let dns = Some("[::1]:8600".to_owned());
     assert_eq!(besides("", &v6), (http.clone(), dns.clone()));
     assert_eq!(besides("", &v4), (None, None));
     assert_eq!(besides("client_addr = \"127.0.0.1\"", &v6), (None, None));
@@ -327,7 +330,8 @@ fn a_named_file_with_an_unknown_extension_is_skipped_only_if_it_restricts_nothin
 #[test]
 fn tokens_and_the_gossip_key_can_come_from_secret_files() {
     let directory = tempfile::tempdir().unwrap();
-    let (file, key) = (directory.path().join("key"), format!("{}=", "A".repeat(43)));
+    let file = directory.path().join("key");
+    let key = format!("{}=", "A".repeat(43));
     let load = |value: &str| {
         let tokens = format!("acl {{ tokens {{ agent = {value:?} initial_management = {value:?} }} }}");
         load_with_flags(&["-dev", "-hcl", &format!("secret \"k\" {{ file = {file:?} }} encrypt = {value:?} {tokens}")])

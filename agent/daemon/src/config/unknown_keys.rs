@@ -42,7 +42,8 @@ impl fmt::Display for UnknownKey {
 
 /// Says how to write a setting that was given by its dotted path.
 pub(super) fn dotted_name_hint(path: &str) -> String {
-    let (opening, closing) = (path.replace('.', " { "), " }".repeat(path.matches('.').count()));
+    let opening = path.replace('.', " { ");
+    let closing = " }".repeat(path.matches('.').count());
     format!("a name cannot contain a dot, so write `{opening} = ...{closing}`")
 }
 

@@ -85,7 +85,8 @@ pub(super) fn hub_policy_warning(document: &ConfigDocument) -> Option<String> {
 
 /// Reads the settings for connections between a hub and its sites, from the `wan` and `remote_write` blocks.
 fn read_fleet_settings(reader: &mut SettingsReader<'_>) -> FleetSettings {
-    let (document, keep_alive) = (reader.document, reader.duration("wan.keep_alive", 25 * duration::SECOND));
+    let document = reader.document;
+    let keep_alive = reader.duration("wan.keep_alive", 25 * duration::SECOND);
     let mut report = |key: &str, error: &str| reader.mistakes.push(format!("wan.{key}: {error}"));
     if !(5..=300).contains(&keep_alive.as_secs()) {
         report("keep_alive", "must be from 5s to 5m");

@@ -72,7 +72,9 @@ pub(super) async fn verify_and_load(
     slot: &PluginSlot,
     offer: &OfferedVersion,
 ) -> Result<RunnableVersion, LoadFailure> {
-    let (digest, artifact, file) = (offer.version.digest, &offer.version.artifacts[0], offer.files[0].clone());
+    let digest = offer.version.digest;
+    let artifact = &offer.version.artifacts[0];
+    let file = offer.files[0].clone();
     let trust = TrustSettings {
         keys: deps.fetcher.trusted_signing_keys(),
         has_path: matches!(slot.settings.origin, PluginOrigin::File(_)),

@@ -50,14 +50,17 @@ impl PluginStoreSource {
     /// Creates a source for the plugin `name`. The source yields the version with the digest `pinned` if that is set.
     /// Otherwise it follows the version that the plugin's KV key selects.
     pub(super) fn new(deps: &Deps, name: &str, pinned: Option<Digest>) -> PluginStoreSource {
-        let (fetcher, platform) = (Arc::clone(&deps.fetcher), deps.plugins.options().platform);
+        let fetcher = Arc::clone(&deps.fetcher);
+        let platform = deps.plugins.options().platform;
         let watch = |name: &str| {
             fetcher.published_plugin_request(name).watch().backoff(|failures| BACKOFF.delay_after_doublings(failures))
         };
-        let (query, releases) =
-            (watch(name), (!platform.compiles).then(|| watch(&release::storage_name_for_releases(name))));
+        let query = watch(name);
+        let releases = (!platform.compiles).then(|| watch(&release::storage_name_for_releases(name)));
         let name = name.to_owned();
-        let (is_first_query, has_record, processed) = (true, false, None);
+        let is_first_query = true;
+        let has_record = false;
+        let processed = None;
         PluginStoreSource { fetcher, platform, name, pinned, query, releases, is_first_query, has_record, processed }
     }
 
@@ -162,7 +165,8 @@ impl PluginStoreSource {
         for position in
             manifest.select_variants(&self.platform, self.fetcher.trusted_signing_keys()).map_err(unusable)?
         {
-            let (variant, range) = (manifest.variants[position].clone(), ranges[position].clone());
+            let variant = manifest.variants[position].clone();
+            let range = ranges[position].clone();
             let digest = variant.digest;
             offer.files.push(self.fetcher.read_or_download_content(digest, release.digest, range).await?);
             let provenance = FileProvenance::Variant(variant);

@@ -82,7 +82,9 @@ impl VersionSource {
 /// Reads the bundled plugin of this name, if there is one.
 pub(super) async fn find_bundled(deps: &Deps, name: &str) -> Result<Option<OfferedVersion>, SourceError> {
     let options = deps.plugins.options();
-    let (directory, platform, name) = (options.bundled_directory.clone(), options.platform, name.to_owned());
+    let directory = options.bundled_directory.clone();
+    let platform = options.platform;
+    let name = name.to_owned();
     run_blocking_io(move || bundled::find(&directory, &name, &platform))
         .await
         .map_err(|error| ErrorKind::Permanent.with_message(error))

@@ -81,7 +81,9 @@ impl PluginStateStore {
             return;
         }
         let Some(directory) = self.directory.clone() else { return };
-        let (plugin, state, offer) = (name.to_owned(), state.clone(), offer.cloned());
+        let plugin = name.to_owned();
+        let state = state.clone();
+        let offer = offer.cloned();
         let saved = run_blocking_io(move || {
             let _lock = states;
             directory.write(&plugin, &state, offer.as_ref())

@@ -86,7 +86,8 @@ impl UpdateLoop {
         // Do not do so if the version failed to load: such a failure is either temporary, or happens again after a
         // restart.
         if let (true, Some(RolloutAction::Reject { version, reason })) = (is_trial, &output) {
-            let (version, reason) = (*version, reason.clone());
+            let version = *version;
+            let reason = reason.clone();
             self.saved.rejection = Some(VersionRejection { version, reason, conditions: self.conditions });
         }
         let refused = self.rollout.last_rejection().map(|(version, _)| *version);
@@ -196,7 +197,8 @@ impl UpdateLoop {
     fn load(&mut self, version: Digest) {
         (self.work, self.candidate) = (JoinSet::new(), None);
         let offer = self.offered.clone().expect("a plugin version is loaded only after its source offered it");
-        let (deps, slot) = (self.deps.clone(), Arc::clone(&self.slot));
+        let deps = self.deps.clone();
+        let slot = Arc::clone(&self.slot);
         self.work.spawn_boxed(async move {
             BackgroundTaskResult::Loaded(version, offered_version::verify_and_load(&deps, &slot, &offer).await)
         });
@@ -205,7 +207,8 @@ impl UpdateLoop {
     fn start_trial(&mut self, version: Digest) {
         let active = self.slot.active_version().expect("a trial runs only while another plugin version is active");
         let candidate = self.candidate.as_ref().expect("a plugin version is loaded before its trial");
-        let (slot, candidate) = (Arc::clone(&self.slot), Arc::clone(&candidate.version));
+        let slot = Arc::clone(&self.slot);
+        let candidate = Arc::clone(&candidate.version);
         let trial = trial::VersionTrial::new(&self.deps, &slot.name);
         self.work.spawn_boxed(async move {
             BackgroundTaskResult::Tried(version, trial.run(&slot, &active, &candidate).await)
@@ -229,7 +232,8 @@ impl UpdateLoop {
         });
         self.slot.activate_version(Arc::clone(&version));
         self.publish_schemas().await;
-        let (plugin, digest) = (&self.slot.name, version.digest());
+        let plugin = &self.slot.name;
+        let digest = version.digest();
         if version.plugin.is_outdated() {
             tracing::warn!(%plugin, "{OUTDATED_CODE}: precompile it again with this version");
         }

@@ -68,7 +68,8 @@ struct Task<'a> {
 
 impl Task<'_> {
     async fn run(&mut self, timeout: Duration) -> Infallible {
-        let (Task { updater, installer, link, store, env }, mut logged) = (self, None);
+        let Task { updater, installer, link, store, env } = self;
+        let mut logged = None;
         loop {
             let problem = updater.status(env.now()).problem;
             if std::mem::replace(&mut logged, problem.clone()) != problem

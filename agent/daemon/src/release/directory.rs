@@ -62,7 +62,8 @@ impl ReleaseDirectory {
 
     /// Replaces the record atomically and durably.
     pub fn store_record(&self, record: &ReleaseRecord) -> io::Result<()> {
-        let ([path, copy], json) = (RECORD_FILES.map(|name| self.0.join(name)), encode_record(record)?);
+        let [path, copy] = RECORD_FILES.map(|name| self.0.join(name));
+        let json = encode_record(record)?;
         create_private_directory(&self.0)?;
         durable_file::replace_secret(&path, &json)
             .map_err(|error| durable_file::add_file_name_to_error(&path, &error))?;

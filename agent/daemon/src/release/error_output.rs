@@ -24,7 +24,8 @@ pub(super) struct ErrorOutput {
 impl ErrorOutput {
     /// Starts a thread that copies from the returned pipe, so that a stuck log does not stop the supervisor.
     pub fn start() -> io::Result<(ErrorOutput, PipeWriter)> {
-        let ((mut reader, writer), (end, ended)) = (io::pipe()?, oneshot::channel());
+        let (mut reader, writer) = io::pipe()?;
+        let (end, ended) = oneshot::channel();
         let output = ErrorOutput { kept: Arc::default(), ended };
         let kept = Arc::clone(&output.kept);
         std::thread::Builder::new().stack_size(64 << 10).spawn(move || {

@@ -78,7 +78,8 @@ pub(super) fn open_installation(
         compatibility: SupportedDataFormats { level: HIGHEST_SUPPORTED_LEVEL, disk_format: FORMAT_VERSION },
     };
     let launch: LaunchParameters = handover.launch.clone();
-    let (platform, installed_plugins) = (node.platform.clone(), config.plugins.directory.clone());
+    let platform = node.platform.clone();
+    let installed_plugins = config.plugins.directory.clone();
     let installation =
         DiskReleaseInstaller { handover, platform, installed_plugins, is_permitted, lock: Arc::default(), restart };
     let installation = Arc::new(installation);
@@ -91,7 +92,8 @@ impl DiskReleaseInstaller {
         &self,
         work: impl FnOnce(&ReleaseDirectory) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (guard, directory) = (Arc::clone(&self.lock).lock_owned().await, self.handover.directory.clone());
+        let guard = Arc::clone(&self.lock).lock_owned().await;
+        let directory = self.handover.directory.clone();
         spawn_blocking(move || (work(&directory), guard).0).await.map_err(io::Error::other).flatten()
     }
 }

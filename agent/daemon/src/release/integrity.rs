@@ -29,7 +29,8 @@ impl ReleaseDirectory {
         part: ReleasePart,
         files: &[(PathBuf, ReleaseFile)],
     ) -> io::Result<()> {
-        let (root, mut digests) = (self.path().join(release.id.hex()), FileDigests::new());
+        let root = self.path().join(release.id.hex());
+        let mut digests = FileDigests::new();
         for (path, ReleaseFile { content, .. }) in files {
             digests.insert(path.strip_prefix(&root).map_err(io::Error::other)?.to_owned(), *content);
             if part == ReleasePart::Config && !has_content(&copy_of(path), content) {

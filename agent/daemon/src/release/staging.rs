@@ -73,8 +73,9 @@ impl DiskReleaseInstaller {
         candidate: &AcceptedReleases,
     ) -> Result<bool, StagingError> {
         let parts = ReleasePart::ALL.map(|part| self.list_release_files(candidate, part));
-        let (wanted, handover, installed_plugins) =
-            (parts.concat(), self.handover.clone(), self.installed_plugins.clone());
+        let wanted = parts.concat();
+        let handover = self.handover.clone();
+        let installed_plugins = self.installed_plugins.clone();
         let survey = self.run_file_operation(move |directory| {
             let plugins = handover.plugins_path().into_iter().chain([installed_plugins.clone()]);
             let plugins = plugins.flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
@@ -115,7 +116,8 @@ impl DiskReleaseInstaller {
         }
         let needed = download_bytes + missing.iter().map(|file| file.content.size).sum::<u64>();
         if needed > 0 && needed + FREE_DISK_BYTES_MIN > available {
-            let (needed, available) = ((needed + FREE_DISK_BYTES_MIN).div_ceil(1 << 20), available >> 20);
+            let needed = (needed + FREE_DISK_BYTES_MIN).div_ceil(1 << 20);
+            let available = available >> 20;
             return Err(StagingError::Shortage(format!(
                 "the data directory needs {needed} MiB free, and has {available} MiB"
             )));
@@ -165,7 +167,9 @@ impl DiskReleaseInstaller {
             Some(Errno::AGAIN | Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::TXTBSY) => to_stage_error(error),
             _ => StagingError::Unusable(describe_spawn_error(&error)),
         })?;
-        let (_group, mut output, limit) = (ProcessGroup::led_by(&child), Vec::new(), timeout.min(VALIDATION_TIME_MAX));
+        let _group = ProcessGroup::led_by(&child);
+        let mut output = Vec::new();
+        let limit = timeout.min(VALIDATION_TIME_MAX);
         let validation = async {
             if let Some(mut errors) = child.stderr.take() {
                 (&mut errors).take(VALIDATION_OUTPUT_BYTES_MAX).read_to_end(&mut output).await?;
@@ -245,8 +249,8 @@ impl FileToInstall {
 
     fn write(&self, draft: &Path, package: Option<&Path>) -> io::Result<()> {
         let file = File::options().write(true).create(true).truncate(true).mode(0o700).open(draft)?;
-        let (mut out, local) =
-            (BufWriter::with_capacity(BUFFER_BYTES, file), self.local.as_ref().map(File::open).transpose()?);
+        let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
+        let local = self.local.as_ref().map(File::open).transpose()?;
         match (package.zip(self.package), local) {
             (Some((path, Package { encoding, .. })), base) => {
                 unpack(File::open(path)?, encoding, base, self.content.size, &mut out)?;

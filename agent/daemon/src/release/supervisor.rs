@@ -59,7 +59,8 @@ impl SupervisorLauncher {
         let failed = |error: io::Error| format!("could not start the supervisor: {error}");
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?.block_on(async {
             let manager = ServiceManager::from_environment()?;
-            let (beats, signals) = (manager.watchdog_interval(), Signals::listen().map_err(failed)?);
+            let beats = manager.watchdog_interval();
+            let signals = Signals::listen().map_err(failed)?;
             let handover = Handover::for_installed_binary(directory);
             Ok(SupervisorLoop { rules: Supervisor::new(VERSION), handover, manager, beats, signals }.run().await)
         })
@@ -194,7 +195,9 @@ impl SupervisorLoop {
             Ok(agent) => agent,
             Err(error) => return AgentOutcome::Exited(AgentExit::Failed(describe_spawn_error(&error))),
         };
-        let (mut record, mut message, mut kill_reason) = (record.clone(), [0; 1024], None);
+        let mut record = record.clone();
+        let mut message = [0; 1024];
+        let mut kill_reason = None;
         loop {
             let (kill_at, _) = agent.kill_deadline(&record);
             let event = tokio::select! {
@@ -246,7 +249,9 @@ impl AgentProcess {
         let errors = errors.map_or_else(Stdio::inherit, Stdio::from);
         let child = handover.agent_command()?.stderr(errors).stdin(OwnedFd::from(agents_end.into_std()?)).spawn()?;
         let now = Instant::now();
-        let (state, is_asked_to_stop, has_pending_reload) = (None, false, false);
+        let state = None;
+        let is_asked_to_stop = false;
+        let has_pending_reload = false;
         Ok(AgentProcess {
             child,
             notifications,

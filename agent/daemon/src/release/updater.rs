@@ -103,7 +103,8 @@ pub(crate) async fn run_updater(
         running,
         fetched: Vec::new(),
     };
-    let (mut assigned, mut was_waiting) = (None, false);
+    let mut assigned = None;
+    let mut was_waiting = false;
     loop {
         let latest = assignments.borrow_and_update().clone();
         if let Some(assignment) = latest.filter(|latest| assigned.as_ref() != Some(latest)) {
@@ -192,7 +193,8 @@ impl UpdaterTask {
     /// Downloads announced releases, and replaces damaged files of the running ones.
     async fn fetch_files(&mut self) -> Infallible {
         for releases in self.updater.releases_to_fetch() {
-            let (mut backoff, title) = (FETCH_BACKOFF, releases.selection.description());
+            let mut backoff = FETCH_BACKOFF;
+            let title = releases.selection.description();
             while !self.fetched.contains(&releases.selection) {
                 match self.installation.fetch(&self.api, &releases).await {
                     Ok(true) if releases.selection == self.running => {

@@ -35,7 +35,8 @@ fn can_bind(dialer: &RepairDialer) -> bool {
 
 impl Repair {
     pub(super) async fn maintain_connection(self: Arc<Self>) {
-        let (mut faults, mut schedule) = (self.fault.subscribe(), HubDialSchedule::new(self.env.random.u64()));
+        let mut faults = self.fault.subscribe();
+        let mut schedule = HubDialSchedule::new(self.env.random.u64());
         while let Ok(Some(fault)) = faults.wait_for(Option::is_some).await.map(|fault| fault.clone()) {
             let link = tokio::select! {
                 biased;
@@ -96,7 +97,8 @@ impl Repair {
             .await
             .map_err(io::Error::other)?;
         let tls = agent_tls.build_wan_tls().await.map_err(io::Error::other)?;
-        let (node, datacenter) = (config.identity.node_name.clone(), config.identity.datacenter.clone());
+        let node = config.identity.node_name.clone();
+        let datacenter = config.identity.datacenter.clone();
         Ok(hub.zip(tls).map(|(hub, tls)| RepairDialer {
             env: self.env.clone(),
             identity: ServerIdentity {

@@ -49,7 +49,8 @@ impl Repair {
         let data_dir = self.files.data_dir.clone();
         let has_other_id = match fault.api.upgrade().as_deref() {
             Some(Api::Server(server)) => {
-                let ((last_entry, is_damaged), servers) = (server.consensus.log_end(), server.consensus.servers());
+                let (last_entry, is_damaged) = server.consensus.log_end();
+                let servers = server.consensus.servers();
                 let has_other_voters =
                     is_damaged || servers.iter().any(|other| other.voter && other.node != condition.node);
                 let log = LogCondition {
@@ -75,7 +76,8 @@ impl Repair {
     pub(super) async fn carry_out(&self, order: &RepairOrder, starts_cluster: bool) -> io::Result<()> {
         let mut identity: SiteIdentity =
             self.files.load().await.ok_or_else(|| io::Error::other("the site's identity is lost"))?;
-        let (data_dir, action) = (self.files.data_dir.clone(), order.action);
+        let data_dir = self.files.data_dir.clone();
+        let action = order.action;
         let certificate =
             if action == RepairAction::Rejoin { self.issue_certificate(&identity.to_state())? } else { None };
         let aside = data_dir.join(format!("damaged-{:x}", order.id));
@@ -137,8 +139,9 @@ impl Repair {
     }
 
     async fn node_id(&self) -> io::Result<String> {
-        let (configured, store, env) =
-            (self.config().identity.node_id.clone(), RecordStore::new(&self.files.data_dir), self.env.clone());
+        let configured = self.config().identity.node_id.clone();
+        let store = RecordStore::new(&self.files.data_dir);
+        let env = self.env.clone();
         blocking(move || configured.map_or_else(|| store.load_or_create_node_id(|| env.uuid()), Ok)).await
     }
 
@@ -153,7 +156,8 @@ impl Repair {
         let Some(own) = members.into_iter().find(|member| member.node == self.config().identity.node_name) else {
             return Ok(None);
         };
-        let (path, id) = (self.files.data_dir.join(NODE_ID_FILE), own.id.clone());
+        let path = self.files.data_dir.join(NODE_ID_FILE);
+        let id = own.id.clone();
         blocking(move || mirrored::write(&path, id.as_bytes())).await?;
         SurvivingServer::examine(disk, &own.id).await.map(Some).map_err(io::Error::other)
     }
@@ -172,7 +176,8 @@ fn examine_log(data_dir: &Path, salvages: bool) -> io::Result<LogCondition> {
 }
 
 fn set_log_aside(data_dir: &Path, aside: &Path) -> io::Result<()> {
-    let (log, kept) = (data_dir.join("raft"), aside.join("raft"));
+    let log = data_dir.join("raft");
+    let kept = aside.join("raft");
     // If both exist, an interrupted attempt has already moved the old log and begun the new one.
     if log.try_exists()? && !kept.try_exists()? {
         fs::create_dir_all(aside)?;

@@ -76,7 +76,9 @@ impl RepairFiles {
     }
 
     pub async fn store<T: Stored>(&self, value: &T) -> io::Result<()> {
-        let (path, bytes, data_dir) = (self.path::<T>(), serde_json::to_vec(value)?, self.data_dir.clone());
+        let path = self.path::<T>();
+        let bytes = serde_json::to_vec(value)?;
+        let data_dir = self.data_dir.clone();
         blocking(move || mirrored::write(&path, &bytes).and_then(|()| File::open(data_dir)?.sync_all())).await
     }
 

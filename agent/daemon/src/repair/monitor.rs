@@ -153,7 +153,8 @@ impl Repair {
 
 async fn wait_for_proof_in_gossip(server: &ServerApi, mut own: watch::Receiver<Option<String>>) {
     loop {
-        let (roster, proof) = (server.gossip.roster(), own.borrow_and_update().clone());
+        let roster = server.gossip.roster();
+        let proof = own.borrow_and_update().clone();
         let has_proof = |member: &Member| {
             member.profile.tags.get("retires").zip(proof.as_deref()).is_some_and(|(all, own)| all.contains(own))
         };

@@ -32,7 +32,9 @@ impl Repair {
         let config = self.config();
         let joined_with = config.wan.join.iter().find_map(|entry| Invitation::parse_site_invitation(entry));
         let Some(invitation) = config.fleet.invitation.clone().or(joined_with) else { return pending().await };
-        let (node, site, data_dir) = (&config.identity.node_name, &config.identity.datacenter, &self.files.data_dir);
+        let node = &config.identity.node_name;
+        let site = &config.identity.datacenter;
+        let data_dir = &self.files.data_dir;
         let invitation = &invitation.without_secret();
         let request = JoinRequest { node, domain: &config.dns.domain, invitation, site: Some(site), data_dir };
         let mut backoff = BACKOFF;

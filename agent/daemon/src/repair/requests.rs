@@ -70,7 +70,8 @@ impl Repair {
 
     async fn store_order(&self, hub: &str, fault: &Fault, order: RepairOrder) -> io::Result<()> {
         let starts_cluster = self.examine(fault).await.accept(&order).map_err(io::Error::other)?.starts_cluster;
-        let (data_dir, action) = (self.files.data_dir.clone(), order.action);
+        let data_dir = self.files.data_dir.clone();
+        let action = order.action;
         blocking(move || super::disk_reserve::release(&data_dir, action)).await?;
         if let Some(audit) = self.audit_log(fault).await? {
             audit.record_repair(hub, &order, self.env.clock.wall_ms());
@@ -89,7 +90,8 @@ impl Repair {
         if let Some(api) = fault.api.upgrade() {
             return Ok(api.audit.clone());
         }
-        let (outputs, clock) = (self.config().audit.clone(), Arc::clone(&self.env.clock));
+        let outputs = self.config().audit.clone();
+        let clock = Arc::clone(&self.env.clock);
         blocking(move || (!outputs.is_empty()).then(|| AuditLog::open(&outputs, &clock).map(Arc::new)).transpose())
             .await
     }
@@ -117,8 +119,8 @@ impl Repair {
         };
         let policy =
             |config: &Config| ForwardPolicy { listed: config.fleet.forward.clone(), agent_ports: agent_ports(config) };
-        let (config, members) =
-            (self.config(), fault.api.upgrade().map(|api| api.gossip.roster().members.clone()).unwrap_or_default());
+        let config = self.config();
+        let members = fault.api.upgrade().map(|api| api.gossip.roster().members.clone()).unwrap_or_default();
         let admitted = request.authorize(config.wan.fleet.hub_policy.as_deref()).and_then(|()| {
             let own = (&*config.identity.node_name, config.network.advertise);
             Ok((policy(&config).resolve_target(&request.target, own, &members, is_local)?, link.admit_port_forward()?))

@@ -46,7 +46,8 @@ impl CatalogWithCache {
     }
 
     fn reply(&mut self, packet: &[u8]) -> Vec<u8> {
-        let (nothing, mut reply) = (BTreeMap::<String, Vec<Record>>::new(), Vec::new());
+        let nothing = BTreeMap::<String, Vec<Record>>::new();
+        let mut reply = Vec::new();
         self.seed += 1;
         let view = AnswerInputs { seed: self.seed, unix_s: self.unix_s, ..self.world.dns_view(&nothing) };
         let cache = self.cache.get_or_insert_with(Cache::new);

@@ -18,7 +18,8 @@ const BUFFER_BYTES: usize = 2 << 10;
 
 /// Proxies every connection to the listener at `behind`, until the task is dropped.
 pub(super) async fn relay(listener: TcpListener, behind: SocketAddr) {
-    let (mut silent, mut speaking) = (ConnectionSlots::default(), ConnectionSlots::default());
+    let mut silent = ConnectionSlots::default();
+    let mut speaking = ConnectionSlots::default();
     let (speaks, mut spoken) = mpsc::channel(1);
     loop {
         tokio::select! {

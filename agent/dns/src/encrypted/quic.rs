@@ -73,7 +73,8 @@ async fn serve_quic_connection(incoming: Incoming, answers: &StreamHandler) -> R
 }
 
 async fn answer(mut to: SendStream, mut from: RecvStream, answers: &StreamHandler) -> io::Result<()> {
-    let (mut request, mut reply) = (Vec::new(), Vec::new());
+    let mut request = Vec::new();
+    let mut reply = Vec::new();
     timeout(STREAM_IDLE_TIMEOUT, read(&mut from, &mut request)).await??;
     if answers.answer(&request, &mut reply).await {
         timeout(STREAM_IDLE_TIMEOUT, write(&mut to, &reply)).await??;

@@ -56,7 +56,9 @@ mod tests {
                 self.0.fetch_add(1, Ordering::Relaxed);
             }
         }
-        let (mut places, old, new) = (ConnectionSlots::default(), Arc::default(), Arc::default());
+        let mut places = ConnectionSlots::default();
+        let old = Arc::default();
+        let new = Arc::default();
         let waiting = |ended: &Arc<AtomicUsize>| {
             let counted = DropCounter(Arc::clone(ended));
             async move {

@@ -77,7 +77,8 @@ impl Announcement {
 
     fn has_answer(&self, question: &Query) -> bool {
         let address = if self.gossip.is_ipv4() { RecordType::A } else { RecordType::AAAA };
-        let (instance, host) = (&self.instance, &self.host);
+        let instance = &self.instance;
+        let host = &self.host;
         [(&self.service, RecordType::PTR), (instance, RecordType::SRV), (instance, RecordType::TXT), (host, address)]
             .into_iter()
             .any(|(name, kind)| question.name == *name && [kind, RecordType::ANY].contains(&question.query_type))
@@ -139,7 +140,8 @@ mod tests {
     #[test]
     fn a_server_is_discovered_from_a_single_mdns_response() {
         let address = SocketAddr::from(([10, 0, 0, 1], 8301));
-        let (server, mut client) = (Announcement::new("7a1a", address, true).unwrap(), browser(SERVER_SERVICE_TYPE));
+        let server = Announcement::new("7a1a", address, true).unwrap();
+        let mut client = browser(SERVER_SERVICE_TYPE);
         let question =
             server.find_question(&client.build_query_packets(true)[0]).expect("the query is for the service");
         let response =

@@ -62,7 +62,8 @@ async fn run_browser(query: &MdnsQuery) -> Result<Browser, String> {
     let links = open_links(query);
     let end = Instant::now() + query.timeout;
     let mut buffer = vec![0; PACKET_BYTES_MAX];
-    let (mut round, mut has_sent) = (0_u32, false);
+    let mut round = 0_u32;
+    let mut has_sent = false;
     while Instant::now() < end {
         round += 1;
         // The browse query is repeated after 1, 2, 4... seconds, in case a packet was lost.

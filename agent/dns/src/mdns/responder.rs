@@ -51,7 +51,8 @@ pub async fn respond(env: &Env, announcement: &Announcement, attributes: impl Fn
     loop {
         let Some((position, length, sender)) = receive(&links, &mut buffer).await else { continue };
         let Some(question) = announcement.find_question(&buffer[..length]) else { continue };
-        let ((socket, group), state) = (&links[position], &mut states[position]);
+        let (socket, group) = &links[position];
+        let state = &mut states[position];
         let (to, unicast): (SocketAddr, _) = match sender.port() {
             PORT if state.multicast.try_take(MULTICAST_RATE, env.now()) => (*group, None),
             PORT => continue,

@@ -25,11 +25,9 @@ pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Resp
         )));
     }
     for question in &mut questions {
-        let (kind, name, access) = (
-            string_field_or_empty(question, "Resource"),
-            string_field_or_empty(question, "Segment"),
-            string_field_or_empty(question, "Access"),
-        );
+        let kind = string_field_or_empty(question, "Resource");
+        let name = string_field_or_empty(question, "Segment");
+        let access = string_field_or_empty(question, "Access");
         let resource = parse_acl_resource(kind, name)
             .ok_or_else(|| bad_request(format!("Invalid ACL resource requested: {kind:?}")))?;
         let access = match access {

@@ -51,7 +51,8 @@ async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> 
         }
         None => Record::new(Collection::AclToken, &api.env.uuid(), &secret),
     };
-    let (kind, rules) = (string_field_or_empty(body, "Type"), string_field_or_empty(body, "Rules"));
+    let kind = string_field_or_empty(body, "Type");
+    let rules = string_field_or_empty(body, "Rules");
     if !matches!(kind, "" | "client" | "management") {
         return Err(ApiError::internal("Invalid ACL Type"));
     }

@@ -103,7 +103,8 @@ impl TokenOrRole {
         collection: Collection,
         what: &str,
     ) -> Result<Value, String> {
-        let (id, name) = (string_field_or_empty(link, "ID"), string_field_or_empty(link, "Name"));
+        let id = string_field_or_empty(link, "ID");
+        let name = string_field_or_empty(link, "Name");
         let found = api.store.read(|state| match id {
             "" => Record::by_name(state, collection, name),
             id => Record::by_id(state, collection, id),

@@ -89,7 +89,8 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     }
     let ttl_ns = fields.duration("MaxTokenTTL").map_err(|error| AUTH_METHOD_KIND.decoding_error(error))?;
     let limit = |than: &str, limit| {
-        let (ttl, limit) = (duration::format(ttl_ns), duration::format(limit));
+        let ttl = duration::format(ttl_ns);
+        let limit = duration::format(limit);
         Err(ApiError::internal(format!("MaxTokenTTL {ttl} cannot be {than} than {limit}")))
     };
     match ttl_ns {

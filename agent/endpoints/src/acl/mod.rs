@@ -201,7 +201,8 @@ impl AclRecordKind {
         request: &Request,
         fields: &Fields<'_>,
     ) -> Result<Record, ApiError> {
-        let (id, given) = (request.path_after_route(), self.read_string_field(fields, "ID")?);
+        let id = request.path_after_route();
+        let given = self.read_string_field(fields, "ID")?;
         if id.is_empty() {
             let exists = |id: &str| api.store.read(|state| Record::by_id(state, self.collection, id).is_some());
             return match given.is_empty() {
@@ -325,7 +326,8 @@ async fn serve_acl_list(
     view: &(dyn Fn(&State, &Record) -> Option<Value> + Send + Sync),
 ) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let (options, topics) = (ReadOptions::parse(api, request)?, || COLLECTIONS.map(Topic::documents).to_vec());
+    let options = ReadOptions::parse(api, request)?;
+    let topics = || COLLECTIONS.map(Topic::documents).to_vec();
     let found = crate::read::wait_for_query_index(api, &options, topics, last_acl_change_index).await?;
     let state = api.store.snapshot();
     Ok(found.json_array(api, request, Record::iter(&state, collection).filter_map(|record| view(&state, &record))))

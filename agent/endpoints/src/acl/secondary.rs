@@ -85,7 +85,8 @@ pub(super) async fn resolve_token_for_secondary(api: &ServerApi, request: &Reque
         .parameter("for")
         .ok_or_else(|| bad_request("Missing datacenter name: set the `for` query parameter"))?;
     let place = TokenResolutionContext { datacenter: datacenter.to_owned(), default: api.access.settings.default };
-    let (state, secret) = (api.store.snapshot(), request.authorizer.token());
+    let state = api.store.snapshot();
+    let secret = request.authorizer.token();
     let is_local = Record::by_name(&state, Collection::AclToken, secret).is_some_and(|token| is_local_token(&token));
     let is_valid = !is_local && api.access.settings.enabled;
     let token = resolve(&state, secret, api.env.clock.wall_ms(), &place).filter(|_| is_valid).ok_or(UnknownToken)?;

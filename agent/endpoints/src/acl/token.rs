@@ -54,7 +54,9 @@ pub(super) fn token_json(state: &State, token: &Record, secret: Option<&str>) ->
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let now_ms = api.env.clock.wall_ms();
     let wanted = |name: &str| request.parameter(name).unwrap_or_default();
-    let (policy, role, method) = (wanted("policy"), wanted("role"), wanted("authmethod"));
+    let policy = wanted("policy");
+    let role = wanted("role");
+    let method = wanted("authmethod");
     let service = wanted("servicename");
     let filter = crate::agent::service::compile_filter_parameter(request, RecordKind::Tokens)?;
     // A delegated token marks a request from a site connection, which no secret may cross.
@@ -184,7 +186,8 @@ pub(super) async fn create(api: &ServerApi, request: &Request) -> Result<Respons
     require_acls_enabled(api)?;
     let body = TOKEN_KIND.parse_request_body(request)?;
     let fields = TOKEN_KIND.decode_body_fields(&body)?;
-    let (decoded, now_ms) = (decode(&fields)?, api.env.clock.wall_ms());
+    let decoded = decode(&fields)?;
+    let now_ms = api.env.clock.wall_ms();
     let mut token =
         token::create(&api.store.snapshot(), &decoded, now_ms, || api.env.uuid()).map_err(token_api_error)?;
     links::set_permission_fields(api, &TOKEN_KIND, &mut token, &fields)?;
@@ -201,7 +204,8 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
             _ => Err(ApiError::not_found(format!("unknown token operation {what:?}: only \"clone\" is supported"))),
         };
     }
-    let (id, decoded) = (request.path_after_route(), decode(&fields)?);
+    let id = request.path_after_route();
+    let decoded = decode(&fields)?;
     if !decoded.accessor.is_empty() && decoded.accessor != id {
         return Err(bad_request("Token Accessor ID in URL and payload do not match"));
     }
@@ -214,7 +218,8 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
 
 async fn clone_token(api: &ServerApi, request: &Request, id: &str, fields: &Fields<'_>) -> Result<Response, ApiError> {
     TOKEN_KIND.check_id(id)?;
-    let (description, now_ms) = (TOKEN_KIND.read_string_field(fields, "Description")?, api.env.clock.wall_ms());
+    let description = TOKEN_KIND.read_string_field(fields, "Description")?;
+    let now_ms = api.env.clock.wall_ms();
     let original = token::find(&api.store.snapshot(), id, now_ms).ok_or(UnknownToken)?;
     let clone = token::clone_token(original, &description, now_ms, || api.env.uuid()).map_err(token_api_error)?;
     write_token_and_respond(api, request, &clone).await
@@ -222,7 +227,8 @@ async fn clone_token(api: &ServerApi, request: &Request, id: &str, fields: &Fiel
 
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let (secret, now_ms) = (request.authorizer.token(), api.env.clock.wall_ms());
+    let secret = request.authorizer.token();
+    let now_ms = api.env.clock.wall_ms();
     token::check_deletion(&api.store.snapshot(), request.path_after_route(), secret, now_ms)
         .map_err(token_api_error)?;
     TOKEN_KIND.delete(api, request).await

@@ -136,7 +136,8 @@ fn note_from_query(request: &Request) -> String {
 async fn update(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let body = parse_json_body(&request.body)?;
     let fields = Fields::open(&body, &["Status", "Output"], Source::Http, "agent.checkUpdate")?.of("checkUpdate");
-    let (word, output) = (fields.string("Status")?, fields.string("Output")?);
+    let word = fields.string("Status")?;
+    let output = fields.string("Output")?;
     let status =
         Status::parse(&word).ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{word}'")))?;
     update_ttl_check(api, request, status, output).await

@@ -51,7 +51,8 @@ fn discoverers(api: &Api) -> Arc<Discoverers> {
 }
 
 fn discoverer_views(api: &Api) -> Vec<DiscovererView> {
-    let (discoverers, local) = (discoverers(api), api.local.view());
+    let discoverers = discoverers(api);
+    let local = api.local.view();
     let views = discoverers.iter().map(|(name, discoverer)| {
         let Status { last_success_ms, error, failures, missing, rejected, rejections } = discoverer.status();
         DiscovererView {

@@ -83,8 +83,9 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let (name, prune, is_wan_only) =
-        (request.path_after_route(), request.has_parameter("prune"), request.has_parameter("wan"));
+    let name = request.path_after_route();
+    let prune = request.has_parameter("prune");
+    let is_wan_only = request.has_parameter("wan");
     let is_wan_member = match api {
         Api::Server(server) => {
             let is_known = server.wan.force_leave(name, prune);

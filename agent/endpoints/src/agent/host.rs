@@ -59,7 +59,9 @@ fn parse_meminfo(text: &str) -> Value {
     });
     let bytes: BTreeMap<&str, u64> = lines.collect();
     let of = |name: &str| bytes.get(name).copied().unwrap_or(0);
-    let (total, available, free) = (of("MemTotal"), of("MemAvailable"), of("MemFree"));
+    let total = of("MemTotal");
+    let available = of("MemAvailable");
+    let free = of("MemFree");
     let used = total.saturating_sub(free + of("Buffers") + of("Cached") + of("SReclaimable"));
     json!({
         "total": total, "available": available, "used": used, "usedPercent": percent(used, total), "free": free,
@@ -103,7 +105,8 @@ fn os_info(read: &impl Fn(&str) -> String, now_ms: u64) -> Value {
 
 fn disk_usage_info(path: &Path) -> Value {
     let Ok(found) = rustix::fs::statvfs(path) else { return Value::Null };
-    let (total, free) = (found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize);
+    let total = found.f_blocks * found.f_frsize;
+    let free = found.f_bavail * found.f_frsize;
     let used = found.f_blocks.saturating_sub(found.f_bfree) * found.f_frsize;
     json!({
         "path": path, "total": total, "free": free, "used": used, "usedPercent": percent(used, used + free),

@@ -50,7 +50,8 @@ struct AgentSelfView<'a> {
 }
 
 async fn show_agent_self(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let (identity, adjustable) = (&api.identity, api.adjustable.load_full());
+    let identity = &api.identity;
+    let adjustable = api.adjustable.load_full();
     let (me, place, pool) = api.gossip.inspect(|pool| (pool.me(), pool.coordinate().clone(), pool.stats())).await?;
     let view = AgentSelfView {
         config: ConfigView {

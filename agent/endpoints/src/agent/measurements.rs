@@ -56,7 +56,8 @@ fn serve_local_measurements(api: &AgentApi, request: &Request) -> Result<Respons
 }
 
 async fn serve_server_measurements(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (node, check) = (required_parameter(request, "node")?, required_parameter(request, "check")?);
+    let node = required_parameter(request, "node")?;
+    let check = required_parameter(request, "check")?;
     request.require(Access::Read, Resource::Node(node))?;
     if node == api.identity.node_name {
         return serve_local_measurements(api, request);
@@ -72,7 +73,8 @@ async fn serve_server_measurements(api: &ServerApi, request: &Request) -> Result
         return Err(ApiError::not_found(reason));
     };
     let uri = format!("{}?forwarded&node={}&check={}", request.path, escape_query(node), escape_query(check));
-    let (token, agent) = (request.authorizer.token(), request.receiving_agent_name(&api.identity.node_name));
+    let token = request.authorizer.token();
+    let agent = request.receiving_agent_name(&api.identity.node_name);
     let head = RequestHead::Http(HttpHead { method: "GET", uri: uri.into(), token, agent, peer: request.peer });
     let cause =
         match timeout(SERVER_RESPONSE_TIMEOUT, api.servers.forward_http(server.address, &head, Bytes::new())).await {

@@ -68,7 +68,8 @@ pub async fn collect_current_gauges(api: &Api) -> Vec<Gauge> {
     let mut found = vec![gauges::unlabeled_gauge("rpc.queries_blocking", api.metrics.blocking_query_count() as f64)];
     match api {
         Api::Server(server) => {
-            let (state, consensus) = (server.store.snapshot(), &server.consensus);
+            let state = server.store.snapshot();
+            let consensus = &server.consensus;
             found.extend(gauges::state_gauges(&state, &api.identity.datacenter));
             let report = consensus.leadership().is_self.then(|| autopilot::local_health_report(server));
             found.extend(gauges::server_gauges(&state, consensus.stats(), report.as_ref()));

@@ -119,7 +119,8 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
         super::check::reject_command_from_stranger(api, request, check)?;
     }
     let replace_existing_checks = matches!(request.parameter("replace-existing-checks"), Some("" | "true"));
-    let (origin, view) = (registration_origin(api, request), api.local.view());
+    let origin = registration_origin(api, request);
+    let view = api.local.view();
     let permitted = specs.iter().try_for_each(|spec| view.authorize_service(&spec.service, origin));
     let input = |spec: ServiceSpec| {
         let spec = Box::new(ServiceSpec { token: token_for_catalog_sync(spec.token, request), origin, ..spec });

@@ -156,7 +156,8 @@ pub(super) struct Event {
 
 impl Event {
     pub(super) fn start(id: String, auth: Option<AuditedToken>, request: RequestDetails) -> Event {
-        let (timestamp, stage) = (String::new(), Stage::OperationStart);
+        let timestamp = String::new();
+        let stage = Stage::OperationStart;
         Event { id, version: "1", kind: "HTTPEvent", timestamp, auth, request, response: None, stage }
     }
 

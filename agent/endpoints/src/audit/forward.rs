@@ -101,7 +101,8 @@ impl AuditedPortForward {
                 count.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             }
         };
-        let (to_target, from_target) = (counter(&open.to_target), counter(&open.from_target));
+        let to_target = counter(&open.to_target);
+        let from_target = counter(&open.from_target);
         let (read, written) = if open.record.is_at_hub { (to_target, from_target) } else { (from_target, to_target) };
         let local = Box::new(InspectReader::new(InspectWriter::new(local, written), read));
         let expired = sleep(open.record.time_limit);
@@ -159,7 +160,8 @@ impl ConnectionAuditGuard {
         let AuditedPortForward { id, accessor, site, target, time_limit, .. } = &record;
         tracing::info!(%id, %accessor, %site, address = %target, ?time_limit, "opened a forwarded connection");
         record.write_audit_event("OperationStart", Value::Null);
-        let (to_target, from_target) = (Arc::default(), Arc::default());
+        let to_target = Arc::default();
+        let from_target = Arc::default();
         ConnectionAuditGuard { record, started: Instant::now(), to_target, from_target, outcome: "interrupted" }
     }
 
@@ -170,7 +172,8 @@ impl ConnectionAuditGuard {
 
 impl Drop for ConnectionAuditGuard {
     fn drop(&mut self) {
-        let (outcome, duration_ms) = (self.outcome, self.started.elapsed().as_millis() as u64);
+        let outcome = self.outcome;
+        let duration_ms = self.started.elapsed().as_millis() as u64;
         let bytes_to_target = self.to_target.load(Ordering::Relaxed);
         let bytes_from_target = self.from_target.load(Ordering::Relaxed);
         let id = &self.record.id;

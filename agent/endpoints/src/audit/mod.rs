@@ -130,7 +130,8 @@ pub(crate) fn serve_forwarded_request(
     else {
         return serve(head);
     };
-    let (api, token) = (Api::Server(Arc::clone(server)), Secret(head.token.to_owned()));
+    let api = Api::Server(Arc::clone(server));
+    let token = Secret(head.token.to_owned());
     let audited = Box::new(AuditedRequest { log: Arc::clone(log), token, details: RequestDetails::of(&api, request) });
     let answer = serve(head);
     Box::pin(async move { audited.run_and_record(&api, answer, |response| response.status).await })

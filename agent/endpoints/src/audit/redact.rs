@@ -30,7 +30,8 @@ pub(super) fn without_token_secrets(api: &Api, request: &Request, text: &str, by
         let is_suspect = request.path.starts_with("/v1/acl/") || route_of(&request.method, &request.path).is_none();
         is_known_secret(api, uuid) || is_suspect && !is_acl_record_id(api, uuid)
     };
-    let (mut result, mut rest) = (String::new(), text);
+    let mut result = String::new();
+    let mut rest = text;
     while let Some(next) = rest.chars().next().filter(|_| result.len() <= bytes_max) {
         if rest.get(..UUID_BYTES).is_some_and(|start| uuid_error(start).is_none() && may_be_secret(start)) {
             result.push_str(HIDDEN);

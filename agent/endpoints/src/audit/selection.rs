@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn forwarded_requests_are_audited_except_for_background_traffic() {
-        let (client, site) = ("192.0.2.1:4000".parse().ok(), "lictor-delegated:site:1");
+        let client = "192.0.2.1:4000".parse().ok();
+        let site = "lictor-delegated:site:1";
         for (method, path, token, peer, expected) in [
             (Method::GET, "/v1/kv/a?index=4", "", client, true),
             (Method::GET, "/v1/status/leader", "", client, false),

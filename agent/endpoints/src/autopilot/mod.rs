@@ -183,8 +183,11 @@ pub(super) fn local_health_report(api: &ServerApi) -> Report {
 /// Combines the health report with gossip and Raft details.
 fn health_view(api: &ServerApi) -> HealthView {
     let Report { healthy, failure_tolerance, servers } = local_health_report(api);
-    let (roster, now, own_id) = (api.gossip.roster(), api.env.now(), &api.identity.node_id);
-    let (followers, named) = (api.consensus.followers(), api.consensus.servers());
+    let roster = api.gossip.roster();
+    let now = api.env.now();
+    let own_id = &api.identity.node_id;
+    let followers = api.consensus.followers();
+    let named = api.consensus.servers();
     let view = |server: ServerReport| {
         let id = &server.peer.id;
         let member = roster.members.iter().find(|member| member.profile.id.to_string() == *id);

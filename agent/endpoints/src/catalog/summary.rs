@@ -47,10 +47,8 @@ async fn list_node_summaries(api: &ServerApi, request: &Request) -> Result<Respo
 
 async fn show_node_summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let (name, listing) = (
-        required_name_from_path(request, "node name")?,
-        listing::listing_filtered_by_node_meta(api, request, &options),
-    );
+    let name = required_name_from_path(request, "node name")?;
+    let listing = listing::listing_filtered_by_node_meta(api, request, &options);
     let query = |state: &State| {
         let QueryResult { index, value } = state.node(name);
         let node = value.filter(|node| listing.includes_node(node));

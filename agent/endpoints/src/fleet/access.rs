@@ -61,7 +61,8 @@ impl UnprivilegedCaller {
     ) -> Result<(), ApiError> {
         let caller = self.clone();
         let authorize = move |state: &State| {
-            let (old, new) = (stored_revision(state, from)?, stored_revision(state, to)?);
+            let old = stored_revision(state, from)?;
+            let new = stored_revision(state, to)?;
             caller.authorizer(state).authorize_change(&old, &new).map_err(permission_denied_error)
         };
         spawn_blocking_if_blobs_are_large(api, authorize).await?

@@ -116,7 +116,9 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         digest: Digest::parse(request.path_after_route()).map_err(ApiError::bad_request)?,
         size: number("size")?,
     };
-    let (offset, data, chunk_bytes) = (number("offset")?, &request.body[..], CHUNK_BYTES as u64);
+    let offset = number("offset")?;
+    let data = &request.body[..];
+    let chunk_bytes = CHUNK_BYTES as u64;
     let end = offset + data.len() as u64;
     let is_aligned = offset.is_multiple_of(chunk_bytes) && (end.is_multiple_of(chunk_bytes) || end == blob.size);
     if !is_aligned || end > blob.size || data.len() > UPLOAD_BYTES_MAX {

@@ -232,7 +232,8 @@ pub fn check_revision(
     content: impl Fn(&BlobRef) -> Option<Vec<u8>>,
     trusted: &[PublicKey],
 ) -> Vec<String> {
-    let (mut errors, mut checked) = (Vec::new(), BTreeSet::new());
+    let mut errors = Vec::new();
+    let mut checked = BTreeSet::new();
     for assignment in &revision.assignments {
         let plugins = PluginItems::from_assignment(assignment);
         let is_opaque = |item: &Item| {
@@ -277,7 +278,8 @@ impl<'a> PluginItems<'a> {
 
     fn dependencies_of(&self, item: &Item) -> Result<ItemDependencies, String> {
         let find = |kind, name: &str| self.0.get(&(kind, name)).copied();
-        let (file, signature) = (find(ItemKind::PluginFile, &item.name), find(ItemKind::PluginSignature, &item.name));
+        let file = find(ItemKind::PluginFile, &item.name);
+        let signature = find(ItemKind::PluginSignature, &item.name);
         match item.kind {
             ItemKind::Plugin => Ok(ItemDependencies { file, signature: None }),
             ItemKind::PluginSignature if file.is_none() => Err("the assignment has no such plugin file".to_owned()),

@@ -75,7 +75,8 @@ async fn spawn_blocking_if_bundle_is_large<T: Send + 'static>(state: Arc<State>,
 /// Every client agent sends this query, even in a datacenter without a hub. The query therefore needs no permission
 /// until a bundle is applied. After that, it needs `node:write`.
 async fn show_node_definitions(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (node, options) = (request.path_after_route(), ReadOptions::parse(api, request)?);
+    let node = request.path_after_route();
+    let options = ReadOptions::parse(api, request)?;
     let wants_upcoming = request.has_parameter("upcoming");
     let upcoming = |state: &State| wants_upcoming.then(|| state.upcoming_releases()).flatten();
     let snapshot = |state: &State| QueryResult {
@@ -89,7 +90,8 @@ async fn show_node_definitions(api: &ServerApi, request: &Request) -> Result<Res
     if request.has_parameter("index-only") {
         return Ok(found.json(api, request, &serde_json::Map::new()));
     }
-    let (has_bundle, upcoming) = (state.applied_bundle_record().is_some(), upcoming(&state));
+    let has_bundle = state.applied_bundle_record().is_some();
+    let upcoming = upcoming(&state);
     let mut received = decode_applied_definitions(Arc::new(state)).await;
     received.definitions.retain(|named| named.matches_node_name(node));
     Ok(found.json(api, request, &DefinitionsResponse { applied: has_bundle.then_some(received), upcoming }))

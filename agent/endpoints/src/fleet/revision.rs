@@ -99,7 +99,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         return Err(ApiError::bad_request(format!("the manifest exceeds {MANIFEST_BYTES_MAX} bytes")));
     }
     let accessor = request.authorizer.resolved_token().map(|token| token.accessor.clone()).unwrap_or_default();
-    let (trusted, now_ms) = (api.limits.plugin_trust.clone(), api.env.clock.wall_ms());
+    let trusted = api.limits.plugin_trust.clone();
+    let now_ms = api.env.clock.wall_ms();
     let caller = UnprivilegedCaller::of(request, ResourceKind::Fleet)?;
     let submission = Arc::new(RevisionSubmission { request: body, accessor, caller, trusted, now_ms });
     let bytes = api.store.read(store::stored_bytes);
@@ -157,7 +158,8 @@ impl RevisionSubmission {
             caller.authorize_storing_revision(state, base, &revision)?;
         }
         fail_if_any_errors(content::check_revision(&revision, |blob| state.blob(blob), &self.trusted))?;
-        let (id, accessor) = (next_revision_id(state), self.accessor.clone());
+        let id = next_revision_id(state);
+        let accessor = self.accessor.clone();
         let header = RevisionHeader { id, created_ms: self.now_ms, base, author, accessor, message, manifest };
         let stable = state.revision_header(base).filter(|stable| stable.manifest == manifest);
         // A client may send the same request again, for example after a timeout. In that case, return the revision that

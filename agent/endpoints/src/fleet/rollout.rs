@@ -92,7 +92,8 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         api.server().barrier().await?;
         caller.authorize_revision_change(api, start.base, start.revision).await?;
     }
-    let (sites, now_ms) = (api.fleet.sites_for_rollout(), api.env.clock.wall_ms());
+    let sites = api.fleet.sites_for_rollout();
+    let now_ms = api.env.clock.wall_ms();
     update_documents_and_record_history(api, request, |state| match state.delivery_hold() {
         // A token without `acl:write` (`caller` is `Some`) may change only certain items. To find out which items
         // change, the new revision is compared with the stable one. After a restore, while delivery is on hold, the

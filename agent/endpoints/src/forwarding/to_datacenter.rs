@@ -55,7 +55,8 @@ impl ServerApi {
         if let RemoteTarget::Datacenter(datacenter) = to {
             return self.forward_to_datacenter(datacenter, request).await;
         }
-        let (cache, read) = (&self.wan.peer_cache, self.cache_options_for_read(request));
+        let cache = &self.wan.peer_cache;
+        let read = self.cache_options_for_read(request);
         let stale = || {
             read.as_ref().filter(|(_, allows_stale)| *allows_stale).and_then(|(query, _)| cache.cached_response(query))
         };

@@ -70,13 +70,18 @@ impl ServerApi {
     where
         F: Future<Output = Option<Result<T, ApiError>>>,
     {
-        let (consensus, (needs, _), started) = (&self.consensus, declaration_of(request), Instant::now());
+        let consensus = &self.consensus;
+        let (needs, _) = declaration_of(request);
+        let started = Instant::now();
         // Raft watches the leader, so a call to it needs no timeout.
         let policy = Policy { is_repeatable: needs.is_repeatable, hold: consensus.hold_time(), ..Policy::ONE_ROUND };
         let lane = TrafficLane::for_http_request(needs.urgency, policy, &request.body);
-        let (mut attempts, mut held_since, mut failure) = (Attempts::new(policy), started, WriteError::NoLeader);
+        let mut attempts = Attempts::new(policy);
+        let mut held_since = started;
+        let mut failure = WriteError::NoLeader;
         loop {
-            let (leadership, remote) = (consensus.leadership(), consensus.remote_leader());
+            let leadership = consensus.leadership();
+            let remote = consensus.remote_leader();
             let leader =
                 remote.as_ref().map(|(leader, _)| leader).or(leadership.leader.as_ref().filter(|_| leadership.is_self));
             let target = leader.map(|leader| Target { address: leader.address, is_alive: true, is_shortcut: false });

@@ -30,7 +30,9 @@ impl ClientApi {
     /// # Errors
     /// 500 with Consul's message if no server responds.
     pub(crate) async fn forward_to_server(&self, request: &Request) -> Result<Response, ApiError> {
-        let (servers, (mut needs, kind), started) = (&self.servers, declaration_of(request), Instant::now());
+        let servers = &self.servers;
+        let (mut needs, kind) = declaration_of(request);
+        let started = Instant::now();
         if kind == RouteKind::AgentsOnly {
             return Err(permission_denied_error("this route is only for agents"));
         }
@@ -40,7 +42,8 @@ impl ClientApi {
         };
         let is_cached = is_cacheable(request, kind) && self.access.settings.may_serve_cached_responses();
         let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
-        let (is_remote, is_stale) = (remote_datacenter(self, request).is_some(), accepts_stale(options.as_ref()));
+        let is_remote = remote_datacenter(self, request).is_some();
+        let is_stale = accepts_stale(options.as_ref());
         let is_blocking = options.as_ref().is_some_and(|options| options.index > 0);
         if is_remote || is_blocking {
             needs = needs.without_urgency();

@@ -71,7 +71,8 @@ impl LargeList {
 
     /// Returns the exact size of the body, without encoding the values.
     async fn measure(&self) -> usize {
-        let (mut array, mut length) = (ArrayEncoder::new(self.pretty), self.before.len() + self.after.len());
+        let mut array = ArrayEncoder::new(self.pretty);
+        let mut length = self.before.len() + self.after.len();
         for batch in self.entries.chunks(ENTRIES_PER_YIELD) {
             let views = batch.iter().map(|entry| KvView::new(entry));
             let views = views.map(|view| KvView { value: view.value.map(|value| &value[..0]), ..view });
@@ -84,9 +85,11 @@ impl LargeList {
 
     fn into_pieces(self) -> impl Iterator<Item = Bytes> + Send + Sync {
         let LargeList { before, entries, after, pretty } = self;
-        let (mut entries, mut array) = (entries.into_iter(), Some(ArrayEncoder::new(pretty)));
+        let mut entries = entries.into_iter();
+        let mut array = Some(ArrayEncoder::new(pretty));
         let elements = std::iter::from_fn(move || {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while bytes < CHUNK_BYTES
                 && let Some(entry) = entries.next()
             {

@@ -127,7 +127,9 @@ impl<'a> Encoder<'a> {
             batches: 0,
             spans: BTreeMap::new(),
         };
-        let (mut runs, mut length, mut is_cut_short) = (Vec::new(), 0, false);
+        let mut runs = Vec::new();
+        let mut length = 0;
+        let mut is_cut_short = false;
         for Batch { id, records, encode } in batches {
             list.is_filtered |= self.authorizer.take_access_denied_flag();
             let (run, is_filtered) =
@@ -217,7 +219,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_list_that_does_not_fit_in_memory_fails_only_its_request() {
-        let (authorizer, large_lists) = (super::super::tests::request("/v1/kv/", None).authorizer, Semaphore::new(1));
+        let authorizer = super::super::tests::request("/v1/kv/", None).authorizer;
+        let large_lists = Semaphore::new(1);
         let mut encoder = Encoder::new(&authorizer, false, None, &large_lists);
         let error = encoder.concatenate_batches(*b"[]", Vec::new(), usize::MAX / 4).await.unwrap_err();
         assert_eq!(error.status(), StatusCode::SERVICE_UNAVAILABLE);

@@ -75,7 +75,8 @@ struct ListCacheEntries {
 impl ListCache {
     /// Creates a cache that holds at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        let (large_lists, blocking_thread) = (Semaphore::new(CONCURRENT_LARGE_LISTS_MAX), Arc::new(Semaphore::new(1)));
+        let large_lists = Semaphore::new(CONCURRENT_LARGE_LISTS_MAX);
+        let blocking_thread = Arc::new(Semaphore::new(1));
         ListCache { bytes_max, entries: Mutex::default(), large_lists, blocking_thread }
     }
 
@@ -249,7 +250,8 @@ impl ListCacheEntries {
         {
             self.remove(&oldest);
         }
-        let (key, age) = (Arc::<str>::from(key), self.by_age.last_key_value().map_or(0, |(age, _)| age + 1));
+        let key = Arc::<str>::from(key);
+        let age = self.by_age.last_key_value().map_or(0, |(age, _)| age + 1);
         self.by_age.insert(age, Arc::clone(&key));
         self.lists.insert(key, (age, Arc::clone(list)));
         self.bytes += bytes;

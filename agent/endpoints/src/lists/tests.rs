@@ -38,7 +38,8 @@ pub(super) fn request(uri: &str, rules: Option<&str>) -> Request {
 const DENY: agent_core::acl::DefaultPolicy = agent_core::acl::DefaultPolicy::Deny;
 
 fn unfiltered_listing(authorizer: &(dyn Authorize + Sync)) -> CatalogListing<'_> {
-    let (filter, near) = (Filter::default(), DistanceOrder::default());
+    let filter = Filter::default();
+    let near = DistanceOrder::default();
     CatalogListing {
         datacenter: "dc1".into(),
         filter,
@@ -69,7 +70,8 @@ fn register_command(node: usize, id: &str, name: &str, variant: usize) -> Comman
 }
 
 fn random_change(random: &mut SplitMix64) -> Command {
-    let (node, id) = (random.next_below(50), random.next_below(2).to_string());
+    let node = random.next_below(50);
+    let id = random.next_below(2).to_string();
     let name = if id == "0" {
         ["web", "web", "WEB"][random.next_below(3)].to_owned()
     } else {
@@ -147,11 +149,15 @@ async fn list_body(cache: &ListCache, request: &Request, query: &dyn ListQuery, 
 
 #[tokio::test]
 async fn cached_catalog_lists_equal_freshly_encoded_lists() {
-    let (web, any, critical) = ("web".to_owned(), "any".to_owned(), "critical".to_owned());
+    let web = "web".to_owned();
+    let any = "any".to_owned();
+    let critical = "critical".to_owned();
     let of_service = [ListKind::Instances, ListKind::Health, ListKind::ServiceChecks].map(|of| of(web.clone()));
     let others = [ListKind::Nodes, ListKind::Services, ListKind::ChecksInState(any), ListKind::ChecksInState(critical)];
     let subjects = [&of_service[..], &others].concat();
-    let (cache, mut state, mut random) = (ListCache::new(8 << 20), Arc::default(), SplitMix64::new(1));
+    let cache = ListCache::new(8 << 20);
+    let mut state = Arc::default();
+    let mut random = SplitMix64::new(1);
     let mut filtered = BTreeSet::new();
     for round in 0..60 {
         for (number, subject) in subjects.iter().enumerate() {
@@ -192,8 +198,10 @@ async fn cached_key_lists_equal_freshly_encoded_lists() {
         let op =
             if random.next_below(5) == 0 { KvOp::Delete { key } } else { KvOp::Set(KvWrite { key, value, flags: 0 }) };
         server.write(Command::Kv(op)).await.unwrap();
-        let (state, pretty) = (server.store.snapshot(), round % 20 == 0);
-        let (entries, names) = (state.kv_list("b/").value, state.kv_keys("b/", "/").value);
+        let state = server.store.snapshot();
+        let pretty = round % 20 == 0;
+        let entries = state.kv_list("b/").value;
+        let names = state.kv_keys("b/", "/").value;
         let entries = json::encode(&Vec::from_iter(entries.iter().map(|entry| KvView::new(entry))), pretty);
         for (query, expected) in [("recurse", entries), ("keys&separator=/", json::encode(&names, pretty))] {
             let found =
@@ -248,8 +256,10 @@ fn state_with_web_instances(instances: usize) -> Arc<State> {
 
 #[tokio::test]
 async fn only_the_changed_part_of_a_list_is_reencoded_and_concurrent_requests_share_the_result() {
-    let (cache, request, counting, mut state) =
-        (ListCache::new(8 << 20), request("/", None), CountingAuthorizer::default(), state_with_web_instances(1000));
+    let cache = ListCache::new(8 << 20);
+    let request = request("/", None);
+    let counting = CountingAuthorizer::default();
+    let mut state = state_with_web_instances(1000);
     let list = counting.web_health_list();
     join_all((0..10).map(|_| list_body(&cache, &request, &list, &state))).await;
     assert_eq!(counting.take_count(), 1000);
@@ -264,8 +274,10 @@ async fn only_the_changed_part_of_a_list_is_reencoded_and_concurrent_requests_sh
 
 #[tokio::test]
 async fn a_list_is_encoded_once_for_concurrent_requests_even_if_it_is_too_large_to_cache() {
-    let (cache, request, counting, state) =
-        (ListCache::new(1000), request("/", None), CountingAuthorizer::default(), state_with_web_instances(1000));
+    let cache = ListCache::new(1000);
+    let request = request("/", None);
+    let counting = CountingAuthorizer::default();
+    let state = state_with_web_instances(1000);
     let list = counting.web_health_list();
     join_all((0..10).map(|_| list_body(&cache, &request, &list, &state))).await;
     assert_eq!((counting.take_count(), cache.lock().bytes), (1000, 0));
@@ -273,13 +285,12 @@ async fn a_list_is_encoded_once_for_concurrent_requests_even_if_it_is_too_large_
 
 #[tokio::test]
 async fn only_large_lists_wait_for_a_permit_to_encode() {
-    let (cache, counting, large, small) = (
-        ListCache::new(8 << 20),
-        CountingAuthorizer::default(),
-        state_with_web_instances(1000),
-        state_with_web_instances(50),
-    );
-    let (list, requests) = (counting.web_health_list(), ["/0", "/1", "/2", "/small"].map(|path| request(path, None)));
+    let cache = ListCache::new(8 << 20);
+    let counting = CountingAuthorizer::default();
+    let large = state_with_web_instances(1000);
+    let small = state_with_web_instances(50);
+    let list = counting.web_health_list();
+    let requests = ["/0", "/1", "/2", "/small"].map(|path| request(path, None));
     let mut running: Vec<_> =
         requests[..3].iter().map(|request| Box::pin(list_body(&cache, request, &list, &large))).collect();
     for (round, number) in (0..2).flat_map(|round| (0..3).map(move |number| (round, number))) {
@@ -297,8 +308,9 @@ async fn only_large_lists_wait_for_a_permit_to_encode() {
 
 #[tokio::test]
 async fn the_cache_is_bounded_and_evicts_the_oldest_list() {
-    let (cache, counting, state) =
-        (ListCache::new(100_000), CountingAuthorizer::default(), state_with_web_instances(20));
+    let cache = ListCache::new(100_000);
+    let counting = CountingAuthorizer::default();
+    let state = state_with_web_instances(20);
     for number in 0..50 {
         list_body(&cache, &request(&format!("/{number}"), None), &counting.web_health_list(), &state).await;
     }

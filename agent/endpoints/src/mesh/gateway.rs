@@ -31,8 +31,8 @@ async fn list_gateway_services(api: &ServerApi, request: &Request) -> Result<Res
         let value: Vec<(Kind, GatewayLink)> = Kind::GATEWAYS.into_iter().flat_map(of_kind).collect();
         QueryResult { index: state.gateway_links_index(), value }
     };
-    let (topics, inputs) =
-        (|_: &State| agent_mesh_rules::gateway::gateway_link_topics(), |state: &State| query(state).value);
+    let topics = |_: &State| agent_mesh_rules::gateway::gateway_link_topics();
+    let inputs = |state: &State| query(state).value;
     let found = wait_for_new_inputs(api, &options, topics, State::gateway_links_index, inputs).await?;
     let found = found.with_result(api.store.read(query));
     let visible = found.value.iter().filter(|(_, link)| may_read(request, link));

@@ -17,7 +17,8 @@ pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/internal/connect/policy/" => show).with_serving_location(ServingLocation::Ours)];
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (options, settings) = (ReadOptions::parse(api, request)?, connection_policy_for_request(api, request));
+    let options = ReadOptions::parse(api, request)?;
+    let settings = connection_policy_for_request(api, request);
     let found = read_inbound_policy(api, &request.authorizer, &options, settings, request.path_after_route()).await?;
     Ok(found.json(api, request, &found.value))
 }
@@ -33,8 +34,8 @@ pub(super) async fn read_inbound_policy(
 ) -> Result<ReadResult<InboundPolicy>, ApiError> {
     token.require(Access::Write, Resource::Service(service))?;
     super::require_entry_read_access(token, Kind::ServiceIntentions, service)?;
-    let (index, policy) =
-        (InboundPolicy::last_change_index, |state: &State| InboundPolicy::from_state(state, &settings, service));
+    let index = InboundPolicy::last_change_index;
+    let policy = |state: &State| InboundPolicy::from_state(state, &settings, service);
     // At a hub, building a policy reads every site's record, so it must not be built for each change.
     let inputs =
         |state: &State| if state.site_documents().next().is_some() { Err(index(state)) } else { Ok(policy(state)) };

@@ -251,8 +251,8 @@ fn find_exact_intention(
     api: &ServerApi,
     request: &Request,
 ) -> Result<(NamespacedName, NamespacedName, Option<Intention>), ApiError> {
-    let (source, destination) =
-        (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
+    let source = namespaced_parameter(request, "source")?;
+    let destination = namespaced_parameter(request, "destination")?;
     let found = api.store.read(|state| Intention::find_exact_intention(state, &source, &destination));
     Ok((source, destination, found))
 }
@@ -273,8 +273,8 @@ async fn show_exact_intention(api: &ServerApi, request: &Request) -> Result<Resp
 }
 
 async fn put_exact_intention(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (source, destination) =
-        (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
+    let source = namespaced_parameter(request, "source")?;
+    let destination = namespaced_parameter(request, "destination")?;
     let one = intention_from_body(request)?;
     let before =
         api.store.read(|state| Intention::find_exact_intention_for_peer(state, &source, &one.peer, &destination));
@@ -335,8 +335,8 @@ async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<
 }
 
 async fn check_connection_allowed(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (source, destination) =
-        (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
+    let source = namespaced_parameter(request, "source")?;
+    let destination = namespaced_parameter(request, "destination")?;
     if let Some(kind) = request.parameter("source-type").filter(|kind| !matches!(*kind, "" | "consul")) {
         return Err(ApiError::internal(format!("unsupported SourceType: {kind:?}")));
     }

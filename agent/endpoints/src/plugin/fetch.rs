@@ -226,7 +226,8 @@ pub async fn download(client: &Client, file: Digest, range: Range<u64>) -> Resul
             "the plugin file {file} exceeds the limit of {RELEASE_FILE_BYTES_MAX} bytes"
         )));
     }
-    let (mut bytes, mut position) = (Vec::new(), range.start);
+    let mut bytes = Vec::new();
+    let mut position = range.start;
     while position < range.end {
         let start = position % CHUNK_BYTES;
         let length = (CHUNK_BYTES - start).min(range.end - position);

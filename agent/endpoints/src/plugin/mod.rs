@@ -104,7 +104,8 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let offset = parse_uint_parameter(request, "offset")?.ok_or_else(|| missing("offset"))?;
     // Reject an oversized chunk here, because the Raft log would store it even if the state machine rejected it.
     if request.body.len() as u64 > CHUNK_BYTES {
-        let (bytes, text) = (request.body.len(), format!("but the limit is {CHUNK_BYTES}"));
+        let bytes = request.body.len();
+        let text = format!("but the limit is {CHUNK_BYTES}");
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the chunk has {bytes} bytes, {text}")));
     }
     // Not a server error, after which a client would try again. An invalid size gets its own error.
@@ -144,7 +145,8 @@ async fn get_chunk_or_upload_progress(api: &ServerApi, request: &Request) -> Res
 }
 
 fn slice_requested_range(request: &Request, chunk: &Bytes) -> Result<Bytes, ApiError> {
-    let (size, start) = (chunk.len() as u64, parse_uint_parameter(request, "start")?.unwrap_or(0));
+    let size = chunk.len() as u64;
+    let start = parse_uint_parameter(request, "start")?.unwrap_or(0);
     let end = parse_uint_parameter(request, "length")?.map_or(size, |length| start.saturating_add(length));
     if start > end || end > size {
         return Err(ApiError::bad_request(format!("start and length exceed the chunk, which has {size} bytes")));

@@ -43,7 +43,8 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
             return response;
         }
     }
-    let (roster, now_ms) = (api.gossip.roster(), api.env.monotonic_unix_ms());
+    let roster = api.gossip.roster();
+    let now_ms = api.env.monotonic_unix_ms();
     let is_readable = |node: &GossipMember<'_>| request.authorizer.allows(Access::Read, Resource::Node(node.name));
     let reports = api.plugin_reports.lock();
     let nodes = roster.members.iter().filter_map(to_gossip_member).filter(is_readable);

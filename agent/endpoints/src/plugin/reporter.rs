@@ -28,7 +28,8 @@ const REPORT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::f
 pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify>) {
     let mut failures = 0;
     loop {
-        let (current, token) = (report(), api.access.token(TokenPurpose::Agent));
+        let current = report();
+        let token = api.access.token(TokenPurpose::Agent);
         let outdated = async {
             while report() == current {
                 changed.notified().await;

@@ -132,7 +132,8 @@ async fn invalid_upload_and_publish_requests_are_rejected_with_the_reason() {
 
 #[tokio::test]
 async fn publishing_requires_a_trusted_signature() {
-    let (ours, theirs) = (SigningKey::from_seed(&[1; 32]).0, SigningKey::from_seed(&[2; 32]).0);
+    let ours = SigningKey::from_seed(&[1; 32]).0;
+    let theirs = SigningKey::from_seed(&[2; 32]).0;
     let api = api_trusting_keys(&[&ours]).await;
     let digest = upload(&api, b"plugin").await;
     let body = |signature: Option<agent_core::signature::Signature>| {
@@ -208,7 +209,8 @@ async fn a_plugin_file_is_downloaded_once_and_verified_on_every_read() {
 async fn a_download_returns_exactly_the_requested_byte_range() {
     let api = api_with_catalog_sync().await;
     let bytes: Vec<u8> = (0..2 * CHUNK_BYTES + 10).map(|position| (position % 251) as u8).collect();
-    let (digest, size) = (upload_and_publish(&api, "redis", &bytes).await, bytes.len() as u64);
+    let digest = upload_and_publish(&api, "redis", &bytes).await;
+    let size = bytes.len() as u64;
     let client = InProcessApi::new(Arc::clone(&api)).agent_client();
     for range in [0..4, 0..size, 7..CHUNK_BYTES, CHUNK_BYTES - 1..2 * CHUNK_BYTES + 1, size - 10..size] {
         let expected = &bytes[range.start as usize..range.end as usize];

@@ -225,8 +225,10 @@ async fn execute_with_failover(api: &ServerApi, request: &Request, asked: &str) 
     }
     query.service.connect |= request.is_parameter_enabled("connect");
     let limit = parse_limit(request)?;
-    let (local, mut found) = (execute_locally(api, request, &query).await?, Vec::new());
-    let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
+    let local = execute_locally(api, request, &query).await?;
+    let mut found = Vec::new();
+    let mut datacenter = api.identity.datacenter.clone();
+    let mut failovers = 0;
     if local.is_empty() && query.has_failover_targets() {
         let elsewhere = api.wan.execute_failover(&query, request.authorizer.token(), QueryClient::Http).await;
         let elsewhere = elsewhere.map_err(ApiError::internal)?;

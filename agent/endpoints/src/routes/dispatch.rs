@@ -214,7 +214,8 @@ async fn serve_unless_disk_is_faulty(
     route: &Route,
     handler: ServerHandler,
 ) -> Result<Response, ApiError> {
-    let (started, is_faulty) = (Instant::now(), || api.consensus.leader_if_local_disk_is_faulty().is_some());
+    let started = Instant::now();
+    let is_faulty = || api.consensus.leader_if_local_disk_is_faulty().is_some();
     if !is_faulty() || is_answerable_without_leader(api, request) {
         let answered = dispatch_server_route(api, request, route, handler).await;
         if answered.is_ok() || request.method != Method::GET || !is_faulty() {

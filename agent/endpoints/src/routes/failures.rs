@@ -13,7 +13,8 @@ pub(super) fn record_failed_request(api: &AgentApi, request: &Request, route: &R
     let from = request.client_address_label();
     let message = request.error_for_log(error.to_string());
     // The pattern contains no name and no secret.
-    let (faults, call) = (&api.env.faults, format_args!("{method} {}", route.pattern));
+    let faults = &api.env.faults;
+    let call = format_args!("{method} {}", route.pattern);
     if error.status().is_server_error() {
         let cause = format!("{call} from {}: {message}", caller(request));
         if faults.record(FaultKind::ServerError, &error_class(&message), &cause) {

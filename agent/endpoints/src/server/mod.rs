@@ -71,7 +71,8 @@ async fn accept_until_stopped(listener: Box<dyn Listener>, api: Arc<Api>, stop: 
     let compressor = Arc::new(Compressor::new());
     let overflow = Arc::new(Overflow::new());
     let admit = |open: &mut JoinSet<()>, stream, peer: Option<SocketAddr>| {
-        let (max, api) = (api.adjustable.load().connections_per_client_max, Arc::clone(&api));
+        let max = api.adjustable.load().connections_per_client_max;
+        let api = Arc::clone(&api);
         let compressor = Arc::clone(&compressor);
         if let Some(place) = peers.reserve_slot(peer, max) {
             return drop(open.spawn(serve_connection(
@@ -232,7 +233,8 @@ async fn respond_within_session(api: &Arc<Api>, request: &mut Request, charge: &
 
 /// Serves a request, and sets `charge` to the memory of its response. A blocking query is shed if memory runs low.
 pub(super) async fn respond_with_load_shedding(api: &Api, request: &mut Request, charge: &mut Charge) -> Response {
-    let (budget, mut admission) = (&api.shedding.responses, ResponseAdmission::default());
+    let budget = &api.shedding.responses;
+    let mut admission = ResponseAdmission::default();
     loop {
         let mut response = match api.shedding.is_sheddable(request) {
             // Boxed, so that the futures of the many non-blocking requests stay small.

@@ -59,7 +59,8 @@ mod tests {
             limits.response_headers.insert("access-control-allow-origin".to_owned(), allowed.to_owned());
             limits
         };
-        let (own, evil) = ("http://consul.example:8500", "https://evil.example");
+        let own = "http://consul.example:8500";
+        let evil = "https://evil.example";
         for (method, sent, limits, expected) in [
             (Method::PUT, vec![], ApiLimits::default(), true),
             (Method::PUT, vec![("origin", own)], ApiLimits::default(), true),

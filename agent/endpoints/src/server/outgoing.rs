@@ -173,7 +173,8 @@ fn is_same_buffer(a: &Bytes, b: &Bytes) -> bool {
 
 /// Compresses a stream of `remaining` bytes. Each chunk is flushed, because the next may be slow to arrive.
 fn gzip_chunks(chunks: Chunks, mut remaining: usize) -> Chunks {
-    let (mut encoder, buffer_bytes) = (GzEncoder::new(Vec::new(), Compression::fast()), chunks.buffer_bytes);
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    let buffer_bytes = chunks.buffer_bytes;
     let compressed = chunks.map(move |chunk| {
         if remaining > 0 {
             remaining = remaining.saturating_sub(chunk.len());
@@ -235,7 +236,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_of_known_length_is_compressed() {
-        let (json, mut decoded) = (json_of_size(1_200_000), Vec::new());
+        let json = json_of_size(1_200_000);
+        let mut decoded = Vec::new();
         let body = Content::Stream(stream_in_slices(json.clone()).with_sizes(Some(json.len()), 0));
         let response = Response { body, ..Response::from_encoded_json("") };
         let response = prepare_response(&Compressor::new(), response, ContentCoding::Gzip).await;
@@ -249,7 +251,8 @@ mod tests {
         let request = hyper::Request::get("/v1/kv/").version(Version::HTTP_10).header(ACCEPT_ENCODING, "gzip");
         let coding = ContentCoding::for_request(&request.body(()).unwrap().into_parts().0, "192.0.2.1:1".parse().ok());
         let body = Content::Stream(Chunks::from_whole(json_of_size(100_000)));
-        let (length, response) = (body.length(), Response { body, ..Response::from_encoded_json("") });
+        let length = body.length();
+        let response = Response { body, ..Response::from_encoded_json("") };
         assert_eq!(prepare_response(&Compressor::new(), response, coding).await.body.length(), length);
     }
 
@@ -270,7 +273,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_shared_by_several_responses_is_compressed_once() {
-        let (compressor, body) = (Compressor::new(), json_of_size(300_000));
+        let compressor = Compressor::new();
+        let body = json_of_size(300_000);
         let respond = |body: &Bytes| {
             prepare_response(&compressor, Response::from_encoded_json(body.clone()), ContentCoding::Gzip)
         };
@@ -304,7 +308,8 @@ mod tests {
             (Response::stream(Chunks::new(stream::iter([json_of_size(10_000)]))), ContentCoding::Gzip, false),
         ];
         for (response, coding, varies) in cases {
-            let (body, encoding) = (response.body_bytes().to_vec(), response.headers.get(CONTENT_ENCODING).cloned());
+            let body = response.body_bytes().to_vec();
+            let encoding = response.headers.get(CONTENT_ENCODING).cloned();
             let response = prepare_response(&compressor, response, coding).await;
             assert!(response.body_bytes() == body && response.headers.get(CONTENT_ENCODING) == encoding.as_ref());
             assert_eq!(response.headers.contains_key(VARY), varies);
@@ -320,7 +325,8 @@ mod tests {
         let expected = get(Arc::clone(&api), "/v1/kv/?recurse".to_owned()).await;
         for accepted in ["gzip", "identity"] {
             let (mut client, stream) = tokio::io::duplex(1 << 16);
-            let (peer, compressor) = ("192.0.2.1:1".parse().ok(), Arc::new(Compressor::new()));
+            let peer = "192.0.2.1:1".parse().ok();
+            let compressor = Arc::new(Compressor::new());
             tokio::spawn(crate::server::serve_connection(
                 Box::new(stream),
                 peer,

@@ -27,7 +27,8 @@ pub(super) struct ArchiveSummary {
 }
 
 pub(super) fn verify_and_summarize(from: impl Read) -> Result<ArchiveSummary, String> {
-    let (mut name, mut is_in_fleet) = (None, false);
+    let mut name = None;
+    let mut is_in_fleet = false;
     let verified = archive::verify_and_inspect(from, |record| match record.document() {
         Some(Document { collection: Collection::Site, .. }) => is_in_fleet = true,
         Some(Document { collection: Collection::Authority, id, text, .. }) if id == SIGNING_CA_DOCUMENT_ID => {

@@ -76,7 +76,8 @@ pub(super) fn allocate_part_buffer() -> Vec<u8> {
 /// Receives one gzipped part of a snapshot's state from the agent that holds the archive.
 pub(super) async fn receive_part(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     protect_own_data(api, request, request.parameter("origin"))?;
-    let (position, body) = (RestorePartPosition::from_request(request)?, request.body.clone());
+    let position = RestorePartPosition::from_request(request)?;
+    let body = request.body.clone();
     let mut part = allocate_part_buffer();
     let part =
         run_blocking(move || match GzDecoder::new(&body[..]).take(RESTORE_PART_BYTES + 1).read_to_end(&mut part) {
@@ -147,7 +148,8 @@ async fn check_snapshot_fits(
     api: &ServerApi,
     RestorePartPosition { size, records, .. }: RestorePartPosition,
 ) -> Result<(), ApiError> {
-    let (state, limit) = (api.store.snapshot(), api.limits.memory_bytes_max);
+    let state = api.store.snapshot();
+    let limit = api.limits.memory_bytes_max;
     let data_dir = api.access.settings.data_dir.clone().filter(|_| size > RESTORE_PART_BYTES);
     run_blocking(move || {
         if let Some(data_dir) = data_dir {

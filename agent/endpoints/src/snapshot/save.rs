@@ -38,7 +38,9 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     let options = ReadOptions { index: 0, ..ReadOptions::parse(api, request)? };
     let _charge = response_memory::reserve(&api.shedding.responses, request, SPOOL_MEMORY_BYTES).await?;
     let found = read(api, &options, Vec::new, |state| QueryResult { index: state.index, value: state.clone() }).await?;
-    let (state, term, now_ms) = (found.value.clone(), api.consensus.stats().term, api.env.clock.wall_ms());
+    let state = found.value.clone();
+    let term = api.consensus.stats().term;
+    let now_ms = api.env.clock.wall_ms();
     let datacenter = api.identity.datacenter.clone();
     let pack = move |out: &mut dyn Write| archive::pack_with_origin(&state, Some(&datacenter), term, now_ms, out);
     let mut response = found.add_read_headers(Response::empty(StatusCode::OK));
@@ -46,7 +48,8 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     // Buffer the whole archive before responding only if the request was not forwarded. A forwarding agent would time
     // out while it waits for the response to start.
     if request.agent.is_none() {
-        let (mut spool, write) = (ArchiveSpool::new(api), pack.clone());
+        let mut spool = ArchiveSpool::new(api);
+        let write = pack.clone();
         match run_blocking(move || write(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
             Ok(spool) => return attach_spooled_body(response, spool).await,
             // Continue without a spool: a server with a full or failing disk needs a backup most urgently.

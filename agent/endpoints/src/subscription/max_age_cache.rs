@@ -67,7 +67,8 @@ pub(super) fn is_cacheable(request: &Request) -> bool {
 
 pub(super) async fn read_through_cache(api: &ClientApi, request: &Request) -> Result<Response, ApiError> {
     let Some(key) = cache_key_for(api, request).await else { return api.forward_to_server(request).await };
-    let (cache, control) = (&api.subscriptions.simple, request.cache_control.as_deref().copied().unwrap_or_default());
+    let cache = &api.subscriptions.simple;
+    let control = request.cache_control.as_deref().copied().unwrap_or_default();
     if let Some(response) = cache.get(&key, |age| control.is_fresh(age)) {
         return Ok(response);
     }

@@ -217,7 +217,8 @@ async fn answer_from_view(
     options: &ReadOptions,
     deadline: Instant,
 ) -> Option<Response> {
-    let (api, is_cached) = (via.api(), request.has_parameter("cached"));
+    let api = via.api();
+    let is_cached = request.has_parameter("cached");
     let subscription = api.subscriptions.views.subscribe(key.clone(), &via.upstream())?;
     let is_hit = subscription.has_contents();
     let accepts_outdated = is_cached && api.access.settings.may_serve_cached_responses();

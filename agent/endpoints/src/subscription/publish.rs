@@ -95,8 +95,9 @@ async fn answer_subscriber_poll(api: &ServerApi, request: &Request) -> Result<Re
     let poll = postcard::from_bytes::<PollRequest>(&request.body).ok();
     let poll = poll.filter(|poll| poll.subject.name().len() <= NAME_BYTES_MAX);
     let poll = poll.ok_or_else(|| ApiError::bad_request("the request body is not a valid subscription"))?;
-    let (mut options, token, secret) =
-        (ReadOptions::parse(api, request)?, request.permissions_to_enforce()?, request.authorizer.token());
+    let mut options = ReadOptions::parse(api, request)?;
+    let token = request.permissions_to_enforce()?;
+    let secret = request.authorizer.token();
     let publications = &api.subscriptions.publications;
     api.metrics.count_read_request();
     if api.access.is_resolved_by_primary(&api.store, secret) {
@@ -119,7 +120,8 @@ async fn answer_subscriber_poll(api: &ServerApi, request: &Request) -> Result<Re
         publisher.plan_update(api.env.now(), state, poll, api.access.resolve_cached(&api.store, secret)?)
     };
     publications.polled.notify_one();
-    let (pretty, is_remote) = (api.limits.pretty, request.is_remote_origin);
+    let pretty = api.limits.pretty;
+    let is_remote = request.is_remote_origin;
     let body = match plan.is_delta().then(|| plan.compute_update(pretty)) {
         Some(update) if update.instances.len() <= SMALL_DELTA_INSTANCES_MAX => wire::encode(&update, is_remote),
         delta => {
@@ -142,7 +144,8 @@ fn latest_version(api: &ServerApi, subject: &Subject) -> Arc<InstanceSetVersion>
 /// return in that case too, so that the subscriber learns the new index. Callers pass `false` for a subscriber in
 /// another datacenter, to save traffic on a WAN connection that may be metered.
 async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptions, follows_index: bool) {
-    let (deadline, _waiting) = (Instant::now() + options.wait, api.metrics.track_blocking_query());
+    let deadline = Instant::now() + options.wait;
+    let _waiting = api.metrics.track_blocking_query();
     let position = || {
         let version = latest_version(api, subject);
         (version.index.max(options.index_min), version.topics.clone(), version.has_shared_index)

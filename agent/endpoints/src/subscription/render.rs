@@ -63,13 +63,14 @@ async fn render_instances(
         Subject::Service(name) => list::ListKind::Health(name.clone()),
         Subject::Connect(name) => list::ListKind::MeshHealth(name.clone()),
     };
-    let (query, cursor) =
-        (CatalogList { subject, listing: parse_health_listing(via, request, options)? }, &view.cursor);
+    let query = CatalogList { subject, listing: parse_health_listing(via, request, options)? };
+    let cursor = &view.cursor;
     // The same index can stand for different results on different servers, or with different permissions. The cache key
     // therefore includes the permissions and the server that sent the view's data.
     let permissions = cursor.permissions.map(|permissions| permissions.hex()).unwrap_or_default();
     let key = format!("{} {permissions} {} {}", cursor.publisher, cursor.is_filtered, question_of(request));
-    let (lists, pretty) = (&via.api().subscriptions.lists, view.pretty || request.has_parameter("pretty"));
+    let lists = &via.api().subscriptions.lists;
+    let pretty = view.pretty || request.has_parameter("pretty");
     let state = || Arc::clone(&view.state);
     let body =
         lists.get_or_encode_by_key(Some(key), &request.authorizer, &query, pretty, view.index, &state).await.ok()?;

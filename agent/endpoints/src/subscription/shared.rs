@@ -129,7 +129,8 @@ pub(super) async fn forward_blocking_query(
     deadline: Instant,
     mut has_waited: bool,
 ) -> Result<Response, ApiError> {
-    let (api, key) = (via.api(), key_of(request, index));
+    let api = via.api();
+    let key = key_of(request, index);
     let mut sender = None;
     while sender.is_none() && Instant::now() < deadline {
         match api.subscriptions.flights.start_or_join(key) {
@@ -155,7 +156,8 @@ fn key_of(request: &Request, index: Index) -> Digest {
     let modes = ["stale", "cached"].map(|name| u8::from(request.has_parameter(name)));
     // `?near=_agent` depends on the agent that received the request.
     let agent = request.agent.as_deref().filter(|_| request.has_parameter("near")).unwrap_or_default();
-    let (question, agent) = (question_of(request), Digest::of(agent.as_bytes()));
+    let question = question_of(request);
+    let agent = Digest::of(agent.as_bytes());
     Digest::of_chunks([&index.to_be_bytes()[..], &modes, agent.as_bytes(), question.as_bytes()])
 }
 

@@ -98,7 +98,9 @@ fn decode_kv(value: &Value) -> Result<DecodedOp, DecodeError> {
     reject_other_namespace_in(value)?;
     let known = ["Verb", "Key", "Value", "Flags", "Index", "Session", "Namespace"];
     let fields = Fields::open(value, &known, Source::Http, "api.KVTxnOp")?.of("KVTxnOp.KV");
-    let (key, session, index) = (fields.string("Key")?, fields.string("Session")?, fields.index("Index")?);
+    let key = fields.string("Key")?;
+    let session = fields.string("Session")?;
+    let index = fields.index("Index")?;
     let write = KvWrite { key: key.clone(), value: decode_base64_value(&fields)?, flags: fields.index("Flags")? };
     let op = match fields.string("Verb")?.as_str() {
         "set" => TxnOp::Kv(KvOp::Set(write)),

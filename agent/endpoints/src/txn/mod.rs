@@ -243,7 +243,8 @@ async fn txn_response(
 ) -> Result<Response, ApiError> {
     let known_leader = api.consensus.has_leader();
     let failed = !outcome.failures.is_empty();
-    let (datacenter, pretty) = (api.identity.datacenter.clone(), api.limits.pretty || request.has_parameter("pretty"));
+    let datacenter = api.identity.datacenter.clone();
+    let pretty = api.limits.pretty || request.has_parameter("pretty");
     let kv_bytes = |result: &TxnResult| if let TxnResult::Kv(entry) = result { estimated_json_bytes(entry) } else { 0 };
     let is_large = outcome.results.iter().map(kv_bytes).sum::<usize>() > INLINE_ENCODING_BYTES_MAX;
     let encode = move || {

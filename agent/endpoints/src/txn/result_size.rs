@@ -10,7 +10,8 @@ pub(super) fn estimate_result_bytes(
     bytes_max: usize,
     size_of_result: impl Fn(&TxnResult) -> usize,
 ) -> usize {
-    let (index, mut bytes) = (state.index + 1, 0);
+    let index = state.index + 1;
+    let mut bytes = 0;
     for op in ops {
         let proposal = Proposal { id: 0, now_ms: 0, command: Command::Txn(vec![op.clone()]) };
         if let Reply::Txn(results) = apply(&mut state, index, &proposal).reply {

@@ -164,7 +164,9 @@ mod tests {
 
     #[test]
     fn a_session_cookie_is_not_enough_for_fleet_writes() {
-        let (cookie, page_key, token) = ([true, true], [false, true], [false, false]);
+        let cookie = [true, true];
+        let page_key = [false, true];
+        let token = [false, false];
         for (method, path, expected) in [
             (Method::GET, "/v1/sites?limit=50", cookie),
             (Method::GET, "/v1/site/shop-1", cookie),

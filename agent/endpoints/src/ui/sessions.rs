@@ -74,7 +74,8 @@ impl Sessions {
     /// Starts a session, and returns the cookie to set. `is_encrypted` marks the cookie as `Secure`.
     pub fn start_session(&self, token: &str, page_key: &str, is_encrypted: bool) -> String {
         let name = self.env.uuid();
-        let (mut open, until) = (self.lock_and_remove_expired(), Instant::now() + SESSION_LIFETIME);
+        let mut open = self.lock_and_remove_expired();
+        let until = Instant::now() + SESSION_LIFETIME;
         if open.len() >= SESSIONS_MAX {
             open.remove(0);
         }

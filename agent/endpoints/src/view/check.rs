@@ -97,7 +97,8 @@ pub struct LocalCheckView<'a> {
 impl<'a> LocalCheckView<'a> {
     /// Creates the view of a local check.
     pub fn new(LocalCheck { check, spec, .. }: &'a LocalCheck) -> Self {
-        let (interval, timeout) = (GoDuration(spec.interval_ms), GoDuration(spec.timeout_ms));
+        let interval = GoDuration(spec.interval_ms);
+        let timeout = GoDuration(spec.timeout_ms);
         LocalCheckView { check: CheckView::new(check), interval, timeout }
     }
 }
@@ -148,7 +149,8 @@ pub struct DefinitionView<'a> {
 
 impl<'a> DefinitionView<'a> {
     fn new(check: &'a Check) -> Self {
-        let (definition, session_name) = (&check.definition, check.required_session_name());
+        let definition = &check.definition;
+        let session_name = check.required_session_name();
         DefinitionView {
             interval: GoDuration(definition.interval_ms),
             timeout: GoDuration(definition.timeout_ms),

@@ -60,7 +60,8 @@ fn a_health_entry_matches_consuls_json() {
         modify_index: 162,
         ..Check::default()
     };
-    let (node, service) = (Arc::new(full_node()), Arc::new(service_with_optional_fields()));
+    let node = Arc::new(full_node());
+    let service = Arc::new(service_with_optional_fields());
     let instance = HealthInstance { node, service, checks: vec![Arc::new(check)] };
     let expected = r#"{"Node":{"ID":"40e4a748-2192-161a-0510-9bf59fe950b9","Node":"e","Address":"192.168.10.10","Datacenter":"dc1","TaggedAddresses":{"lan":"192.168.10.10","wan":"10.0.10.10"},"Meta":{"somekey":"somevalue"},"CreateIndex":162,"ModifyIndex":162},"Service":{"ID":"redis1","Service":"redis","Tags":["primary","v1"],"Address":"127.0.0.1","TaggedAddresses":{"lan":{"Address":"127.0.0.1","Port":8000},"wan":{"Address":"198.18.0.1","Port":80}},"Meta":{"redis_version":"4.0"},"Port":8000,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":162,"ModifyIndex":162},"Checks":[{"Node":"e","CheckID":"service:redis1","Name":"Redis health check","Status":"passing","Notes":"Script based health check","Output":"","ServiceID":"redis1","ServiceName":"redis","ServiceTags":["primary","v1"],"Type":"tcp","Definition":{"Interval":"5s","Timeout":"1s","DeregisterCriticalServiceAfter":"30s","TCP":"localhost:8888"},"CreateIndex":162,"ModifyIndex":162}]}"#;
     assert_eq!(to_json(HealthView::new(&instance, "dc1")), expected);

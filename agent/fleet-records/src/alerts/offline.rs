@@ -72,7 +72,8 @@ impl OfflineSites {
     /// group alert.
     fn update_alert_grouping(&mut self, pass: &AlertScan<'_>, offline_after: Duration) {
         let before = std::mem::take(&mut self.standings);
-        let (mut new, mut grouped) = (Vec::new(), Vec::new());
+        let mut new = Vec::new();
+        let mut grouped = Vec::new();
         for (name, _) in self.since.iter().filter(|(_, since)| pass.now >= **since + offline_after) {
             match before.get(name) {
                 Some(AlertGrouping::Grouped) => grouped.push(name),

@@ -38,7 +38,8 @@ pub(super) fn observe_rollout(pass: &mut AlertScan<'_>, latest: Option<&Rollout>
 }
 
 fn observe_stopped_rollout(pass: &mut AlertScan<'_>, rollout: &Rollout) {
-    let (id, revision) = (rollout.id.to_string(), rollout.to.to_string());
+    let id = rollout.id.to_string();
+    let revision = rollout.to.to_string();
     let key = format!("{STOPPED_ROLLOUT_ALERT_KEY_PREFIX}{id}");
     let Some(reason) = &rollout.failure else { return pass.resolve_alert(&key, None) };
     let subject = format!("the rollout of revision {revision} has stopped");
@@ -51,7 +52,8 @@ fn observe_stopped_rollout(pass: &mut AlertScan<'_>, rollout: &Rollout) {
 fn observe_post_rollout_failures(pass: &mut AlertScan<'_>, rollout: &Rollout, sites: &[SiteOverview]) {
     let failures = failures_after_rollout(rollout, sites);
     let names: Vec<&str> = failures.iter().map(|failure| failure.site).collect();
-    let (id, revision) = (rollout.id.to_string(), rollout.to.to_string());
+    let id = rollout.id.to_string();
+    let revision = rollout.to.to_string();
     let subject = format!("revision {revision} is failing at {}", format_name_list(&names, SITES_IN_TITLE_MAX));
     let mut failure =
         pass.failure_observation(ALERT_SOURCE_NAME, subject, &[("rollout", &id), ("revision", &revision)]);

@@ -29,7 +29,8 @@ enum SiteCondition {
 }
 
 fn site_states(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<SiteOverview> {
-    let (server, address) = (crate::wire::ServerInfo::default(), ([192, 0, 2, 1], 1).into());
+    let server = crate::wire::ServerInfo::default();
+    let address = ([192, 0, 2, 1], 1).into();
     let device = Device {
         ca: PinnedCa::new(b""),
         external_ca: false,
@@ -130,7 +131,8 @@ fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
 
 #[test]
 fn a_site_report_from_before_the_site_reconnected_does_not_raise_an_alert() {
-    let (mut world, mut sites) = (NotifierHarness::for_hub_with_sites(1), site_states(1, |_| SiteCondition::Unhealthy));
+    let mut world = NotifierHarness::for_hub_with_sites(1);
+    let mut sites = site_states(1, |_| SiteCondition::Unhealthy);
     Arc::make_mut(sites[0].connection.as_mut().unwrap()).since_ms = 1;
     world.notifier.source_mut().set_sites(sites);
     world.run_until_idle();

@@ -186,7 +186,9 @@ impl UnhealthySites {
         let is_open = |cause: &Option<ProblemCause>| open.contains(group_alert_name(cause.as_ref()).as_str());
         let mut causes: Vec<_> = unreported.into_iter().collect();
         causes.compact_sort_by_cached_key(|(cause, failures)| Reverse((is_open(cause), failures.len())));
-        let (mut individual, mut groups, mut scattered) = (Vec::new(), FailuresByCause::new(), Vec::new());
+        let mut individual = Vec::new();
+        let mut groups = FailuresByCause::new();
+        let mut scattered = Vec::new();
         for (cause, mut failures) in causes {
             // A former leader may have opened a group alert for this cause, and the new leader does not know which
             // sites were in that group. While the sites are still reconnecting, assume that every site with this cause
@@ -242,10 +244,12 @@ impl UnhealthySites {
         // 3. Failures that a group alert already covers.
         failures.compact_sort_by_cached_key(|it| (!self.pending.contains(&it.key), self.grouped.contains(&it.key)));
         self.pending.clear();
-        let (mut allowances, mut remaining) = (self.allowances.clone(), Vec::new());
+        let mut allowances = self.allowances.clone();
+        let mut remaining = Vec::new();
         let mut added: BTreeMap<&str, usize> = BTreeMap::new();
         for mut failure in failures {
-            let (site, open) = (failure.site, failure.open_at_site);
+            let site = failure.site;
+            let open = failure.open_at_site;
             let added = added.entry(&site.name).or_default();
             let has_space = open + *added < CAUSE_ALERTS_PER_SITE_MAX;
             if failure.cause.is_some() && !(has_space && allowances.try_take_site_permit(&site.name, pass.now)) {

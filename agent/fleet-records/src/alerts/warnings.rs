@@ -143,7 +143,8 @@ impl WarningSource {
             live.flat_map(|site| (self.find)(site).into_iter().map(|it| keyed(site.name.as_str(), it))).collect();
         // A new finding must not displace an open alert.
         findings.compact_sort_by_cached_key(|(key, ..)| !pass.queue.has_alert(key));
-        let (mut counts, mut total) = (BTreeMap::<&str, usize>::new(), 0);
+        let mut counts = BTreeMap::<&str, usize>::new();
+        let mut total = 0;
         let mut groups = BTreeMap::<(&str, &str), BTreeSet<&str>>::new();
         for (key, site, finding) in &findings {
             let count = counts.entry(&finding.cause).or_default();

@@ -193,7 +193,8 @@ fn plugin_change_ops(state: &State, before: &Items, items: &Items) -> Result<Vec
     let removed = plugin_files_to_store(before).into_keys().filter(|name| !wanted.contains_key(name));
     let mut ops: Vec<BundleOp> = removed.map(BundleOp::RemovePlugin).collect();
     for (name, (item, BlobRef { digest, size }, version)) in wanted {
-        let (summary, signature) = ("Delivered by the hub".to_owned(), plugin_signature(state, items, item)?);
+        let summary = "Delivered by the hub".to_owned();
+        let signature = plugin_signature(state, items, item)?;
         let version = PluginVersion { digest, version, summary, size, signature, publish_index: 0 };
         let newest = state.plugins.get(&name).and_then(|plugin| plugin.versions.first());
         if newest.is_none_or(|newest| PluginVersion { publish_index: 0, ..newest.clone() } != version) {

@@ -95,7 +95,9 @@ pub(super) fn ops_to_restore_keys(
 /// Returns the commands that delete the copies of keys that the hub no longer manages. They first give a restored key
 /// its flags, which a bundle cannot set.
 pub fn commands_to_drop_saved_keys(state: &State) -> Vec<Command> {
-    let (items, mut commands, mut deletions) = (LazyCell::new(|| state.applied_bundle().items), Vec::new(), Vec::new());
+    let items = LazyCell::new(|| state.applied_bundle().items);
+    let mut commands = Vec::new();
+    let mut deletions = Vec::new();
     for saved in saved_keys(state).filter(|saved| !manages(&items, &saved.key)) {
         deletions.push(delete_record_op(Collection::Applied, saved.document_id()));
         if let Some(entry) = state.kv_get_ref(&saved.key).value

@@ -87,7 +87,8 @@ fn stored_policy(site: &StateHarness, name: &str) -> Option<Record> {
 
 #[test]
 fn a_bundle_update_contains_only_the_changed_items() {
-    let (value, names) = ([7; 1024], (0..1000).map(|number| format!("config/{number}")).collect::<Vec<_>>());
+    let value = [7; 1024];
+    let names = (0..1000).map(|number| format!("config/{number}")).collect::<Vec<_>>();
     let mut contents: Vec<_> = names.iter().map(|name| (Key, name.as_str(), &b"old"[..])).collect();
     let old = build_bundle(1, &contents);
     contents[5].2 = &value;
@@ -173,9 +174,10 @@ fn the_blobs_of_the_previous_revision_are_kept_for_an_undo() {
 
 #[test]
 fn a_transfer_continues_at_the_first_missing_chunk() {
-    let (mut site, content) =
-        (new_site_state(), (0..9 * CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect::<Vec<_>>());
-    let (blob, mut offset) = (BlobRef::of(&content), 0);
+    let mut site = new_site_state();
+    let content = (0..9 * CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect::<Vec<_>>();
+    let blob = BlobRef::of(&content);
+    let mut offset = 0;
     while let Some(batch) = transfer::missing_chunk_batches(&site.state, [&blob]).first() {
         assert_eq!(batch.chunks()[0].number as usize * CHUNK_BYTES, offset);
         assert_eq!(batch.ops_to_store(&content[offset + 1..offset + batch.size()], 1), None);

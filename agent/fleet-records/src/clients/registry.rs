@@ -263,7 +263,8 @@ pub fn remove_client_op(
     selector: DeviceSelector<'_>,
     now_ms: UnixMs,
 ) -> Result<DocumentOp, ClientChangeError> {
-    let (DeviceSelector { site, node, .. }, mut record) = (selector, load_or_new(state, selector.site));
+    let DeviceSelector { site, node, .. } = selector;
+    let mut record = load_or_new(state, selector.site);
     let removed = record.content.known.remove_where(now_ms, |known| selector.matches(known));
     if removed.is_empty() {
         return Err(ClientChangeError::Unknown { site: site.to_owned(), node: node.to_owned() });

@@ -222,7 +222,8 @@ fn group_sites_by_assignments(revision: &Revision, sites: &LabelsBySite) -> BTre
 ///
 /// If a bundle is built despite a conflict, the later assignment wins.
 pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<Violation> {
-    let (mut earlier, mut violations) = (BTreeMap::new(), Vec::new());
+    let mut earlier = BTreeMap::new();
+    let mut violations = Vec::new();
     for &position in selection {
         let assignment = &revision.assignments[position];
         for (item, content) in assignment.item_overrides() {
@@ -239,7 +240,8 @@ pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> 
                         "narrow their selectors, because both are overrides"
                     }
                 };
-                let (first, second) = (revision.assignments[other].title(), assignment.title());
+                let first = revision.assignments[other].title();
+                let second = assignment.title();
                 let what = format!("{} {:?}", item.0.name(), item.1);
                 let message = format!("{first} and {second} give {sites} different content for {what}: {remedy}");
                 violations.push(Violation {
@@ -269,7 +271,8 @@ fn check_bundle_limits(revision: &Revision, selection: &[usize], group: &SiteGro
         return vec![Violation::new(selection.last().copied(), format!("{}: {reason}", group.example))];
     }
     let check_site = |&position: &usize| {
-        let (assignment, mut usage) = (&revision.assignments[position], shared);
+        let assignment = &revision.assignments[position];
+        let mut usage = shared;
         for (key, content) in assignment.item_overrides() {
             usage.replace(key.0, items.get(&key), content.as_ref());
         }

@@ -58,7 +58,8 @@ impl<'a> RevisionComparison<'a> {
     /// Whether the site's bundle changes. Returns `false` if the site lacks a placeholder value that the new revision
     /// needs, because the site then keeps its current bundle.
     pub fn affects_site(&mut self, name: &str, labels: &Labels) -> bool {
-        let (revisions, site) = (self.revisions, PlaceholderValues { name, labels });
+        let revisions = self.revisions;
+        let site = PlaceholderValues { name, labels };
         match revisions.map(|revision| revision.check_values(site).is_ok()) {
             [_, false] => return false,
             [false, true] => return true,

@@ -130,8 +130,8 @@ impl Revision {
     /// Parses the content of the items that have placeholders. If `read` returns `None` for an item's content, the item
     /// cannot be expanded.
     pub fn load_patterns(&mut self, read: impl Fn(&BlobRef) -> Option<Vec<u8>>) {
-        let (mut patterns, mut positions) =
-            (BTreeMap::new(), BTreeMap::<ItemKind, BTreeMap<String, Vec<usize>>>::new());
+        let mut patterns = BTreeMap::new();
+        let mut positions = BTreeMap::<ItemKind, BTreeMap<String, Vec<usize>>>::new();
         for item in self.items_with_placeholders() {
             let parse = || PlaceholderText::parse(item.kind, &read(&item.content)?).ok().map(Arc::new);
             patterns.entry((item.kind, item.content)).or_insert_with(parse);
@@ -195,9 +195,11 @@ impl Revision {
     /// # Errors
     /// The first item that cannot be expanded.
     pub fn check_values(&self, site: PlaceholderValues<'_>) -> Result<(), ExpansionError> {
-        let (mut bytes, mut placeholders) = (0, 0);
+        let mut bytes = 0;
+        let mut placeholders = 0;
         let mut check = |item: &ExpandedItem| {
-            let (size, max) = (item.parsed_content()?.size(site)?, item_bytes_max(item.kind));
+            let size = item.parsed_content()?.size(site)?;
+            let max = item_bytes_max(item.kind);
             (bytes, placeholders) = (bytes + size, placeholders + item.parsed_content()?.placeholder_count());
             if size > max {
                 return Err(ExpansionErrorKind::ItemTooLarge { max });
@@ -215,7 +217,8 @@ impl Revision {
     /// The first item that cannot be expanded.
     pub fn expanded_bundle(&self, site: PlaceholderValues<'_>) -> Result<(Bundle, ExpandedContents), ExpansionError> {
         self.check_values(site)?;
-        let (mut bundle, mut contents) = (self.bundle(site.name, site.labels), ExpandedContents::new());
+        let mut bundle = self.bundle(site.name, site.labels);
+        let mut contents = ExpandedContents::new();
         for (position, item) in self.expanded_items(&self.matching_assignment_positions(site.name, site.labels)) {
             let content = item.expand_for_site(site).map_err(|cause| item.error(position, cause))?;
             let blob = BlobRef::of(&content);

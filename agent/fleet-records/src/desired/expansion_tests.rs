@@ -100,7 +100,8 @@ fn replacing_literals_with_a_placeholder_affects_only_sites_whose_value_changes(
         (0..5000).map(|number| (format!("shop-{number}"), city_labels(&number.to_string()))).collect();
     let blocks: Vec<AssignmentSpec> =
         sites.iter().map(|(name, labels)| (AssignmentTier::Site, &**name, &*labels["city"], false)).collect();
-    let (old, new) = (revision(&blocks), revision_with_placeholder_value("${label.city}"));
+    let old = revision(&blocks);
+    let new = revision_with_placeholder_value("${label.city}");
     sites.insert("shop-7".to_owned(), city_labels("8"));
     let mut comparison = RevisionComparison::new(&old, &new);
     let affected: Vec<_> = sites.keys().filter(|name| comparison.affects_site(name, &sites[*name])).collect();
@@ -123,8 +124,8 @@ fn a_plan_groups_the_sites_affected_by_an_edited_placeholder() {
 
 #[test]
 fn a_revision_does_not_affect_a_site_that_lacks_the_label_for_a_placeholder() {
-    let (plain, labeled) =
-        (revision_with_placeholder_value("${site}"), revision_with_placeholder_value("${label.city}"));
+    let plain = revision_with_placeholder_value("${site}");
+    let labeled = revision_with_placeholder_value("${label.city}");
     assert!(!RevisionComparison::new(&plain, &labeled).affects_site("a", &Labels::new()));
     assert!(RevisionComparison::new(&labeled, &plain).affects_site("a", &Labels::new()));
 }

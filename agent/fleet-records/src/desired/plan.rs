@@ -89,7 +89,8 @@ impl Plan {
                 selections: [old, new].map(|one| (one, one.matching_assignment_positions(name, labels))),
             });
         }
-        let (mut plan, mut has_items) = (Plan::default(), [false; 2]);
+        let mut plan = Plan::default();
+        let mut has_items = [false; 2];
         for ([before, after], members) in &groups {
             let shared = [old.merge_assignments(before), new.merge_assignments(after)];
             for (side, has_items) in has_items.iter_mut().enumerate() {
@@ -111,7 +112,8 @@ impl Plan {
             let expanded =
                 selections.each_ref().map(|(revision, selection)| expanded_items_by_key(revision, selection));
             let keys = own.iter().flat_map(ItemOverrides::keys).chain(expanded.iter().flat_map(ExpandedItems::keys));
-            let (mut inherited, mut is_changed) = (common.len(), false);
+            let mut inherited = common.len();
+            let mut is_changed = false;
             for key in keys.collect::<BTreeSet<_>>() {
                 let content = |side: usize| own[side].get(key).copied().unwrap_or(shared[side].get(key).copied());
                 if !has_same_expanded_content(

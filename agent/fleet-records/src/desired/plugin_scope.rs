@@ -50,7 +50,8 @@ pub(super) fn can_share(plugin: &str, earlier: &Assignment, later: &Assignment) 
 impl Revision {
     /// Returns the scoped blocks of a site. `selection` has the sorted indexes of the site's assignments.
     pub fn scoped_plugins(&self, selection: &[usize]) -> Vec<ScopedPlugin<'_>> {
-        let (mut last_blocks, mut scoped) = (BTreeMap::new(), Vec::new());
+        let mut last_blocks = BTreeMap::new();
+        let mut scoped = Vec::new();
         for &position in selection.iter().rev() {
             let assignment = &self.assignments[position];
             for item in assignment.items.iter().filter(|item| item.kind == ItemKind::Plugin) {

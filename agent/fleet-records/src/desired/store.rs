@@ -88,8 +88,8 @@ pub fn ops_to_put_chunks(state: &State, digest: &Digest, first: u32, data: &[u8]
 pub fn ops_to_put_single_chunk_blobs(state: &State, contents: &[Vec<u8>], now_ms: UnixMs) -> Vec<Vec<DocumentOp>> {
     let (mut commands, mut bytes): (Vec<Vec<DocumentOp>>, usize) = (Vec::new(), 0);
     for content in contents.iter().filter(|content| !state.has_blob(&BlobRef::of(content))) {
-        let (ops, text_bytes) =
-            (blob::ops_to_put_single_chunk_blob(content, now_ms), content.len().div_ceil(3) * 4 + 128);
+        let ops = blob::ops_to_put_single_chunk_blob(content, now_ms);
+        let text_bytes = content.len().div_ceil(3) * 4 + 128;
         match commands.last_mut() {
             Some(last) if last.len() + ops.len() <= OPS_MAX && bytes + text_bytes <= TEXT_BYTES_MAX => last.extend(ops),
             _ => {
@@ -181,7 +181,9 @@ impl GarbageCollection {
         let is_pinned = |id: RevisionId| id == sweep.newest || pinned.contains(&id);
         let mut headers: Vec<_> = state.revision_headers().into_iter().rev().enumerate().collect();
         headers.compact_sort_by_key(|(_, header)| !is_pinned(header.id));
-        let (mut used, mut bytes, mut expired) = (BTreeSet::new(), 0, Vec::new());
+        let mut used = BTreeSet::new();
+        let mut bytes = 0;
+        let mut expired = Vec::new();
         for (age, header) in headers {
             // Delete nothing if a manifest cannot be decoded, because a revision in a newer format may use any blob.
             let Some(mut own) = blobs_of(state, &header) else { return sweep };

@@ -76,7 +76,8 @@ fn different_values_for_a_key_conflict_only_if_one_site_would_get_both() {
             ],
         )
     };
-    let (none, both) = (LabelsBySite::new(), LabelsBySite::from([("shop".to_owned(), parse_labels("ring=1 land=ch"))]));
+    let none = LabelsBySite::new();
+    let both = LabelsBySite::from([("shop".to_owned(), parse_labels("ring=1 land=ch"))]);
     assert_eq!(violation_messages(&pair(AssignmentTier::Ordinary, "land=ch", "a=2"), &none), "");
     assert!(
         violation_messages(&pair(AssignmentTier::Ordinary, "land=ch", "a=2"), &both)
@@ -160,11 +161,13 @@ proptest! {
     fn a_plan_counts_the_same_changes_as_a_naive_per_site_comparison(old in any_revision(), new in any_revision()) {
         let sites = [("a", "ring=1"), ("b", "ring=1"), ("c", "ring=1"), ("d", "ring=2")];
         let sites: LabelsBySite = sites.into_iter().map(|(name, pairs)| (name.to_owned(), parse_labels(pairs))).collect();
-        let (mut expected, mut changed) = (BTreeMap::new(), BTreeSet::new());
+        let mut expected = BTreeMap::new();
+        let mut changed = BTreeSet::new();
         for (site, labels) in &sites {
             let [before, after] = [&old, &new].map(|revision| revision.bundle(site, labels).items);
             for key in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
-                let (old, new) = (before.get(key).copied(), after.get(key).copied());
+                let old = before.get(key).copied();
+                let new = after.get(key).copied();
                 if old != new {
                     *expected.entry(Change { kind: key.0, name: key.1.clone(), old, new }).or_insert(0) += 1;
                     changed.insert(site);
@@ -180,7 +183,8 @@ proptest! {
 
 /// Applies `ops` as one command, and returns whether its check-and-set conditions held.
 fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
-    let (index, command) = (state.index + 1, Command::Documents(ops));
+    let index = state.index + 1;
+    let command = Command::Documents(ops);
     let reply = apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply;
     assert!(matches!(reply, Reply::Bool(_)), "{reply:?}");
     reply == Reply::Bool(true)
@@ -193,7 +197,8 @@ fn upload_revision_blobs(state: &mut State, value: &str) -> Vec<DocumentOp> {
     for ops in store::ops_to_put_single_chunk_blobs(state, &[manifest.clone(), value.into(), Vec::new()], 1) {
         assert!(write(state, ops));
     }
-    let (id, manifest) = (newest_revision_id(state) + 1, BlobRef::of(&manifest));
+    let id = newest_revision_id(state) + 1;
+    let manifest = BlobRef::of(&manifest);
     let (author, accessor, message) = Default::default();
     store::ops_to_put_revision(
         state,
@@ -277,7 +282,8 @@ fn garbage_collection_racing_with_a_new_revision() {
 
 #[test]
 fn an_upload_cannot_be_completed_if_its_chunks_are_corrupt_or_were_deleted() {
-    let (mut state, content) = (State::default(), vec![7; 2 * CHUNK_BYTES + 1]);
+    let mut state = State::default();
+    let content = vec![7; 2 * CHUNK_BYTES + 1];
     let blob = BlobRef::of(&content);
     for data in [&vec![8; CHUNK_BYTES], &content] {
         let ops = store::ops_to_put_chunks(&state, &blob.digest, 0, data);

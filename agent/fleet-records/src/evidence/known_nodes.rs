@@ -85,7 +85,8 @@ fn nodes_to_remember<'a>(
     stored: &BTreeMap<&'a str, KnownNode>,
     now_ms: UnixMs,
 ) -> BTreeMap<&'a str, KnownNode> {
-    let (mut nodes, mut departed) = (BTreeMap::new(), Vec::new());
+    let mut nodes = BTreeMap::new();
+    let mut departed = Vec::new();
     for (folded, node) in stored {
         if state.nodes.contains_key(*folded) {
             nodes.insert(*folded, node.clone());

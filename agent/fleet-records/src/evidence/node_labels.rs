@@ -37,7 +37,8 @@ impl NodeLabels {
             ranked.extend(values.iter().map(|value| (!seen.insert(without_digits(value)), kinds, *key, *value)));
         }
         ranked.sort_unstable();
-        let (mut summary, mut bytes) = (NodeLabels::default(), "{}".len());
+        let mut summary = NodeLabels::default();
+        let mut bytes = "{}".len();
         for (_, _, key, value) in ranked {
             let key_bytes = if summary.0.contains_key(key) { 0 } else { json_size(&key) + ":[]".len() };
             let added = key_bytes + json_size(&value) + ",".len();

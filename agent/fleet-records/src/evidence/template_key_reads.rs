@@ -33,7 +33,8 @@ impl TemplateKeyReads {
         let Some(contents) = field("contents").filter(|_| field("renderer").is_none()) else {
             return TemplateKeyReads { has_computed_keys: true, ..TemplateKeyReads::default() };
         };
-        let (left, right) = (field("left_delimiter").unwrap_or("{{"), field("right_delimiter").unwrap_or("}}"));
+        let left = field("left_delimiter").unwrap_or("{{");
+        let right = field("right_delimiter").unwrap_or("}}");
         let mut reads = TemplateKeyReads::default();
         for text in contents.split(left).skip(1) {
             reads.scan_template_action(text.split_once(right).map_or(text, |(action, _)| action));

@@ -287,7 +287,9 @@ fn a_template_error_is_blamed_on_a_revision_only_if_the_revision_affects_the_tem
         let mut shop = TestSite::new();
         shop.apply(1, &[template("server", contents), kv_item("1")]);
         shop.apply(2, &[template("server", contents), kv_item("2")]);
-        let (node, name, detail) = ("box".into(), "/etc/app.conf".into(), detail.into());
+        let node = "box".into();
+        let name = "/etc/app.conf".into();
+        let detail = detail.into();
         shop.set_node_status(
             "box",
             vec![Problem { kind: ProblemKind::Template, node, service: String::new(), name, detail }],

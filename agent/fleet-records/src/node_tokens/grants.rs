@@ -71,8 +71,10 @@ impl HubGrants {
     /// The value lists the ACL rules to embed in the token. A token can also get permissions from linked policies,
     /// which are not listed here.
     pub(super) fn token_rules_by_purpose(&self, needs: &NodeTokenRequest) -> BTreeMap<NodeTokenPurpose, Vec<Rule>> {
-        let (mut rules, mut policies) = (Vec::new(), BTreeSet::new());
-        let (mut has_template, mut reads_catalog) = (false, false);
+        let mut rules = Vec::new();
+        let mut policies = BTreeSet::new();
+        let mut has_template = false;
+        let mut reads_catalog = false;
         for (_, used) in
             self.definitions.iter().filter(|(nodes, _)| matches_selector(nodes, &needs.node, &needs.labels))
         {

@@ -166,7 +166,8 @@ impl Planner<'_> {
     /// revoked since `ops` was planned.
     fn add_preconditions(&self, node: &str, mut ops: Vec<DocumentOp>) -> Vec<DocumentOp> {
         if !ops.is_empty() {
-            let (collection, id) = (Collection::Revocation, node.to_lowercase());
+            let collection = Collection::Revocation;
+            let id = node.to_lowercase();
             let index = self.state.document(collection, &id).value.map_or(0, |revocation| revocation.modify_index);
             ops.extend([
                 DocumentOp::Expect { collection, id, index },

@@ -260,7 +260,8 @@ fn the_token_for_hub_definitions_inherits_anonymous_permissions() {
 fn node_tokens_do_not_disable_acl_bootstrap_and_cannot_be_updated_or_cloned() {
     let mut site = Site::new(&[]);
     site.issue_tokens(&sample_token_request());
-    let (state, id) = (&site.0.state, accessor_id("till-1", &NodeTokenPurpose::Agent));
+    let state = &site.0.state;
+    let id = accessor_id("till-1", &NodeTokenPurpose::Agent);
     assert_eq!(bootstrap_disabled_at_index(state), None);
     assert_eq!(agent_compat::go::uuid_error(&id), None);
     let request = TokenRequest { local: true, ..TokenRequest::default() };

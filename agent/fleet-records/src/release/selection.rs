@@ -27,7 +27,8 @@ pub struct ReleaseRef {
 impl ReleaseRef {
     /// Describes a verified release.
     pub fn of(SignedRelease { id, manifest, .. }: &SignedRelease) -> ReleaseRef {
-        let (name, version) = (manifest.name.clone(), manifest.version.clone());
+        let name = manifest.name.clone();
+        let version = manifest.version.clone();
         ReleaseRef { id: *id, name, sequence: manifest.sequence, version, trusted_keys: manifest.trusted_keys.clone() }
     }
 

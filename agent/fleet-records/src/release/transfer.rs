@@ -293,8 +293,10 @@ mod tests {
     #[test]
     fn a_release_file_expires_only_after_staying_unused_for_the_whole_grace_period() {
         let [old, uploaded, reused] = [&b"a"[..], b"b", b"c"].map(Digest::of);
-        let (mut retention, start) = (UnusedFileTracker::default(), Instant::default());
-        let (middle, end) = (start + UNUSED_FILE_GRACE_PERIOD / 2, start + UNUSED_FILE_GRACE_PERIOD);
+        let mut retention = UnusedFileTracker::default();
+        let start = Instant::default();
+        let middle = start + UNUSED_FILE_GRACE_PERIOD / 2;
+        let end = start + UNUSED_FILE_GRACE_PERIOD;
         assert!(retention.take_expired_files(&[old, uploaded, reused].into(), start).is_empty());
         retention.postpone_deletion(&uploaded, middle);
         assert!(retention.take_expired_files(&[old, uploaded].into(), middle).is_empty());

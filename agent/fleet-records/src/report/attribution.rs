@@ -117,7 +117,8 @@ impl ProblemAttribution {
         report: &Report,
         now_ms: UnixMs,
     ) -> ProblemAttribution {
-        let (mut next, before) = (self.clone(), &*previous.report);
+        let mut next = self.clone();
+        let before = &*previous.report;
         if before.applied != report.applied {
             // A revision that leaves the site's items as they were cannot break the site.
             let has_same_items = !report.details.bundle.is_empty() && report.details.bundle == before.details.bundle;

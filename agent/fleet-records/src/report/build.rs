@@ -246,7 +246,8 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
         found.problems.push(Problem { name: "acl:bootstrap".to_owned(), ..problem });
     }
     let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
-    let (problem_count, service_count) = (count(found.problems.len()), count(found.services.len()));
+    let problem_count = count(found.problems.len());
+    let service_count = count(found.services.len());
     let services = found.services.into_values().filter(|service| facts.hub_may_read(Resource::Service(&service.name)));
     let mut services: Vec<ServiceHealth> = services.collect();
     services.compact_sort_by_key(|service| (service.critical == 0, service.warning == 0));

@@ -172,7 +172,8 @@ pub fn group_by_cause<'a>(sites: impl IntoIterator<Item = &'a SiteOverview>) -> 
     let mut groups: BTreeMap<&ProblemCause, SitesWithSameCause<'_>> = BTreeMap::new();
     for site in sites.into_iter().filter(|site| site.connection.is_some()) {
         for onset in site.report.iter().flat_map(|stored| stored.onsets.iter()) {
-            let (cause, since_ms) = (&onset.cause, onset.since_ms);
+            let cause = &onset.cause;
+            let since_ms = onset.since_ms;
             let new = || SitesWithSameCause { cause, sites: Vec::new(), since_ms, revisions: BTreeMap::new() };
             let group = groups.entry(cause).or_insert_with(new);
             group.sites.push(site);

@@ -95,8 +95,8 @@ impl Report {
         truncate_to_limits(&mut self.services, SERVICES_MAX, remaining, |service: &ServiceHealth| {
             encoded_size(service)
         });
-        let (warnings, findings) =
-            (std::mem::take(&mut self.details.warnings), std::mem::take(&mut self.details.findings));
+        let warnings = std::mem::take(&mut self.details.warnings);
+        let findings = std::mem::take(&mut self.details.findings);
         self.details.warnings = self.fit_into_details(warnings);
         self.details.findings = self.fit_into_details(findings);
         self

@@ -137,7 +137,8 @@ impl Report {
     /// Adds the warning that the traffic budget keeps the site from sending all of its values.
     pub fn add_budget_warning(&mut self, leader: &str) {
         let detail = "the site drops measured values to stay within its traffic budget: raise megabytes_per_month or the interval";
-        let (node, name) = (leader.to_owned(), "lictor:values".to_owned());
+        let node = leader.to_owned();
+        let name = "lictor:values".to_owned();
         self.details.warnings.insert(
             0,
             Problem { kind: ProblemKind::Check, node, service: String::new(), name, detail: detail.to_owned() },

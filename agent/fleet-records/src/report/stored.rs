@@ -119,7 +119,8 @@ impl StoredReport {
         let onsets = ProblemCause::all_in_report(&report).into_iter().map(onset).collect();
         let sequence = previous.map_or(0, |previous| previous.sequence.saturating_add(1)).max(now_ms);
         let labels = previous.and_then(|previous| previous.site_labels_if_same_bundle(&report)).cloned();
-        let (received_ms, traffic) = (now_ms, previous.map(|previous| previous.traffic).unwrap_or_default());
+        let received_ms = now_ms;
+        let traffic = previous.map(|previous| previous.traffic).unwrap_or_default();
         let departure = |node: &String| {
             let known = previous.and_then(|previous| previous.departures.iter().find(|(known, _)| known == node));
             known.cloned().unwrap_or_else(|| (node.clone(), now_ms))
@@ -165,7 +166,8 @@ impl StoredReport {
     /// Encodes the fields that the postcard encoding omits, as JSON. Send these bytes after the report when sharing it
     /// with another hub server.
     pub fn encode_json_fields(&self) -> Vec<u8> {
-        let (details, labels) = (self.report.details.clone(), self.labels.clone());
+        let details = self.report.details.clone();
+        let labels = self.labels.clone();
         let shared = ReportJsonFields {
             details,
             attribution: Arc::clone(&self.attribution),
@@ -254,7 +256,8 @@ impl SavedReport {
     ///
     /// The write is normally due at once. If the site keeps changing, the delay grows to one hour.
     pub fn next_status_write_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
-        let (saved, report) = (&self.stored.report, &current.report);
+        let saved = &self.stored.report;
+        let report = &current.report;
         let backoff_ms = match self.streak.checked_sub(REPORT_WRITES_BEFORE_BACKOFF) {
             Some(excess) if !self.has_reached_desired_revision(current, desired) => {
                 BACKOFF.delay_after_doublings(excess).as_secs() * 1000

@@ -53,7 +53,8 @@ impl EmergencyLabelChange {
 impl Rollout {
     /// Returns the maintenance window exemptions for a new rollout of `revision` that follows this rollout.
     pub fn exemptions_for_next_rollout(&self, revision: RevisionId, is_emergency: bool) -> WindowExemptions {
-        let (was_undone, exemptions) = (self.phase == Phase::Undone, &self.exemptions);
+        let was_undone = self.phase == Phase::Undone;
+        let exemptions = &self.exemptions;
         let mut undone: Vec<RevisionId> = self.undone_revisions().filter(|undone| *undone != revision).collect();
         undone.drain(..undone.len().saturating_sub(UNDONE_REVISIONS_MAX));
         let follows_emergency = if was_undone { exemptions.follows_emergency } else { exemptions.is_emergency };

@@ -31,7 +31,8 @@ pub(super) struct Schedule {
 fn parse_minute_of_day(text: &str) -> Option<i16> {
     let (hour, minute) = text.split_once(':').filter(|(hour, minute)| hour.len() <= 2 && minute.len() == 2)?;
     let number = |digits: &str| digits.parse::<i16>().ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()));
-    let (hour, minute) = (number(hour)?, number(minute).filter(|minute| *minute < 60)?);
+    let hour = number(hour)?;
+    let minute = number(minute).filter(|minute| *minute < 60)?;
     Some(hour * 60 + minute).filter(|total| *total <= MINUTES_PER_DAY)
 }
 
@@ -40,7 +41,8 @@ fn parse_days(entries: &[String]) -> Option<[bool; 7]> {
     let mut days = [entries.is_empty(); 7];
     for entry in entries {
         let (first, last) = entry.split_once('-').unwrap_or((entry, entry));
-        let (first, last) = (position(first)?, position(last)?);
+        let first = position(first)?;
+        let last = position(last)?;
         (0..=(last + 7 - first) % 7).for_each(|offset| days[(first + offset) % 7] = true);
     }
     (entries.len() <= DAY_NAMES.len()).then_some(days)
@@ -65,7 +67,8 @@ impl Schedule {
 
     pub(super) fn is_open(&self, zone: &TimeZone, at_ms: UnixMs) -> bool {
         let local = zone.to_datetime(timestamp(at_ms));
-        let (today, minute) = (day_of_week(local.date()), i16::from(local.hour()) * 60 + i16::from(local.minute()));
+        let today = day_of_week(local.date());
+        let minute = i16::from(local.hour()) * 60 + i16::from(local.minute());
         let has_opened_today = self.days[today] && minute >= self.start;
         if self.start < self.end {
             return has_opened_today && minute < self.end;

@@ -30,7 +30,8 @@ fn window(days: &str, start: &str, end: &str) -> Window {
 }
 
 fn commit(state: &mut State, op: DocumentOp) {
-    let (index, command) = (state.index + 1, Command::Documents(vec![op]));
+    let index = state.index + 1;
+    let command = Command::Documents(vec![op]);
     assert_eq!(apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply, Reply::Bool(true));
 }
 
@@ -53,7 +54,8 @@ fn closed_until(time: &str) -> WindowState {
 
 #[test]
 fn a_window_opens_in_the_time_zone_of_each_site() {
-    let (nightly, now) = (calendar(&[window("", "02:00", "04:00")]), "2026-01-05T01:00Z");
+    let nightly = calendar(&[window("", "02:00", "04:00")]);
+    let now = "2026-01-05T01:00Z";
     assert_eq!(window_state_in_zone(&nightly, "Europe/Zurich", now), WindowState::Open);
     assert_eq!(window_state_in_zone(&nightly, "America/New_York", now), closed_until("2026-01-05T07:00Z"));
     assert_eq!(window_state_in_zone(&nightly, "asia/kathmandu", now), closed_until("2026-01-05T20:15Z"));
@@ -121,7 +123,8 @@ fn a_maintenance_window_for_other_sites_is_ignored() {
 
 #[test]
 fn maintenance_windows_are_treated_as_closed_if_they_cannot_be_parsed() {
-    let (mut state, text) = (State::default(), r#"{"Windows":{"w":{"Except":["2026-12-24"]}}}"#);
+    let mut state = State::default();
+    let text = r#"{"Windows":{"w":{"Except":["2026-12-24"]}}}"#;
     let document = Box::new(Document::new(Collection::Site, "windows", text.into()));
     commit(&mut state, DocumentOp::Put { document, cas: None });
     assert!(WindowCalendar::load(&state).status("shop", &Labels::new(), 0).unwrap().is_closed());

@@ -70,7 +70,9 @@ pub fn decide(state: &State, site: &str, application: &JoinApplication, now_ms: 
     if application.site != site || !application.is_valid() {
         return Err(Rejection::Malformed);
     }
-    let (mut record, device, node) = (load_or_new(state, site), application.device(), &application.node);
+    let mut record = load_or_new(state, site);
+    let device = application.device();
+    let node = &application.node;
     let clients = &mut record.content.known;
     let hub_ca = state.agent_ca().map(|ca| ca.fingerprint()).unwrap_or_default();
     if let Some(position) = clients.devices.iter().position(|known| known.id == device) {

@@ -27,7 +27,8 @@ const SECRET: [u8; 16] = [7; 16];
 const CLIENT_INVITATION_ID: u64 = 2;
 
 fn new_key() -> EcdsaKeyPair {
-    let (algorithm, random) = (&ECDSA_P256_SHA256_ASN1_SIGNING, SystemRandom::new());
+    let algorithm = &ECDSA_P256_SHA256_ASN1_SIGNING;
+    let random = SystemRandom::new();
     let document = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
     EcdsaKeyPair::from_pkcs8(algorithm, document.as_ref(), &random).unwrap()
 }
@@ -89,7 +90,8 @@ fn expect_and_clear_revocation(state: &mut State, expected: ClientRevocationReas
 
 #[test]
 fn a_new_client_is_admitted_only_with_a_valid_invitation_that_has_capacity_left() {
-    let (state, keys) = (&mut hub_with_two_sites(), [(); 3].map(|()| new_key()));
+    let state = &mut hub_with_two_sites();
+    let keys = [(); 3].map(|()| new_key());
     let image = SiteInvitation { clients: 2, ..invitation(1) };
     let expired = SiteInvitation { until_ms: 499, ..image.clone() };
     let other_sites = SiteInvitation { names: "depot*".into(), ..image.clone() };
@@ -117,7 +119,8 @@ fn a_new_client_is_admitted_only_with_a_valid_invitation_that_has_capacity_left(
 
 #[test]
 fn a_join_request_is_rejected_if_it_is_altered_or_sent_to_another_site() {
-    let (state, genuine) = (&hub_with_two_sites(), application("till", &new_key(), Some(CLIENT_INVITATION_ID)));
+    let state = &hub_with_two_sites();
+    let genuine = application("till", &new_key(), Some(CLIENT_INVITATION_ID));
     assert_eq!(decide(state, "shop2", &genuine, 500), Err(Rejection::Malformed));
     for changed in [
         JoinApplication { site: "shop2".into(), ..genuine.clone() },
@@ -135,7 +138,8 @@ fn a_join_request_is_rejected_if_it_is_altered_or_sent_to_another_site() {
 
 #[test]
 fn a_client_stays_pending_if_its_invitation_requires_approval() {
-    let (state, key) = (&mut hub_with_two_sites(), new_key());
+    let state = &mut hub_with_two_sites();
+    let key = new_key();
     write_with_history(state, |_| vec![SiteInvitation { clients: 1, approve: true, ..invitation(1) }.into_put_op(3)]);
     assert_eq!(submit_application(state, "till", &key, Some(3)), Ok(Decision::Wait));
     assert!(matches!(approve_client_op(state, node_selector("other"), 0), Err(ClientChangeError::NotPending { .. })));
@@ -145,7 +149,9 @@ fn a_client_stays_pending_if_its_invitation_requires_approval() {
 
 #[test]
 fn approving_a_device_with_an_existing_node_name_removes_the_previous_device() {
-    let (state, old, new) = (&mut hub_with_two_sites(), new_key(), [(); PENDING_DEVICES_MAX].map(|()| new_key()));
+    let state = &mut hub_with_two_sites();
+    let old = new_key();
+    let new = [(); PENDING_DEVICES_MAX].map(|()| new_key());
     submit_application(state, "till", &old, Some(CLIENT_INVITATION_ID)).unwrap();
     submit_application(state, "other", &new_key(), Some(CLIENT_INVITATION_ID)).unwrap();
     new.iter().for_each(|key| {
@@ -172,7 +178,8 @@ fn approving_a_device_with_an_existing_node_name_removes_the_previous_device() {
 
 #[test]
 fn a_removed_client_is_rejected_even_under_another_node_name() {
-    let (state, key) = (&mut hub_with_two_sites(), new_key());
+    let state = &mut hub_with_two_sites();
+    let key = new_key();
     submit_application(state, "till", &key, Some(CLIENT_INVITATION_ID)).unwrap();
     submit_application(state, "other", &new_key(), Some(CLIENT_INVITATION_ID)).unwrap();
     write_with_history(state, |state| vec![remove_client_op(state, node_selector("till"), 0).unwrap()]);
@@ -186,7 +193,8 @@ fn a_removed_client_is_rejected_even_under_another_node_name() {
 
 #[test]
 fn clients_are_kept_when_their_site_is_replaced_but_not_when_it_is_removed() {
-    let (state, key) = (&mut hub_with_two_sites(), new_key());
+    let state = &mut hub_with_two_sites();
+    let key = new_key();
     submit_application(state, "till", &key, Some(CLIENT_INVITATION_ID)).unwrap();
     connect(state, "shop1", 3, Some(1)).unwrap();
     write_with_history(state, |state| vec![registry::approve_device_op(state, "shop1", "", true, 0).unwrap()]);
@@ -206,7 +214,8 @@ fn clients_are_kept_when_their_site_is_replaced_but_not_when_it_is_removed() {
 
 #[test]
 fn unknown_devices_share_one_rate_limit_and_each_known_device_has_a_separate_limit() {
-    let (mut limit, template) = (RelayRateLimiter::default(), application("till", &new_key(), None));
+    let mut limit = RelayRateLimiter::default();
+    let template = application("till", &new_key(), None);
     let device =
         |node: String, key: u32| JoinApplication { node, key: Base64(key.to_be_bytes().into()), ..template.clone() };
     let at = |seconds| Instant::from_start(Duration::from_secs(seconds));

@@ -42,7 +42,8 @@ pub(super) fn diff_states(before: &State, after: &State) -> Vec<Change> {
     let ids = before.documents.changed_ids(&after.documents, Collection::Site);
     for name in ids.filter_map(|id| id.rsplit('/').next()).collect::<BTreeSet<_>>() {
         let site = |state: &State| state.site(name).map(|record| record.content.known).unwrap_or_default();
-        let (old, new) = (site(before), site(after));
+        let old = site(before);
+        let new = site(after);
         let found = site_change(&old, &new).into_iter().chain(detect_emergency_relabeling(&old, &new));
         // Record no client changes for a removed site, because removing a site implies removing its client agents.
         let clients = (!new.removed)
@@ -176,7 +177,8 @@ fn detect_emergency_rollout(before: &State, after: &State) -> Option<Change> {
 }
 
 fn maintenance_window_changes(before: &State, after: &State) -> Vec<Change> {
-    let (old, new) = (window::list(before), window::list(after));
+    let old = window::list(before);
+    let new = window::list(after);
     let written = new.iter().filter(|(name, window)| old.get(*name) != Some(*window));
     let written = written.map(|(name, window)| format!("{name}: {}", describe_window(window)));
     let deleted = old.keys().filter(|name| !new.contains_key(*name)).map(|name| format!("{name}: deleted"));
@@ -196,7 +198,8 @@ fn describe_selector(selector: &Labels, if_empty: &str) -> String {
 }
 
 fn policy_changes(before: &State, after: &State) -> Vec<Change> {
-    let (old, new) = (policy::list(before), policy::list(after));
+    let old = policy::list(before);
+    let new = policy::list(after);
     let written = new.iter().filter(|(name, policy)| old.get(*name) != Some(*policy)).map(|(name, policy)| {
         format!("{name}: {}, {}", if old.contains_key(name) { "replaced" } else { "created" }, describe_policy(policy))
     });

@@ -106,7 +106,8 @@ impl EventDraft {
     /// The search goes back only as far as the latest event about the whole fleet, such as the start of a rollout.
     /// Merging into an older event would put the history out of order.
     fn load_event_to_merge_into(state: &State, change: &Change, origin: &ChangeOrigin) -> Option<EventDraft> {
-        let (section, closed) = (HistorySection::of(change), FLEET_WIDE_EVENTS.last_sequence(state));
+        let section = HistorySection::of(change);
+        let closed = FLEET_WIDE_EVENTS.last_sequence(state);
         let open: Vec<_> = section.documents(state).filter(|(sequence, _)| *sequence > closed).collect();
         let draft = |(_, document): (u64, &Arc<Document>)| {
             Some(EventDraft {

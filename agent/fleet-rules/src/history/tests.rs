@@ -11,7 +11,8 @@ use super::{Change, ChangeOrigin, Filter, add_history_events, append_history_ops
 
 /// Applies `ops` as one command, and returns whether its check-and-set conditions held.
 fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
-    let (index, command) = (state.index + 1, Command::Documents(ops));
+    let index = state.index + 1;
+    let command = Command::Documents(ops);
     let reply = apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply;
     assert!(matches!(reply, Reply::Bool(_)), "{reply:?}");
     reply == Reply::Bool(true)

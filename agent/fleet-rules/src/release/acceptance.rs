@@ -124,7 +124,9 @@ impl ReleaseRecord {
     }
 
     fn check_applicable(&self, manifest: &Manifest, part: ReleasePart, node: &NodeProperties) -> Result<(), Rejection> {
-        let (name, sequence, confirmed) = (manifest.name.clone(), manifest.sequence, *self.sequences.get(part));
+        let name = manifest.name.clone();
+        let sequence = manifest.sequence;
+        let confirmed = *self.sequences.get(part);
         let selects_site = |pattern: &String| agent_compat::go::matches(pattern, &node.site);
         if !manifest.sites.is_empty() && !manifest.sites.iter().any(selects_site) {
             Err(Rejection::OtherSites { name, site: node.site.clone() })

@@ -142,7 +142,9 @@ impl ReleaseUpdateStatus {
         let is_current = self.revision == progress.revision;
         progress.settled &= is_current && self.is_settled;
         if let Some((name, detail)) = self.problem.clone().filter(|_| is_current) {
-            let (kind, node, service) = (ProblemKind::Definition, String::new(), String::new());
+            let kind = ProblemKind::Definition;
+            let node = String::new();
+            let service = String::new();
             progress.problems.insert(0, Problem { kind, node, service, name, detail });
         }
     }

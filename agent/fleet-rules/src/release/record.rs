@@ -162,7 +162,8 @@ impl ReleaseRecord {
             let is_newest =
                 self.active_key_rotation(configured_keys).is_none_or(|last| last.sequence < release.sequence);
             if is_newest && !release.trusted_keys.is_empty() {
-                let (replaced, keys) = (configured_keys.to_vec(), release.trusted_keys.clone());
+                let replaced = configured_keys.to_vec();
+                let keys = release.trusted_keys.clone();
                 self.rotation = Some(SigningKeyRotation { replaced, keys, sequence: release.sequence });
             }
         }

@@ -99,7 +99,8 @@ impl RestartRules {
 
     /// Whether one of the site's releases in `revision` was introduced by an emergency rollout.
     fn has_urgent_release(&self, name: &str, site: &Site, revision: RevisionId) -> bool {
-        let (rollout, history) = (&self.rollout, &*self.releases);
+        let rollout = &self.rollout;
+        let history = &*self.releases;
         let adds_release = |old: Option<&Revision>, new: Option<&Revision>| {
             let both = releases_for_site(old, name, site).zip(releases_for_site(new, name, site));
             both.is_some_and(|(old, new)| new.iter().any(|(key, content)| old.get(key) != Some(content)))
@@ -186,7 +187,8 @@ mod tests {
         }
 
         fn commit(&mut self, ops: Vec<DocumentOp>) {
-            let (index, command) = (self.state.index + 1, Command::Documents(ops));
+            let index = self.state.index + 1;
+            let command = Command::Documents(ops);
             let proposal = Proposal { id: index.into(), now_ms: 1, command };
             assert_eq!(apply(&mut self.state, index, &proposal).reply, Reply::Bool(true));
             self.rules = self.rules.reloaded(&self.state);
@@ -199,7 +201,8 @@ mod tests {
         /// Rolls out a revision that changes the key `price` on all sites, and assigns `release` to the site `shop`.
         fn roll_out_new_revision(&mut self, release: &str, is_emergency: bool) {
             self.newest += 1;
-            let (key, price) = (ReleasePart::Agent.key(), assignment("*", "price", &self.newest.to_string()));
+            let key = ReleasePart::Agent.key();
+            let price = assignment("*", "price", &self.newest.to_string());
             let assignments = vec![price, assignment("shop", key, release), assignment("depot", key, "a")];
             let put = |document: Document| vec![DocumentOp::Put { document: Box::new(document), cas: None }];
             for document in Revision::new(self.newest, assignments).documents() {
@@ -211,7 +214,8 @@ mod tests {
         }
 
         fn roll_out(&mut self, revision: RevisionId, is_emergency: bool) {
-            let (base, policy) = (self.stable_revision(), Policy::default());
+            let base = self.stable_revision();
+            let policy = Policy::default();
             let request = StartRequest { revision, base, stages: Vec::new(), policy, is_emergency };
             let ops = start(&self.state, &request, &Sites::new(), 0).expect("a valid rollout");
             self.commit(ops);

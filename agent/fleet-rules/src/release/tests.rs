@@ -133,7 +133,8 @@ fn an_invalid_manifest_is_rejected() {
 
 #[test]
 fn a_server_loses_the_restart_lock_after_being_down_for_15_minutes() {
-    let (mut state, mut queue) = (State::default(), RestartCoordinator::default());
+    let mut state = State::default();
+    let mut queue = RestartCoordinator::default();
     let [first, second] =
         ["a", "b"].map(|node| queue.decide_restart(&state, node, &voters("abcde", ""), Instant::START));
     let (RestartDecision::Take(first), RestartDecision::Take(second)) = (first, second) else {
@@ -251,9 +252,11 @@ fn an_outage_of_the_hub_reverts_a_release_only_if_it_begins_before_the_start() {
         first.record_connection_test(hub_response(RestartPermission::All), at_second(0));
         let UpdateAction::Store(mut record) = first.step(at_second(0)) else { panic!("no trial") };
         record.trial.as_mut().unwrap().is_proven = true;
-        let (launch, mut now) = (Supervisor::new("0.1.0").next_launch(&mut record), at_second(0));
+        let launch = Supervisor::new("0.1.0").next_launch(&mut record);
+        let mut now = at_second(0);
         let mut updater = Updater::new(node_facts(), launch, *record, now);
-        let (timeout, releases) = (Duration::from_secs(600), agent_and_config_releases(&manifest(5), &[1]));
+        let timeout = Duration::from_secs(600);
+        let releases = agent_and_config_releases(&manifest(5), &[1]);
         updater.set_assignment(ReleaseAssignment { revision: 1, timeout, releases, ..Default::default() }, now);
         let response = hub_response(RestartPermission::All).map(|it| ConnectionTestResponse { is_stable: false, ..it });
         while now < at_second(36_000) {
@@ -274,7 +277,8 @@ fn an_outage_of_the_hub_reverts_a_release_only_if_it_begins_before_the_start() {
 #[test]
 fn the_supervisor_retries_a_confirmed_release_for_minutes_before_it_falls_back() {
     let mut record = run_updater_until_idle(ReleaseRecord::default(), &agent_and_config_releases(&manifest(5), &[1]));
-    let (mut supervisor, mut waited) = (Supervisor::new("0.1.0"), Duration::ZERO);
+    let mut supervisor = Supervisor::new("0.1.0");
+    let mut waited = Duration::ZERO;
     while let launch @ LaunchParameters { mode: LaunchMode::Confirmed, .. } = supervisor.next_launch(&mut record) {
         assert!(supervisor.record_exit(&mut record, &launch, &AgentExit::Failed("exited".into()), Duration::ZERO));
         waited += supervisor.restart_delay();
@@ -329,8 +333,9 @@ fn sample_build() -> PlatformBuild {
 
 /// A release with an agent binary and a configuration fragment. Its name and its version contain the sequence number.
 fn manifest(sequence: u64) -> Manifest {
-    let (name, version, builds) =
-        (format!("r{sequence}"), format!("0.{sequence}.0"), [(node_facts().platform, sample_build())]);
+    let name = format!("r{sequence}");
+    let version = format!("0.{sequence}.0");
+    let builds = [(node_facts().platform, sample_build())];
     Manifest { name, sequence, version, builds: builds.into(), config: Some(file()), ..Manifest::default() }
 }
 

@@ -133,7 +133,8 @@ impl SiteIndex {
             return;
         }
         let (key, old) = old.map_or_else(|| (name.into(), None), |(key, old)| (Arc::clone(key), Some(Arc::clone(old))));
-        let (new, counts) = (site.map(Arc::new), Arc::make_mut(&mut self.counts));
+        let new = site.map(Arc::new);
+        let counts = Arc::make_mut(&mut self.counts);
         old.iter().for_each(|site| counts.adjust(site, -1));
         new.iter().for_each(|site| counts.adjust(site, 1));
         for group in SiteGroup::ALL {

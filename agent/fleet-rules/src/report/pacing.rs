@@ -118,7 +118,8 @@ impl ReportPacer {
         if report == *sent {
             return next_text_at.map_or(PacingDecision::Idle, PacingDecision::Wait);
         }
-        let (earliest, paced) = (self.sent_at + REPORT_INTERVAL_MIN, self.sent_at + self.report_interval());
+        let earliest = self.sent_at + REPORT_INTERVAL_MIN;
+        let paced = self.sent_at + self.report_interval();
         if now >= paced && differs_only_in_texts(&report, sent) {
             // Texts have their own backoff, and must not delay a recovery or a new problem.
             return PacingDecision::Send(self.replace_sent(now, report));

@@ -62,7 +62,8 @@ pub struct RelabeledSites {
 impl RelabeledSites {
     /// Whether the site runs its desired revision, but with a bundle that differs from the one for its current labels.
     pub fn has_outdated_bundle(&mut self, state: &State, site: &SiteOverview) -> bool {
-        let (name, after) = (&site.name, &site.record.labels);
+        let name = &site.name;
+        let after = &site.record.labels;
         let stored = site.report.as_ref().filter(|stored| site.desired == Some(stored.report.applied));
         let Some((stored, before)) =
             stored.and_then(|stored| Some((stored, AppliedBundleInfo::from_stored_report(stored, after)?)))

@@ -47,7 +47,8 @@ fn build_report(trial: &StateHarness, applied: u64, nodes: &[NodeState], hub_pol
 }
 
 fn problem(name: &str, detail: &str) -> Problem {
-    let (node, service) = ("n1".to_owned(), name.to_owned());
+    let node = "n1".to_owned();
+    let service = name.to_owned();
     Problem { kind: ProblemKind::Check, node, service, name: name.to_owned(), detail: detail.to_owned() }
 }
 
@@ -274,7 +275,8 @@ fn the_last_text_of_a_problem_or_warning_is_sent_without_a_further_change() {
         Report { details, ..converged_report(1, &[]) }
     };
     for report in [failing, warning] {
-        let (mut pacer, due) = (ReportPacer::default(), instant_at_seconds(30));
+        let mut pacer = ReportPacer::default();
+        let due = instant_at_seconds(30);
         pacer.record_sent(instant_at_seconds(0), report("refused"));
         assert_eq!(pacer.decide(instant_at_seconds(1), report("denied")), PacingDecision::Wait(due));
         let delta = ReportDelta::between(&report("refused"), &report("denied"));
@@ -426,7 +428,8 @@ fn a_check_without_a_result_is_not_reported_while_its_node_is_applying_the_revis
 
 #[test]
 fn a_report_is_written_to_raft_at_long_intervals_and_only_when_it_has_changed() {
-    let (old, same) = ([(0, converged_report(1, &[]))], [(0, converged_report(1, &[])), (9, converged_report(1, &[]))]);
+    let old = [(0, converged_report(1, &[]))];
+    let same = [(0, converged_report(1, &[])), (9, converged_report(1, &[]))];
     let changed =
         store_reports_in_order(&[(0, converged_report(1, &[])), (1, converged_report(1, &["till"]))]).unwrap();
     let expected = BTreeMap::from([((true, true), 60), ((true, false), 0), ((false, false), 10), ((false, true), 60)]);
@@ -479,7 +482,8 @@ fn an_informational_notice_does_not_hide_a_later_error_of_the_same_template() {
 
 #[test]
 fn a_check_whose_plugin_is_loading_is_neither_a_problem_nor_passing() {
-    let (mut trial, output) = (StateHarness::new(), agent_node_rules::health::text::PLUGIN_LOADING_OUTPUT.into());
+    let mut trial = StateHarness::new();
+    let output = agent_node_rules::health::text::PLUGIN_LOADING_OUTPUT.into();
     let check = Check { output, ..health_check("ups", "ups", Critical) };
     trial.register_successfully(registration(node("n1"), Some(service("ups", "ups")), vec![check]));
     let report = build_report(&trial, 1, &[reported_node(1, true)], None);

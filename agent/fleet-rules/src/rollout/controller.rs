@@ -114,7 +114,8 @@ impl Controller {
                 unsaved: BTreeMap::new(),
             }
         });
-        let (mut head, mut step) = (stored.clone(), ControllerStep::default());
+        let mut head = stored.clone();
+        let mut step = ControllerStep::default();
         step.ops =
             progress.advance_stage(&StepInputs { now, wall_ms, state, sites: &sites() }, &mut head, &mut step.probes);
         step.deadline = progress.gate.deadline(now).into_iter().chain(progress.filler.deadline(now)).min();
@@ -228,7 +229,9 @@ impl StageProgress {
             has_new_release: self.filler.revision_has_new_release(),
             ..RolloutSitesSummary::default()
         };
-        let (mut peers, mut total, mut losing_nodes) = (alone, 0, 0);
+        let mut peers = alone;
+        let mut total = 0;
+        let mut losing_nodes = 0;
         for (site, member) in batches.iter().flatten() {
             let Some(report) = self.site_facts_if_affected(inputs, site).map(|facts| facts.report.as_deref()) else {
                 continue;
@@ -406,11 +409,13 @@ fn reason_to_stop(rollout: &Rollout, batches: &[MemberBatch]) -> Option<String> 
     let failed: Vec<(&String, &RolloutMember)> =
         members().filter(|(_, member)| member.failure.is_some() && member.attempt == rollout.attempt).collect();
     let (site, first) = failed.first()?;
-    let (total, stage) = (members().count(), &rollout.stages[rollout.stage]);
+    let total = members().count();
+    let stage = &rollout.stages[rollout.stage];
     let has_lost_stage =
         stage.counts.failed == stage.counts.total() && failed.iter().any(|(_, member)| member.stage == rollout.stage);
     (failed.len() > rollout.policy.failures.count_rounded_down(total) || has_lost_stage).then(|| {
-        let (count, reason) = (failed.len(), first.failure.as_deref().unwrap_or_default());
+        let count = failed.len();
+        let reason = first.failure.as_deref().unwrap_or_default();
         let position = rollout.describe_stage(rollout.stage);
         format!("{count} of {total} updated sites failed in {position}; {site}: {reason}")
     })

@@ -162,7 +162,8 @@ pub fn start(
         return Err(RolloutError::AlreadyStable(stable));
     }
     let revision = |id| state.revision(id).ok_or(RolloutError::UnknownRevision(id));
-    let (from, to) = (revision(stable)?, revision(request.revision)?);
+    let from = revision(stable)?;
+    let to = revision(request.revision)?;
     let candidates = CandidateSites::new(&from, &to, sites);
     let is_staged = !request.stages.is_empty();
     let rollout = Rollout {

@@ -46,7 +46,8 @@ fn unmatched_node_selectors(site: &SiteFacts) -> &[Labels] {
 /// Returns a `RevisionPart::Sites` for each assignment that was added, changed or removed, except for assignments that
 /// select all sites.
 pub(super) fn revision_parts_for_site_groups(from: &Revision, to: &Revision) -> BTreeSet<RevisionPart> {
-    let (old, new) = (from.shared_assignments(), to.shared_assignments());
+    let old = from.shared_assignments();
+    let new = to.shared_assignments();
     let changed = old.iter().filter(|it| !new.contains(it)).chain(new.iter().filter(|it| !old.contains(it)));
     changed.filter(|it| !it.sites.is_empty()).map(|it| RevisionPart::Sites(it.sites.clone())).collect()
 }

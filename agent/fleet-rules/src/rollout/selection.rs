@@ -246,7 +246,8 @@ impl CandidateSites {
         available.compact_sort_by_key(|(_, report)| {
             (!self.runs_stable_revision(report), report.details.has_absent_nodes, report.failure_count() > 0)
         });
-        let (places, exposed) = (self.wanted_member_count(scope, members), members.count_sites_running_revision());
+        let places = self.wanted_member_count(scope, members);
+        let exposed = members.count_sites_running_revision();
         let capacity = self
             .missing_member_count(scope, members)
             .min(places.saturating_mul(STAGE_GROWTH_FACTOR_MAX).saturating_sub(exposed));

@@ -132,7 +132,8 @@ impl StageFiller {
         tested: &[(&str, &SiteFacts)],
         sites: &Sites,
     ) -> Option<RevisionPart> {
-        let ((_, candidates), next) = (self.candidates.as_ref()?, rollout.stages.get(rollout.stage + 1)?);
+        let (_, candidates) = self.candidates.as_ref()?;
+        let next = rollout.stages.get(rollout.stage + 1)?;
         if members.names.is_empty() || rollout.added_stages.len() >= EXTRA_TEST_STAGES_MAX {
             return None;
         }
@@ -152,7 +153,8 @@ impl StageFiller {
         if !sites.values().any(|site| site.is_outside_window) {
             return None;
         }
-        let ((_, candidates), scope) = (self.candidates.as_ref()?, &rollout.stages[rollout.stage].scope);
+        let (_, candidates) = self.candidates.as_ref()?;
+        let scope = &rollout.stages[rollout.stage].scope;
         let others = candidates.eligible_for_stage(scope, members, sites).map(|(_, site)| site);
         let others = others.filter(|site| !rollout.is_filled && site.report.is_some());
         let has_applied = |site: &SiteFacts| site.report.as_ref().is_some_and(|report| report.applied == rollout.to);

@@ -375,7 +375,8 @@ fn a_new_leader_honors_a_site_failure_that_the_old_leader_recorded() {
     hub.run_for_seconds(1);
     hub.site("s1").is_offline = true;
     hub.run_for_seconds(120);
-    let (mut previous, sites) = (std::mem::take(&mut hub.controller), hub.sites());
+    let mut previous = std::mem::take(&mut hub.controller);
+    let sites = hub.sites();
     hub.run_for_seconds(1);
     // Apply the previous leader's write, which marks `s1` as failed, while the new leader is already waiting for `s1`.
     let failure = previous.step(hub.now, 0, &hub.state, || sites).ops;
@@ -437,8 +438,8 @@ fn a_halted_rollout_can_be_resumed_and_then_undone() {
 #[test]
 fn concurrent_rollout_changes_cannot_overwrite_each_other() {
     let mut hub = SimulatedHub::new(4);
-    let (first, second) =
-        (hub.ops_to_start(1, "", DEFAULT_POLICY).unwrap(), hub.ops_to_start(2, "", DEFAULT_POLICY).unwrap());
+    let first = hub.ops_to_start(1, "", DEFAULT_POLICY).unwrap();
+    let second = hub.ops_to_start(2, "", DEFAULT_POLICY).unwrap();
     assert_eq!((hub.write(first), hub.write(second)), (true, false));
     assert_eq!(hub.ops_to_start(2, "", DEFAULT_POLICY), Err(RolloutError::BaseChanged { base: 0, stable: 1 }));
     hub.apply_operator_action(Action::Undo);

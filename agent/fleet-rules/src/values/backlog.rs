@@ -114,7 +114,8 @@ impl ValueBacklog {
             let mut missing = (offer.end - first).min(u32::MAX.into());
             for (sampling, time_ms, end) in offer.samplings.into_iter().filter(|(.., end)| *end > first) {
                 missing = missing.saturating_sub(sampling.values.len() as u64);
-                let (interval_s, values) = (sampling.interval_s, visible_values(sampling, hub_policy));
+                let interval_s = sampling.interval_s;
+                let values = visible_values(sampling, hub_policy);
                 if !values.is_empty() && times.insert(time_ms) {
                     self.append(QueuedSampling { sequence: 0, received: now, time_ms, end, interval_s, values });
                 }
@@ -126,8 +127,8 @@ impl ValueBacklog {
             progress.delivered = progress.queued;
         }
         self.nodes.insert(node.to_owned(), progress);
-        let (NodeProgress { queued, delivered, .. }, hub_ms) =
-            (progress, self.clock.is_known().then(|| self.clock.time_at(now)));
+        let NodeProgress { queued, delivered, .. } = progress;
+        let hub_ms = self.clock.is_known().then(|| self.clock.time_at(now));
         NodeReceipt { hub: hub.to_owned(), hub_ms, queued, delivered, is_stalled: false }
     }
 
@@ -142,7 +143,8 @@ impl ValueBacklog {
         {
             self.dropped += saved.dropped;
             for sampling in &saved.samplings {
-                let (interval_s, values) = (sampling.interval_s, saved.values_of(sampling));
+                let interval_s = sampling.interval_s;
+                let values = saved.values_of(sampling);
                 match sampling.time.at_hub(self.clock.first_error_ms.unwrap_or(0), self.clock.time_at(now)) {
                     None => self.dropped += values.len() as u64,
                     Some(time_ms) => {
@@ -200,7 +202,9 @@ impl ValueBacklog {
     /// Returns a batch of the oldest values without removing them, and whether that batch holds the whole backlog.
     pub fn peek_batch(&self, purpose: BatchPurpose, now: Instant) -> (Batch, bool) {
         let mut batch = Batch { samplings: Vec::new(), dropped: self.dropped };
-        let (mut distinct, mut series_bytes, mut value_count) = (BTreeSet::new(), 0, 0);
+        let mut distinct = BTreeSet::new();
+        let mut series_bytes = 0;
+        let mut value_count = 0;
         for QueuedSampling { sequence, time_ms, interval_s, values, .. } in self.samplings_for(purpose) {
             if value_count >= FULL_BATCH_VALUE_COUNT || series_bytes >= FULL_BATCH_SERIES_MEMORY_BYTES {
                 return (batch, false);
@@ -271,7 +275,8 @@ impl ValueBacklog {
     /// Among the values that were received at or before `until`, keeps only the newest value of each series. Later
     /// values are all kept.
     pub fn drop_superseded_values(&mut self, until: Instant) {
-        let (mut newer, mut superseded) = (BTreeSet::new(), Vec::new());
+        let mut newer = BTreeSet::new();
+        let mut superseded = Vec::new();
         for queued in self.samplings.iter_mut().rev().filter(|queued| queued.received <= until) {
             superseded.extend(queued.values.extract_if(.., |(series, _)| !newer.insert(series.clone())));
         }

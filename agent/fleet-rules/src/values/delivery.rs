@@ -42,7 +42,8 @@ impl Position {
         node_ms: UnixMs,
         is_known: impl Fn(UnixMs) -> bool,
     ) -> Arrival {
-        let (stream, time_ms) = (received.stream, received.sent_ms.saturating_sub(aged.age_ms));
+        let stream = received.stream;
+        let time_ms = received.sent_ms.saturating_sub(aged.age_ms);
         if self.instance == stream.values_instance && aged.sequence <= self.sequence {
             return Arrival::Repeated;
         }
@@ -109,7 +110,8 @@ impl Delivery {
         received: &ReceivedBatch,
         aged: &SamplingWithAge,
     ) -> Option<UnixMs> {
-        let (sampling, is_resent) = (&aged.sampling, aged.sequence <= received.stream.acknowledged_sequence);
+        let sampling = &aged.sampling;
+        let is_resent = aged.sequence <= received.stream.acknowledged_sequence;
         let is_known = |time_ms| {
             is_resent
                 || recent.has_sampling_at(sampling, time_ms)
@@ -135,7 +137,8 @@ impl Delivery {
 impl RecentValues {
     /// Counts a batch as delivered, at a hub without remote write.
     pub fn deliver_locally(&mut self, received: &ReceivedBatch) {
-        let (mut next, mut nodes) = (self.delivery.clone(), std::mem::take(&mut self.delivered_nodes));
+        let mut next = self.delivery.clone();
+        let mut nodes = std::mem::take(&mut self.delivered_nodes);
         received.batch.samplings.iter().for_each(|aged| _ = next.advance((self, &mut nodes), received, aged));
         (self.delivery, self.delivered_nodes) = (next, nodes);
     }
@@ -146,8 +149,10 @@ impl RecentValues {
         if pending.has_site(site) {
             return;
         }
-        let (labels, mut room) = (Arc::new(exported_site_labels(site, labels)), pending.room_bytes());
-        let (mut next, mut writes) = (self.delivery.clone(), Vec::<PendingWrite>::new());
+        let labels = Arc::new(exported_site_labels(site, labels));
+        let mut room = pending.room_bytes();
+        let mut next = self.delivery.clone();
+        let mut writes = Vec::<PendingWrite>::new();
         let mut nodes = self.delivered_nodes.clone();
         for aged in &received.batch.samplings {
             let Some(time_ms) = next.advance((self, &mut nodes), received, aged) else {

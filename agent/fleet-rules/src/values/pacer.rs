@@ -64,7 +64,8 @@ impl BatchPacer {
         };
         // Make the time between batches 10% shorter than the sampling interval. The site can then catch up after a late
         // batch, instead of sending all later batches late too.
-        let (period, bytes_per_month) = (Duration::from_secs(interval_s.into()) * 9 / 10, megabytes * 1_000_000);
+        let period = Duration::from_secs(interval_s.into()) * 9 / 10;
+        let bytes_per_month = megabytes * 1_000_000;
         if (period, bytes_per_month) != (self.period, self.bytes_per_month) {
             *self = BatchPacer { period, bytes_per_month, ..BatchPacer::default() };
         }

@@ -117,7 +117,8 @@ impl PendingWrites {
     pub fn abandon(&mut self, site: &str) {
         let Some(waiting) = self.sites.get_mut(site) else { return };
         waiting.is_abandoned = true;
-        let (time_ms, in_flight) = (waiting.writes[0].delivery.time_ms(), waiting.in_flight);
+        let time_ms = waiting.writes[0].delivery.time_ms();
+        let in_flight = waiting.in_flight;
         self.ready.remove(&(waiting.failed_ms, time_ms, site.to_owned()));
         self.remove(site, in_flight..);
     }
@@ -138,7 +139,8 @@ impl PendingWrites {
     /// Builds a request of the oldest samples. The caller must call [`PendingWrites::finish_request`] next.
     pub fn start_request(&mut self) -> Option<WriteRequest> {
         let &(failed_ms, first_ms, _) = self.ready.first()?;
-        let (mut request, mut room) = (WriteRequest::default(), self.samplings_max.unwrap_or(usize::MAX));
+        let mut request = WriteRequest::default();
+        let mut room = self.samplings_max.unwrap_or(usize::MAX);
         let fits = |request: &WriteRequest, room, time_ms: UnixMs| {
             room > 0
                 && request.body.len() < FULL_REQUEST_BYTES
@@ -187,7 +189,8 @@ impl PendingWrites {
 
     fn finish_writes_of_site(&mut self, site: &str, outcome: AttemptOutcome) -> Vec<PendingWrite> {
         let Some(waiting) = self.sites.get_mut(site) else { return Vec::new() };
-        let (count, is_abandoned) = (std::mem::take(&mut waiting.in_flight), std::mem::take(&mut waiting.is_abandoned));
+        let count = std::mem::take(&mut waiting.in_flight);
+        let is_abandoned = std::mem::take(&mut waiting.is_abandoned);
         let is_repeated = matches!(outcome, AttemptOutcome::Retry(_)) && !is_abandoned;
         let writes = self.remove(site, ..if is_repeated { 0 } else { count });
         let samples: u64 = writes.iter().map(|write| write.request.samples).sum();
@@ -206,7 +209,8 @@ impl PendingWrites {
         samplings: usize,
         is_recent: bool,
     ) -> AttemptOutcome {
-        let (failures, half) = (std::mem::take(&mut self.failures), Some(samplings.div_ceil(2)));
+        let failures = std::mem::take(&mut self.failures);
+        let half = Some(samplings.div_ceil(2));
         let outcome = match status {
             Some(200..=299) => AttemptOutcome::Accepted,
             // Prometheus rejects a whole request for one sample, which must not cost other sites theirs.

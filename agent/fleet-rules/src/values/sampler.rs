@@ -104,7 +104,9 @@ impl Sampler {
     /// sent now. Only readings with one of those intervals are counted as dropped, because the others would not have
     /// been sent anyway.
     fn select_readings(&self, readings: &[MetricReading<'_>], due: &BTreeSet<u32>) -> (SelectedReadings, u32) {
-        let (mut selected, mut bytes, mut dropped) = (SelectedReadings::new(), 0, 0);
+        let mut selected = SelectedReadings::new();
+        let mut bytes = 0;
+        let mut dropped = 0;
         for reading in readings.iter().filter(|reading| reading.value.is_finite()) {
             let Some(interval_s) = self.selection.interval_of(reading.check, reading.metric) else { continue };
             match Series::new(reading.metric, reading.labels.iter().copied()) {

@@ -25,7 +25,8 @@ impl SeriesPool {
     pub fn add(&mut self, values: impl IntoIterator<Item = (Series, Option<f64>)>) -> Values {
         let share = |(series, value)| {
             let entry = self.counts.entry(series);
-            let (shared, count) = (entry.key().clone(), entry.or_default());
+            let shared = entry.key().clone();
+            let count = entry.or_default();
             self.bytes += BYTES_PER_QUEUED_VALUE + if *count == 0 { shared.memory_bytes() } else { 0 };
             *count += 1;
             (shared, value)

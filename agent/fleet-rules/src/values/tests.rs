@@ -116,7 +116,8 @@ fn a_node_cannot_send_the_series_of_another_node() {
 #[test]
 fn a_node_samples_the_selected_values_once_per_interval() {
     let mut sampler = sampler_for(ValueRule { metrics: vec!["cel*".into()], ..ValueRule::default() });
-    let (mut now, mut taken) = (at_second(0), Vec::new());
+    let mut now = at_second(0);
+    let mut taken = Vec::new();
     while now < at_second(1000) {
         let (values, next) = sampler.sample(&[reading("celsius", 4.0), reading("volts", 230.0)], now);
         taken.extend(values.samplings.into_iter().map(|sampling| (now, sampling)));
@@ -155,7 +156,8 @@ fn values_beyond_the_per_node_size_limit_are_counted_as_dropped() {
 fn a_full_backlog_drops_its_oldest_values_and_sends_the_rest_in_order() {
     let mut backlog = ValueBacklog::default();
     (0..20_000).for_each(|second| enqueue(&mut backlog, sampling(&[("a", Some(second as f64))]), at_second(second)));
-    let (mut sent, dropped) = (Vec::new(), backlog.peek_batch(Delivery, at_second(20_000)).0.dropped);
+    let mut sent = Vec::new();
+    let dropped = backlog.peek_batch(Delivery, at_second(20_000)).0.dropped;
     while backlog.oldest_received_at(Delivery).is_some() {
         let (batch, _) = backlog.peek_batch(Delivery, at_second(20_000));
         sent.extend(batch.samplings.iter().map(|aged| 20_000 - aged.age_ms / 1000));
@@ -219,7 +221,9 @@ fn compacting_the_backlog_drops_values_that_newer_ones_have_replaced() {
 
 /// Returns the number of batches that a site sends in 31 days if it always has values to send.
 fn batches_in_a_month(rule: ValueRule, payload_bytes: usize) -> usize {
-    let (mut pacer, mut now, mut batches) = (BatchPacer::default(), at_second(0), 0);
+    let mut pacer = BatchPacer::default();
+    let mut now = at_second(0);
+    let mut batches = 0;
     pacer.configure(&ValueSelection(vec![rule]));
     while now < at_second(31 * 24 * 3600) {
         pacer.record_sent_batch(payload_bytes, true, now);
@@ -266,8 +270,9 @@ fn ten_values_are_encoded_in_less_than_70_bytes_if_their_series_were_sent_before
 
 #[test]
 fn batches_still_round_trip_when_every_batch_introduces_many_new_series() {
-    let (mut backlog, mut encoder, mut decoder) =
-        (ValueBacklog::default(), BatchEncoder::default(), BatchDecoder::default());
+    let mut backlog = ValueBacklog::default();
+    let mut encoder = BatchEncoder::default();
+    let mut decoder = BatchDecoder::default();
     for round in 0..10 {
         enqueue(&mut backlog, sampling_with_numbered_series(&format!("m{round}_"), 1500), at_second(round));
         let (batch, _) = backlog.peek_batch(Delivery, at_second(round));
@@ -319,7 +324,8 @@ fn a_series_expires_after_an_end_marker_or_three_sampling_intervals_without_a_va
 
 #[test]
 fn the_hub_meets_its_memory_limit_for_a_site_by_dropping_old_values_first() {
-    let (mut values, allowance) = (RecentValues::default(), memory_limit_per_site_bytes(20_000));
+    let mut values = RecentValues::default();
+    let allowance = memory_limit_per_site_bytes(20_000);
     let mut record = |sequence, count| {
         let samplings = vec![SamplingWithAge {
             sequence,
@@ -338,9 +344,11 @@ fn the_hub_meets_its_memory_limit_for_a_site_by_dropping_old_values_first() {
 
 #[test]
 fn hub_servers_converge_on_the_same_values_even_if_updates_arrive_out_of_order() {
-    let (mut holder, mut other) = (RecentValues::default(), RecentValues::default());
+    let mut holder = RecentValues::default();
+    let mut other = RecentValues::default();
     receive(&mut holder, 7, batch(1, 1000, &[("a", Some(1.0)), ("b", Some(1.0))]), NOW_MS);
-    let (first, first_ms) = (holder.encode_newer_than(0), holder.newest_ms());
+    let first = holder.encode_newer_than(0);
+    let first_ms = holder.newest_ms();
     receive(&mut holder, 7, batch(2, 0, &[("a", Some(2.0)), ("b", None)]), NOW_MS);
     for update in [holder.encode_newer_than(first_ms), first.clone(), first] {
         other.merge(&update, NOW_MS).unwrap();
@@ -352,7 +360,8 @@ fn hub_servers_converge_on_the_same_values_even_if_updates_arrive_out_of_order()
 
 #[test]
 fn prometheus_output_is_grouped_by_metric_and_has_escaped_site_labels() {
-    let (mut values, mut exposition) = (RecentValues::default(), Exposition::default());
+    let mut values = RecentValues::default();
+    let mut exposition = Exposition::default();
     receive(&mut values, 7, batch(1, 0, &[("celsius", Some(-18.5))]), NOW_MS);
     exposition.add_site("a", &Labels::from([("shop-name".into(), r#"\"x"#.into())]), &values, NOW_MS);
     exposition.add_site("b", &Labels::new(), &values, NOW_MS);

@@ -182,7 +182,8 @@ impl BatchEncoder {
         if restarts_numbering {
             *self = BatchEncoder::default();
         }
-        let (mut new_series, mut samplings) = (Vec::new(), Vec::new());
+        let mut new_series = Vec::new();
+        let mut samplings = Vec::new();
         for &SamplingWithAge { sequence, age_ms, ref sampling } in &batch.samplings {
             let values = sampling.values.iter();
             let values =

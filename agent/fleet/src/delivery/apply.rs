@@ -75,8 +75,10 @@ impl BundleReceiver {
     }
 
     async fn run_desired_state_loop(&self, leader: Leader) -> Infallible {
-        let (mut offers, mut settings) = (self.offer.subscribe(), self.limits.subscribe());
-        let (mut backoff, mut is_rejected) = (APPLY_BACKOFF, false);
+        let mut offers = self.offer.subscribe();
+        let mut settings = self.limits.subscribe();
+        let mut backoff = APPLY_BACKOFF;
+        let mut is_rejected = false;
         loop {
             let topics = [&[Topic::documents(Collection::Site)][..], &confirmation::bundle_status_topics()].concat();
             let changed = self.context.store.watch(&topics);
@@ -87,7 +89,8 @@ impl BundleReceiver {
             if [offers.has_changed(), settings.has_changed()].iter().any(|changed| matches!(changed, Ok(true))) {
                 (backoff, is_rejected) = (APPLY_BACKOFF, false);
             }
-            let (offer, limits) = (offers.borrow_and_update().clone(), settings.borrow_and_update().clone());
+            let offer = offers.borrow_and_update().clone();
+            let limits = settings.borrow_and_update().clone();
             let result = match limits {
                 Some(limits) => Box::pin(self.reconcile_desired_state(&leader, offer, &limits, &mut is_rejected)).await,
                 None => Ok(()),
@@ -214,7 +217,9 @@ impl BundleReceiver {
         let inline = bundle.items.values().filter(|content| offer.inline.contains_key(&content.digest)).copied();
         self.store_blobs(leader, offer, inline.collect(), true).await?;
         self.store_blobs(leader, offer, first.collect(), false).await?;
-        let (state, checked, site) = (self.context.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
+        let state = self.context.store.snapshot();
+        let checked = Arc::clone(offer);
+        let site = Arc::clone(limits);
         run_cpu_work(estimate_bytes_to_read(bundle), move || site.check(&state, &checked.bundle))
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
@@ -222,7 +227,9 @@ impl BundleReceiver {
         let trusts_open_connection = self.must_confirm_over_existing_connection(offer).await?;
         self.save_replaced_keys(leader, offer).await?;
 
-        let (state, planned, site) = (self.context.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
+        let state = self.context.store.snapshot();
+        let planned = Arc::clone(offer);
+        let site = Arc::clone(limits);
         let before = state.applied_bundle_record();
         let planning = move || {
             command_to_apply_offered_bundle(
@@ -254,8 +261,9 @@ impl BundleReceiver {
 
     /// Saves the site's own keys that the offered bundle is about to replace.
     async fn save_replaced_keys(&self, leader: &Leader, offer: &Arc<BundleOffer>) -> Result<(), ApplyError> {
-        let (state, planned, now_ms) =
-            (self.context.store.snapshot(), Arc::clone(offer), self.context.env.clock.wall_ms());
+        let state = self.context.store.snapshot();
+        let planned = Arc::clone(offer);
+        let now_ms = self.context.env.clock.wall_ms();
         for key in
             run_cpu_work(estimate_bytes_to_read(&offer.bundle), move || keys_replaced_by(&state, &planned.bundle)).await
         {
@@ -354,7 +362,8 @@ impl BundleReceiver {
             leader.update(Command::Documents(ops)).await?;
         }
         for blob in blobs {
-            let (state, now_ms) = (self.context.store.snapshot(), self.context.env.clock.wall_ms());
+            let state = self.context.store.snapshot();
+            let now_ms = self.context.env.clock.wall_ms();
             if state.has_blob(&blob) {
                 continue;
             }
@@ -386,7 +395,8 @@ impl BundleReceiver {
 
     /// Undoes local changes to the items of the applied bundle. This works without a connection to the hub.
     async fn revert_local_changes(&self, leader: &Leader, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
-        let (state, limits) = (self.context.store.snapshot(), Arc::clone(limits));
+        let state = self.context.store.snapshot();
+        let limits = Arc::clone(limits);
         let Some(applied) = state.applied_bundle_record() else { return Ok(()) };
         let bundle = state.applied_bundle();
         let planned = run_cpu_work(estimate_bytes_to_read(&bundle), move || {

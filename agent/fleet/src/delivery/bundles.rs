@@ -53,8 +53,8 @@ struct DecodedRevision {
 
 impl DecodedRevision {
     fn new(index: Index, revision: Revision) -> DecodedRevision {
-        let (has_placeholders, (bundles, expanded_bundles, value_checks)) =
-            (revision.has_placeholders(), Default::default());
+        let has_placeholders = revision.has_placeholders();
+        let (bundles, expanded_bundles, value_checks) = Default::default();
         DecodedRevision { index, revision, bundles, has_placeholders, expanded_bundles, value_checks }
     }
 
@@ -64,7 +64,8 @@ impl DecodedRevision {
         if !self.has_placeholders {
             return None;
         }
-        let (mut checks, record) = (self.value_checks.lock(), Arc::downgrade(site));
+        let mut checks = self.value_checks.lock();
+        let record = Arc::downgrade(site);
         if let Some((_, error)) = checks.get(name).filter(|(checked, _)| checked.ptr_eq(&record)) {
             return error.clone();
         }
@@ -188,7 +189,8 @@ impl BundleCache {
         if let Some(decoded) = self.cached_revision(id, index) {
             return Some(decoded);
         }
-        let (size, state) = (state.revision_header(id).map_or(0, |header| header.manifest.size), state.clone());
+        let size = state.revision_header(id).map_or(0, |header| header.manifest.size);
+        let state = state.clone();
         Some(self.cache_revision(index, run_cpu_work(size, move || state.revision(id)).await?))
     }
 
@@ -207,7 +209,8 @@ impl BundleCache {
     }
 
     fn cache_revision(&self, index: Index, revision: Revision) -> Arc<DecodedRevision> {
-        let (decoded, mut revisions) = (Arc::new(DecodedRevision::new(index, revision)), self.revisions.lock());
+        let decoded = Arc::new(DecodedRevision::new(index, revision));
+        let mut revisions = self.revisions.lock();
         revisions.retain(|cached| (cached.revision.id, cached.index) != (decoded.revision.id, index));
         revisions.push_back(Arc::clone(&decoded));
         if revisions.len() > CACHED_REVISIONS_MAX {

@@ -95,7 +95,8 @@ impl BundleReceiver {
     ) -> Option<BundleConfirmationMonitor> {
         let index = state.bundle_confirmation_index();
         last.filter(|last| last.index == index).or_else(|| {
-            let (record, confirmation) = (state.applied_bundle_record()?, state.bundle_confirmation());
+            let record = state.applied_bundle_record()?;
+            let confirmation = state.bundle_confirmation();
             let watch = ConfirmationStateMachine::new(
                 &confirmation,
                 record.revision,
@@ -128,7 +129,8 @@ impl BundleReceiver {
                 ConfirmationStep::AskHub(revision) => {
                     let is_stable =
                         Box::pin(releases.contact_hub(revision, false)).await.is_some_and(|it| it.is_stable);
-                    let (now, has_reached_hub) = (self.context.env.now(), releases.has_reached_hub());
+                    let now = self.context.env.now();
+                    let has_reached_hub = releases.has_reached_hub();
                     if let Some(outcome) = current.watch.record_hub_response(now, is_stable, has_reached_hub) {
                         return outcome;
                     }
@@ -157,7 +159,8 @@ impl BundleReceiver {
         if state.bundle_confirmation_index() != index {
             return Ok(());
         }
-        let (revision, bytes) = (state.applied_revision(), estimate_bytes_to_read(&state.applied_bundle()));
+        let revision = state.applied_revision();
+        let bytes = estimate_bytes_to_read(&state.applied_bundle());
         let planning = move || match command_for_confirmation_outcome(&state, &outcome, &limits) {
             Ok(command) => (command, Ok(outcome)),
             Err(error) => (

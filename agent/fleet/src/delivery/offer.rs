@@ -61,12 +61,15 @@ impl BundleSender {
         site: &str,
         offered: &DeliveryStreamState,
     ) -> Option<NextBundleOffer> {
-        let (target, record) = (self.load_target_bundle_source(state, site).await?, self.registry.site(site)?);
+        let target = self.load_target_bundle_source(state, site).await?;
+        let record = self.registry.site(site)?;
         let next = match self.windows.window_status(site, &record) {
             None => NextBundleOffer { source: Some(target), prefetch: Prefetch::default() },
             Some(_) => {
-                let (bundle, targets) = (target.bundle_for_site(site), self.registry.current_target_revisions(state)?);
-                let (from, to) = (offered.version, bundle.position);
+                let bundle = target.bundle_for_site(site);
+                let targets = self.registry.current_target_revisions(state)?;
+                let from = offered.version;
+                let to = bundle.position;
                 let window = self.windows.window_blocking_revision_change(
                     (site, &record),
                     targets.rollout(),
@@ -162,7 +165,8 @@ impl BundleSender {
 
     /// The site's bundle in the active rollout, if the site has a maintenance window and may prefetch that bundle.
     pub(super) async fn bundle_of_active_rollout(&self, state: &Arc<State>, site: &str) -> Option<Arc<SiteBundle>> {
-        let (targets, record) = (self.registry.current_target_revisions(state)?, self.registry.site(site)?);
+        let targets = self.registry.current_target_revisions(state)?;
+        let record = self.registry.site(site)?;
         let rollout = targets.rollout();
         self.windows.window_status(site, &record).filter(|_| rollout.should_site_prefetch(site, &record.labels))?;
         Some(self.bundles.load_bundle_source(state, rollout.to, site, record).await?.bundle_for_site(site))

@@ -160,7 +160,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_backoff_resets_after_a_long_lived_subscription() {
-        let (start, opened) = (Instant::now(), RefCell::new(Vec::new()));
+        let start = Instant::now();
+        let opened = RefCell::new(Vec::new());
         let subscription = || {
             opened.borrow_mut().push(start.elapsed().as_secs());
             sleep(if opened.borrow().len() == 4 { BACKOFF_RESET_THRESHOLD } else { Duration::ZERO })

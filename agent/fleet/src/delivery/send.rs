@@ -179,7 +179,8 @@ impl BundleSender {
     /// revision counts too, because the site may still be running it. That is the case while delivery is on hold, while
     /// the site has not been given its target revision yet, or after it has rejected that revision.
     pub(crate) async fn is_release_file_of_site(&self, site: &str, blob: &BlobRef) -> bool {
-        let (state, bundles) = (self.context.store.snapshot(), &self.bundles);
+        let state = self.context.store.snapshot();
+        let bundles = &self.bundles;
         let Some(record) = self.registry.site(site) else { return false };
         let stable = state.rollout_head().map(|head| head.stable);
         for revision in self.registry.target_revision(&state, site).into_iter().chain(stable) {
@@ -202,7 +203,8 @@ impl BundleSender {
             let state = self.context.store.snapshot();
             if let Some(bundle) = self.load_target_bundle_source(&state, site).await.map(|it| it.bundle_for_site(site))
             {
-                let (revision, manifests) = (bundle.bundle.revision, ReleaseManifests::of(&bundle.bundle.items));
+                let revision = bundle.bundle.revision;
+                let manifests = ReleaseManifests::of(&bundle.bundle.items);
                 let digest = Digest::of(&trailer::encode(&(revision, &manifests))).hex();
                 if digest != known {
                     return OfferedReleases { digest, revision, releases: manifests.read(&state) };

@@ -35,15 +35,16 @@ impl HubDialer {
     /// Returns only when the site should move to TCP. In that case, closes the connection with [`MOVE_TO_TCP_REASON`],
     /// and returns the close reason.
     pub(crate) async fn adapt_keep_alive(&self, path: HubConnectionRef<'_>, tcp: TcpFallback) -> String {
-        let (HubConnectionRef { hub, uplink, .. }, limit) =
-            (path, tcp.next_keep_alive_interval(self.context.settings.keep_alive));
+        let HubConnectionRef { hub, uplink, .. } = path;
+        let limit = tcp.next_keep_alive_interval(self.context.settings.keep_alive);
         if uplink.transport() == Transport::Tcp {
             return std::future::pending().await;
         }
         let mut search = KeepAliveTuner::new(limit);
         sleep(FIRST_PROBE_DELAY).await;
         loop {
-            let (interval, settled) = (search.interval(), search.settled_interval());
+            let interval = search.interval();
+            let settled = search.settled_interval();
             let is_shortened = keep_alive::run_one_interval(&self.context.env, uplink, &SiteRequest::Ping, &mut search)
                 .await
                 .is_shortened;

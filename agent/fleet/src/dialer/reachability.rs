@@ -46,7 +46,8 @@ impl HubDialer {
         // A download may fill the uplink's queue, and that delay must not count as a blocked connection.
         let dialer = dialer.with_round_trip(open.as_ref().map_or(Duration::ZERO, Uplink::rtt));
         let prefer = open.as_ref().map_or(Transport::Quic, Uplink::transport);
-        let (mut addresses, current) = (self.hub_addresses(name, &hub), open.map(|open| open.address().to_string()));
+        let mut addresses = self.hub_addresses(name, &hub);
+        let current = open.map(|open| open.address().to_string());
         addresses.compact_sort_by_key(|address| Some(address) != current.as_ref());
         for address in addresses {
             if self.test_connection_to_address(&dialer, name, &address, prefer).await.is_some() {
@@ -67,7 +68,8 @@ impl HubDialer {
     ) -> Option<Transport> {
         let hub = self.context.store.read(|state| state.hub(name))?.content.known;
         for prefer in [prefer, prefer.other()] {
-            let (keep_alive, proxy) = (self.context.settings.keep_alive, self.context.settings.proxy.clone());
+            let keep_alive = self.context.settings.keep_alive;
+            let proxy = self.context.settings.proxy.clone();
             let dialed = Box::pin(dialer.dial_hub(address, &DialOptions { keep_alive, prefer, proxy })).await;
             let log = |error: &dyn Display| tracing::debug!(hub = name, address, %error, "a test connection failed");
             let uplink = dialed.inspect_err(|error| log(error)).ok()?;

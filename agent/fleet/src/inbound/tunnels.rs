@@ -98,7 +98,8 @@ impl Connection {
 
     /// Admits a tunnel and connects it to its proxy. On failure, returns the HTTP response that refuses the tunnel.
     async fn open_tunnel(&self, call: &RemoteCall) -> Result<OpenTunnel<'_>, Box<Response>> {
-        let (fleet, limits) = (&self.fleet, &self.tunnels);
+        let fleet = &self.fleet;
+        let limits = &self.tunnels;
         let refusal = |status, message: String| Box::new(ApiError::new(status, message).response());
         let window = limits.quota.admit(limits.tunnels_max, &fleet.context.tunnel_windows);
         let window = window.map_err(|error| refusal(StatusCode::TOO_MANY_REQUESTS, error.to_string()))?;

@@ -130,7 +130,8 @@ impl Fleet {
     }
 
     async fn serve_release_requests(self: &Arc<Self>, site: &str, uplink: &Uplink) {
-        let (mut requests, mut bucket) = (JoinSet::new(), TokenBucket::default());
+        let mut requests = JoinSet::new();
+        let mut bucket = TokenBucket::default();
         while let Ok(stream) = uplink.accept_stream().await {
             quota::throttle(&mut bucket, 1, transfer::CHUNK_BYTES, &self.context.env).await;
             while requests.try_join_next().is_some() {}

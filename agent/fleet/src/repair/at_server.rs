@@ -67,7 +67,8 @@ pub struct RepairDialer {
 impl RepairDialer {
     /// Dials until the hub accepts the connection. `cause` says why the server does not work.
     pub async fn connect(&self, cause: &str, schedule: &mut HubDialSchedule) -> RepairLink {
-        let (addresses, mut logged) = (hub_addresses(&self.wan.join, &self.hub.0, &self.hub.1), String::new());
+        let addresses = hub_addresses(&self.wan.join, &self.hub.0, &self.hub.1);
+        let mut logged = String::new();
         let mut was_revoked = false;
         loop {
             let address = schedule.next_address(&addresses).cloned().unwrap_or_default();

@@ -114,7 +114,8 @@ impl Reports {
     async fn record_late_failures(&self, leader: Leader, recorded: &mut RecordedLateFailures) {
         let mut records =
             self.context.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
-        let (mut sites, mut changed) = (self.connections.site_changes(), self.connections.changed_sites());
+        let mut sites = self.connections.site_changes();
+        let mut changed = self.connections.changed_sites();
         loop {
             sites.mark_unchanged();
             let may_have_more = self.record_late_failures_batch(&leader, recorded, &mut changed).await;

@@ -47,7 +47,8 @@ impl Reports {
     }
 
     fn fill_in_desired_revisions(&self, state: &State, sites: &mut [SiteOverview]) {
-        let (targets, mut relabeled) = (self.registry.current_target_revisions(state), self.relabeled.lock());
+        let targets = self.registry.current_target_revisions(state);
+        let mut relabeled = self.relabeled.lock();
         for site in &mut *sites {
             let targets = targets.as_ref().filter(|_| site.record.device.is_some());
             site.desired = targets.map(|targets| targets.revision(&site.name));
@@ -81,7 +82,8 @@ impl Reports {
 
     /// Returns the state of one site in the registry.
     pub fn site_overview(&self, name: &str) -> Option<SiteOverview> {
-        let (state, record) = (self.context.store.snapshot(), self.registry.registry_record(name)?);
+        let state = self.context.store.snapshot();
+        let record = self.registry.registry_record(name)?;
         let mut site = SiteOverview {
             connection: self.connections.newest_connection_details(name).filter(|_| record.device.is_some()),
             report: self.current_report(&state, name, &record),

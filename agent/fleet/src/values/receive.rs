@@ -124,7 +124,8 @@ impl ReceivedValues {
     }
 
     pub(super) fn close_stream(&self, site: &str, wake: &Arc<Notify>) {
-        let (is_removed, mut table) = (self.registry.site(site).is_none(), self.table.lock());
+        let is_removed = self.registry.site(site).is_none();
+        let mut table = self.table.lock();
         if table.is_current_stream(site, wake) {
             table.streams.remove(site);
             table.pending.abandon(site);
@@ -143,7 +144,8 @@ impl ReceivedValues {
         received: &ReceivedBatch,
         purpose: BatchPurpose,
     ) -> io::Result<()> {
-        let (record, mut table) = (self.registry.site(site), self.table.lock());
+        let record = self.registry.site(site);
+        let mut table = self.table.lock();
         let record = record.filter(|_| table.is_current_stream(site, wake)).ok_or(io::ErrorKind::PermissionDenied)?;
         let now_ms = self.context.env.clock.wall_ms();
         table.update(site, now_ms, |values, pending| {
@@ -199,8 +201,8 @@ impl ReceivedValues {
     /// Sends another hub server all values that this server has, and then the new values of the sites connected to this
     /// server.
     pub(crate) async fn stream_values_to_sibling(&self, stream: &mut Box<dyn Stream>) -> io::Result<()> {
-        let (subscription, mut sent_ms) =
-            (Arc::<SiteChangeSubscription>::default(), BTreeMap::<ServerName, (UnixMs, u64)>::new());
+        let subscription = Arc::<SiteChangeSubscription>::default();
+        let mut sent_ms = BTreeMap::<ServerName, (UnixMs, u64)>::new();
         {
             let mut table = self.table.lock();
             table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
@@ -262,7 +264,8 @@ impl ReceivedValues {
 
     /// The current values of the sites that match `selector`, in the Prometheus text format.
     pub async fn values_for_prometheus(&self, selector: &Labels) -> String {
-        let (mut exposition, now_ms) = (Exposition::default(), self.context.env.clock.wall_ms());
+        let mut exposition = Exposition::default();
+        let now_ms = self.context.env.clock.wall_ms();
         let add = |site: &ServerName, table: &mut ValueTable| {
             let record = self.registry.site(site).filter(|record| matches_selector(selector, site, &record.labels));
             if let Some((record, values)) = record.zip(table.sites.get(site)) {

@@ -113,8 +113,10 @@ impl RemoteWriteSettings {
         if self.ca_file.is_some() && ca_pem.is_empty() {
             return Err(InvalidCaError.into());
         }
-        let (client, mut url) = (Client::new(&ca_pem)?, parse_url(&self.url.0, false)?);
-        let (mut headers, mut redactor) = (protocol_headers(), Redactor::default());
+        let client = Client::new(&ca_pem)?;
+        let mut url = parse_url(&self.url.0, false)?;
+        let mut headers = protocol_headers();
+        let mut redactor = Redactor::default();
         redactor.add_url_with_secret_path(&self.url.0);
         self.headers.iter().for_each(|(name, value)| {
             redactor.add_named_value(name.as_str(), &String::from_utf8_lossy(value.as_bytes()))
@@ -124,7 +126,8 @@ impl RemoteWriteSettings {
         let body = Bytes::from(snap::raw::Encoder::new().compress_vec(&request.body)?);
         for _ in 0..=REDIRECTS_MAX {
             let response = client.post(env, &url, headers.clone(), body.clone()).await.map_err(|error| error.cause)?;
-            let (status, header) = (response.status(), |name| response.headers().get(name)?.to_str().ok());
+            let status = response.status();
+            let header = |name| response.headers().get(name)?.to_str().ok();
             let text = match header(LOCATION)
                 .filter(|_| status.is_redirection())
                 .and_then(|target| url.join(target).ok())

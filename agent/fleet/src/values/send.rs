@@ -119,7 +119,8 @@ impl ValueOutbox {
             return Some(NodeReceipt { delivered: u64::MAX, ..NodeReceipt::default() });
         }
         let policy = self.context.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
-        let (queue, now) = (&mut *self.queue.lock(), self.context.env.now());
+        let queue = &mut *self.queue.lock();
+        let now = self.context.env.now();
         self.context.store.read(|state| queue.configure(state));
         let receipt = queue.backlog.accept((&queue.hub, node), offer, policy.as_ref(), now);
         queue.needs_time = receipt.hub_ms.is_none();
@@ -228,7 +229,8 @@ impl ValueOutbox {
             queue.backlog.requeue_for_resend();
             queue.pacer.restart_schedule();
         }
-        let (stream, encoder) = (BufReader::with_capacity(RESPONSE_BYTES_MAX, stream), BatchEncoder::default());
+        let stream = BufReader::with_capacity(RESPONSE_BYTES_MAX, stream);
+        let encoder = BatchEncoder::default();
         Ok(ValueStream { stream, encoder, instance, next: BatchPurpose::Delivery })
     }
 

@@ -57,7 +57,8 @@ impl ReceivedValues {
         bucket: &mut TokenBucket,
         stream: Box<dyn Stream>,
     ) -> io::Result<()> {
-        let (stream, (decoder, wake)) = (BufReader::with_capacity(size_of::<u32>(), stream), Default::default());
+        let stream = BufReader::with_capacity(size_of::<u32>(), stream);
+        let (decoder, wake) = Default::default();
         let mut open = SiteStream { values: self, site: site.into(), request, stream, decoder, wake };
         let has_no_values = self.open_stream(&open.site, &open.wake);
         let response = ValueStreamResponse::new(has_no_values, self.context.env.clock.wall_ms());

@@ -57,7 +57,9 @@ fn is_message_accepted(name: &str, label: &str, keys: &[u8]) -> bool {
 }
 
 fn sample_message(kind: &str) -> Message {
-    let (name, sender, time) = ("m0".into(), "m1".into(), LamportTime(1));
+    let name = "m0".into();
+    let sender = "m1".into();
+    let time = LamportTime(1);
     match kind {
         "Ping" => Message::Ping { seq: 1, target: name, source: sender },
         "Ack" => Message::Ack { seq: 1, coordinate: None },

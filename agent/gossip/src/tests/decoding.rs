@@ -14,7 +14,8 @@ fn wrap_in_envelope(body: &[u8]) -> Vec<u8> {
 fn sample_messages() -> Vec<wire::Message> {
     let name: std::sync::Arc<str> = "m1".into();
     let profile = |name: &str| {
-        let (name, address) = (name.into(), member_address(3));
+        let name = name.into();
+        let address = member_address(3);
         MemberProfile { name, id: NodeId(77), address, tags: Tags::default(), revision: 3 }
     };
     let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
@@ -68,7 +69,8 @@ fn sample_snapshot() -> wire::StateSnapshot {
         wire::SyncedMemberState::Failed,
     ];
     let members = states.map(known).to_vec();
-    let (time, event_time) = (LamportTime(1), LamportTime(1));
+    let time = LamportTime(1);
+    let event_time = LamportTime(1);
     wire::StateSnapshot { join: true, sender: "m1".into(), time, event_time, members, events: Vec::new() }
 }
 

@@ -90,7 +90,8 @@ fn a_new_host_takes_over_a_dead_members_name_despite_a_lower_incarnation_number(
 /// raises its incarnation, but not the revision of its profile.
 #[test]
 fn a_member_regains_its_name_if_its_profile_is_no_newer_than_the_old_one() {
-    let (old, new) = (member_config(1), member_config(9));
+    let old = member_config(1);
+    let new = member_config(9);
     for (id, address) in [(new.id, new.address), (old.id, new.address), (new.id, old.address)] {
         for refutations in [0, 3] {
             let mut pool = Pool::with_joined_members(3);
@@ -125,7 +126,9 @@ fn a_moved_member_is_not_marked_as_failed_by_a_peer_that_missed_the_address_chan
         pool.run(3);
         pool.dead.remove(&2);
         let me = pool.members[3].me();
-        let (name, incarnation, revision) = (me.profile.name.clone(), me.incarnation, me.profile.revision);
+        let name = me.profile.name.clone();
+        let incarnation = me.incarnation;
+        let revision = me.profile.revision;
         pool.inject_message(2, 0, &wire::Message::Alive { name, incarnation, revision, profile: None });
         let before = pool.events.len();
         assert!(pool.run_until(120, |pool| is_listed_as_alive(pool, 3)).is_some());

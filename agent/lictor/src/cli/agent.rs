@@ -103,7 +103,8 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
 /// Warns about certificate files that cannot be opened, and about a TLS port without a certificate.
 fn missing_certificate_warnings(config: &Config) -> Vec<String> {
     const TLS_FILE_SETTINGS: [&str; 4] = ["cert_file", "key_file", "ca_file", "ca_path"];
-    let (rpc, https) = (&config.agent_tls, &config.https_tls);
+    let rpc = &config.agent_tls;
+    let https = &config.https_tls;
     let mut files: BTreeSet<_> =
         TLS_FILE_SETTINGS.iter().zip([&rpc.cert_file, &rpc.key_file, &rpc.ca_file, &rpc.ca_path]).collect();
     let mut warnings = Vec::new();

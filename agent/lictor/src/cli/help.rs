@@ -38,7 +38,8 @@ fn command_specific_flags(command: &Command) -> Vec<FlagSpec> {
 
 /// The listing of top-level commands.
 pub(crate) fn top_level_help(program: &str) -> String {
-    let (all, mut rows) = (subcommand_rows(""), String::new());
+    let all = subcommand_rows("");
+    let mut rows = String::new();
     for (topic, names) in TOPICS {
         rows.push_str(&format!("\n  {topic}\n"));
         rows.extend(names.iter().filter_map(|name| all.get(name)).map(String::as_str));

@@ -23,7 +23,8 @@ fn run_with_response(line: &[&str], status: u16, body: &str) -> (u8, String, Str
 fn run(line: &[&str], address: &str) -> (u8, String, String) {
     let args: Vec<String> = line.iter().map(|&word| word.to_owned()).collect();
     let variable = |name: &str| (name == "CONSUL_HTTP_ADDR").then(|| address.to_owned());
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let code = super::run(&args, &super::CliEnvironment { program: "lictor", variable: &variable }, &mut out, &mut err);
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
 }

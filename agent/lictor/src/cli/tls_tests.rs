@@ -86,7 +86,8 @@ fn run_cli_over_https(address: SocketAddr, flags: &[String], verify: bool) -> (u
     args.extend_from_slice(flags);
     let variable = |name: &str| (name == "CONSUL_HTTP_SSL_VERIFY" && !verify).then(|| "false".to_owned());
     let shell = crate::cli::CliEnvironment { program: "lictor", variable: &variable };
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let code = crate::cli::run(&args, &shell, &mut out, &mut err);
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
 }

@@ -85,7 +85,8 @@ pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -
 fn look_up_service_port(service: &str, network: &str, list: &str) -> Option<u16> {
     list.lines().find_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
-        let (name, port) = (words.next()?, words.next()?);
+        let name = words.next()?;
+        let port = words.next()?;
         let (port, of) = port.split_once('/')?;
         let mut names = std::iter::once(name).chain(words);
         (of == network && names.any(|name| name.eq_ignore_ascii_case(service))).then(|| port.parse().ok())?

@@ -210,7 +210,9 @@ async fn probe_http(
     let CheckKind::Http { url, method, header, body, disable_redirects, tls: tls_options } = &kind else {
         unreachable!("resolving references keeps the type of a check")
     };
-    let (follow_redirects, permit, redactor) = (!disable_redirects, &spec.permit, &redactor);
+    let follow_redirects = !disable_redirects;
+    let permit = &spec.permit;
+    let redactor = &redactor;
     let request = http::Request {
         url,
         method,

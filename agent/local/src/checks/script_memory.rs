@@ -29,7 +29,9 @@ pub(super) fn raise_oom_score(process: u32) {
 ///
 /// The caller must then kill the group. This function may have left it paused with `SIGSTOP`.
 pub(super) async fn wait_for_memory_exhaustion(group: u32) -> u64 {
-    let (proc, mut peak_kib, mut scanned_at) = (Path::new("/proc"), 0, Instant::now());
+    let proc = Path::new("/proc");
+    let mut peak_kib = 0;
+    let mut scanned_at = Instant::now();
     while let Some(memory) = host_memory(proc) {
         peak_kib = peak_kib.max(memory.available_kib);
         let is_falling = peak_kib - memory.available_kib >= REMEASURE_THRESHOLD_KIB;

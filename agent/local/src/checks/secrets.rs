@@ -12,7 +12,8 @@ use super::dial::go_style_os_error;
 /// # Errors
 /// A file cannot be read. The error message becomes the check's output.
 pub(crate) async fn read_check_secrets(permit: &CheckRunPermissions) -> Result<(SecretValues, Redactor), String> {
-    let (mut values, mut redactor) = (SecretValues::new(), Redactor::default());
+    let mut values = SecretValues::new();
+    let mut redactor = Redactor::default();
     for (name, path) in &permit.secrets {
         let value = credential_file::read_async(path.clone()).await.map_err(|error| {
             format!("could not read the secret {name:?} from {}: {}", path.display(), go_style_os_error(&error))

@@ -302,7 +302,8 @@ async fn certificates_are_verified_unless_skip_verify_is_set() {
 #[tokio::test]
 async fn a_tcp_check_passes_when_the_connection_opens() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (open, closed) = (listener.local_addr().unwrap(), closed_port());
+    let open = listener.local_addr().unwrap();
+    let closed = closed_port();
     let port = open.port();
     let cases = [
         (open.to_string(), passing_outcome(format!("TCP connect {open}: Success"))),
@@ -330,7 +331,8 @@ async fn a_tcp_check_with_tls_passes_only_if_the_handshake_succeeds() {
 #[tokio::test]
 async fn a_udp_check_passes_unless_the_port_is_closed() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let (open, closed) = (silent.local_addr().unwrap(), closed_port());
+    let open = silent.local_addr().unwrap();
+    let closed = closed_port();
     // The silent port's check passes once its timeout expires. The closed port's check gets a longer timeout, because
     // the "connection refused" error may take a moment to arrive.
     for (address, timeout_ms, expected) in [
@@ -459,9 +461,10 @@ async fn answer_grpc(stream: TcpStream, answer: FakeGrpcResponse) {
 
 #[tokio::test]
 async fn a_grpc_check_passes_when_the_health_status_is_serving() {
-    let (serving, ailing) =
-        (serve_grpc(FakeGrpcResponse::Status(1)).await, serve_grpc(FakeGrpcResponse::Status(2)).await);
-    let (unknown, closed) = (serve_grpc(FakeGrpcResponse::Code("5")).await, closed_port());
+    let serving = serve_grpc(FakeGrpcResponse::Status(1)).await;
+    let ailing = serve_grpc(FakeGrpcResponse::Status(2)).await;
+    let unknown = serve_grpc(FakeGrpcResponse::Code("5")).await;
+    let closed = closed_port();
     let refused = format!(
         "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing dial tcp {closed}: connect: connection refused\""
     );

@@ -108,10 +108,8 @@ fn generate_self_signed_certificate(key: &str) -> tempfile::TempDir {
 #[ignore = "needs openssl"]
 async fn any_certificate_passes_with_skip_verify() {
     let (old, _) = generate_v1_certificate();
-    let (small, large) = (
-        generate_self_signed_certificate("rsa:1024"),
-        generate_self_signed_certificate("ec -pkeyopt ec_paramgen_curve:secp521r1"),
-    );
+    let small = generate_self_signed_certificate("rsa:1024");
+    let large = generate_self_signed_certificate("ec -pkeyopt ec_paramgen_curve:secp521r1");
     // Without these flags, OpenSSL rejects small keys.
     let any = ["-cipher", "DEFAULT@SECLEVEL=0"];
     for (folder, version) in

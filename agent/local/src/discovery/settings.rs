@@ -254,7 +254,8 @@ mod tests {
             discover "b" { plugin = "p" grace_period = "0s" allow { services = [] addresses = [] } token = "s3cret" }"#,
         )
         .unwrap();
-        let (a, b) = (&declared["a"], &declared["b"]);
+        let a = &declared["a"];
+        let b = &declared["b"];
         assert_eq!(
             (a.interval, a.policy.grace_period, a.config.as_str()),
             (INTERVAL_DEFAULT, GRACE_PERIOD_DEFAULT, "{}")

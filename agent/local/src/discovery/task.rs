@@ -75,7 +75,8 @@ impl DiscovererTask {
 
     async fn handle_successful_run(&self, results: &[DiscoveredService]) {
         let DiscoverSettings { policy, token, .. } = &self.discoverer.settings;
-        let (now, view) = (self.env.now(), self.local.view());
+        let now = self.env.now();
+        let view = self.local.view();
         let plan = self.discoverer.state().reconciler.process_results(now, policy, &token.0, &view, results);
         let mut rejections = self.apply(plan).await;
         let rejected = rejections.len();

@@ -75,7 +75,9 @@ fn convert_to_always_critical_check(check: &Map<String, Value>, token: &Value) -
 pub(super) fn parse_ttl_state_file(file: &[u8]) -> Option<Result<Vec<PersistedRecord>, String>> {
     let written: Value = serde_json::from_slice(file).ok()?;
     let text = |name: &str| written[name].as_str().map(str::to_owned);
-    let (id, status, ends) = (text("CheckID")?, Status::parse(&text("Status")?)?, written["Expires"].as_u64()?);
+    let id = text("CheckID")?;
+    let status = Status::parse(&text("Status")?)?;
+    let ends = written["Expires"].as_u64()?;
     let state = TtlCheckUpdate { status, output: text("Output")? };
     Some(Ok(vec![PersistedRecord::Ttl { id, state, ttl_ms: ends.saturating_mul(1_000) }]))
 }

@@ -38,7 +38,8 @@ fn reading_a_damaged_file_never_returns_wrong_content() {
     let directory = tempfile::tempdir().unwrap();
     let persist = RecordStore::new(directory.path());
     write_sample_files(&persist);
-    let (intact, records) = (capture_directory_image(&persist), persist.load(0));
+    let intact = capture_directory_image(&persist);
+    let records = persist.load(0);
     assert_eq!(
         persist.verify().iter().filter(|(_, finding)| *finding == Finding::Intact).count(),
         MIRRORED_FILE_NAMES.len() + 6
@@ -136,7 +137,8 @@ fn write_with_random_damage(intact: &DirectoryImage, random: &mut SmallRng) -> B
     let rate = *[0.05, 0.05, 0.1, 0.3, 1.0].choose(random).unwrap();
     let mut damaged = BTreeSet::new();
     for (path, original, modified) in intact {
-        let (mut bytes, at) = (original.clone(), random.random_range(0..original.len()));
+        let mut bytes = original.clone();
+        let at = random.random_range(0..original.len());
         match random.random_bool(rate).then(|| random.random_range(0..6)) {
             None => {}
             Some(0) => bytes[at] ^= 1 << random.random_range(0..8),

@@ -110,7 +110,8 @@ fn to_plugin_instance(entry: ServiceEntry) -> Instance {
         CheckStatus::Warning => Health::Warning,
         CheckStatus::Critical => Health::Critical,
     };
-    let (address, service) = (entry.address().to_owned(), entry.service);
+    let address = entry.address().to_owned();
+    let service = entry.service;
     Instance {
         id: service.id,
         service: service.name,

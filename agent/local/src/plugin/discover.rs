@@ -19,7 +19,8 @@ impl LoadedPluginVersion {
         block: &DiscoverSettings,
     ) -> Result<Vec<DiscoveredService>, RunError> {
         self.validate_interface_and_config(slot, WitWorld::Discoverer, &block.config)?;
-        let (grants, limits) = (&*slot.settings.grants.with_tls(block.tls.as_ref()), &slot.settings.limits);
+        let grants = &*slot.settings.grants.with_tls(block.tls.as_ref());
+        let limits = &slot.settings.limits;
         let subject = format!("discover:{}", block.policy.name);
         let secrets = SecretRedactor::new(Redactor::default(), grants, &block.config);
         let ran = secrets.run_with_redaction(self.plugin.discover(grants, limits, &subject, &block.config)).await;

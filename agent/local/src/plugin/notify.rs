@@ -64,7 +64,8 @@ impl NotificationSender for Plugins {
     ) -> BoxFuture<'a, Result<(), DeliveryError>> {
         Box::pin(async move {
             let (slot, version) = self.active_version(&settings.plugin).map_err(DeliveryError::temporary)?;
-            let (grants, limits) = (&*slot.settings.grants.with_tls(settings.tls.as_ref()), &slot.settings.limits);
+            let grants = &*slot.settings.grants.with_tls(settings.tls.as_ref());
+            let limits = &slot.settings.limits;
             let config = settings.config.to_unredacted_json();
             let run = async { version.plugin.notify(grants, limits, name, &config, notification).await.result };
             version.run_notifier(&slot, settings, &config, run).await

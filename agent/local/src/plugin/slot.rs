@@ -91,12 +91,15 @@ impl PluginSlot {
 
     /// Returns a slot for the same plugin with new settings.
     pub(super) fn with_settings(&self, settings: PluginSettings) -> Arc<PluginSlot> {
-        let (name, serving, swaps) = (self.name.clone(), Arc::clone(&self.serving), Arc::clone(&self.swaps));
+        let name = self.name.clone();
+        let serving = Arc::clone(&self.serving);
+        let swaps = Arc::clone(&self.swaps);
         let mut state = self.rollout_state();
         if settings != self.settings {
             (state.offered, state.refused, state.source_error) = (None, None, None);
         }
-        let (state, retries) = (watch::Sender::new(state), watch::Sender::default());
+        let state = watch::Sender::new(state);
+        let retries = watch::Sender::default();
         Arc::new(PluginSlot {
             name,
             settings,
@@ -177,7 +180,8 @@ impl PluginSlot {
         if self.serving.load().is_some() {
             return;
         }
-        let (mut states, mut swaps) = (self.state.subscribe(), self.version_changes());
+        let mut states = self.state.subscribe();
+        let mut swaps = self.version_changes();
         let has_failed = |state: &PluginRolloutState| state.source_error.is_some() || state.refused.is_some();
         tokio::select! {
             biased;
@@ -203,7 +207,8 @@ impl PluginSlot {
 
     /// Resolves when the result of [`PluginSlot::activation_result`] may have changed since this function was called.
     pub fn changed(&self) -> impl Future<Output = ()> + Send + '_ {
-        let (mut states, mut swaps) = (self.state.subscribe(), self.version_changes());
+        let mut states = self.state.subscribe();
+        let mut swaps = self.version_changes();
         async move {
             tokio::select! {
                 biased;
@@ -335,7 +340,8 @@ impl LoadedPluginVersion {
         if let Err(error) = self.validate_interface_and_config(slot, WitWorld::TemplateRenderer, &request.config) {
             return (Err(error), Vec::new());
         }
-        let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
+        let grants = &slot.settings.grants;
+        let limits = &slot.settings.limits;
         let secrets = SecretRedactor::new(Redactor::default(), grants, &request.config);
         let catalog = Arc::new(if hides_values { catalog.remembering_values() } else { catalog });
         let run = self.plugin.render(grants, limits, subject, request.clone(), catalog.clone());
@@ -363,7 +369,8 @@ impl LoadedPluginVersion {
         config: &str,
     ) -> Result<(), RunError> {
         if !self.plugin.supports(needed) {
-            let (actual, needed) = (self.plugin.world().display_name(), needed.display_name());
+            let actual = self.plugin.world().display_name();
+            let needed = needed.display_name();
             return Err(RunError::NotStarted(format!("plugin {:?} is a {actual}, not a {needed}", slot.name)));
         }
         self.validate_config(config).map_err(RunError::NotStarted)

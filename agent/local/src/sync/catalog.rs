@@ -243,7 +243,8 @@ pub(super) async fn write_sync_batch(
             results[0] = write_with_first_authorized_token(&*catalog, command, &token).await;
             continue;
         }
-        let (catalog, permits) = (catalog.clone(), permits.clone());
+        let catalog = catalog.clone();
+        let permits = permits.clone();
         running.spawn_boxed(async move {
             let _permit = permits.acquire_owned().await;
             (place, write_with_first_authorized_token(&*catalog, command, &token).await)

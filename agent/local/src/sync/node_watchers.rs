@@ -73,7 +73,9 @@ pub(super) async fn watch_node_records(
     reports: mpsc::Sender<Input>,
     input: fn(NodeName, Option<Box<CatalogNodeRecords>>) -> Option<Input>,
 ) {
-    let (mut past, mut servers, mut backoff) = (0, 0, Backoff::new(READ_INTERVAL_MIN, RETRY_DELAY_MAX));
+    let mut past = 0;
+    let mut servers = 0;
+    let mut backoff = Backoff::new(READ_INTERVAL_MIN, RETRY_DELAY_MAX);
     let mut failing_since = None;
     loop {
         let read = tokio::select! {

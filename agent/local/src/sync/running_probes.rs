@@ -170,7 +170,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_status_expires_during_a_long_shortage_and_returns_after_it() {
-        let ((reports, mut reported), started) = (mpsc::channel(1), Instant::now());
+        let (reports, mut reported) = mpsc::channel(1);
+        let started = Instant::now();
         let mut probes = RunningProbes::new(Arc::new(StarvedProber(started + Duration::from_secs(600))), reports);
         probes.start(Arc::new(CheckSpec::new("check", CheckKind::Fixed)), 1);
         assert!(

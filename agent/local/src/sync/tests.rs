@@ -80,7 +80,8 @@ impl Prober for PanicOnceProber {
 
 fn deps(catalog: &Arc<MemoryCatalog>, persist: Option<RecordStore>, config: Definitions) -> SyncDependencies {
     let node = Node { id: "id-1".into(), name: "n1".into(), address: "10.0.0.1".into(), ..Node::default() };
-    let (catalog, prober) = (catalog.clone(), Arc::new(PanicOnceProber::default()));
+    let catalog = catalog.clone();
+    let prober = Arc::new(PanicOnceProber::default());
     SyncDependencies { env: Env::real(), catalog, prober, persist, settings: Settings::new(node, 1), config }
 }
 

@@ -120,7 +120,8 @@ async fn run_writer(
     mut incoming: mpsc::Receiver<WriteJob>,
     shortage: watch::Sender<Option<String>>,
 ) {
-    let (mut unsaved, mut retry_at) = (BTreeMap::new(), Instant::now());
+    let mut unsaved = BTreeMap::new();
+    let mut retry_at = Instant::now();
     loop {
         let (changes, job): (Vec<RecordChange>, _) = tokio::select! {
             biased;
@@ -133,7 +134,8 @@ async fn run_writer(
         if unsaved.is_empty() {
             retry_at = Instant::now() + RETRY_INTERVAL;
         }
-        let (persist, now_ms) = (persist.clone(), env.clock.wall_ms());
+        let persist = persist.clone();
+        let now_ms = env.clock.wall_ms();
         // One failed change must not prevent the others from being attempted.
         let apply = move |change: RecordChange| (apply(&persist, &change, now_ms), change);
         let applied = spawn_blocking(move || changes.into_iter().map(apply).collect::<Vec<_>>()).await;

@@ -99,7 +99,9 @@ impl ServiceIntentions {
         if let Some(reason) = &self.closed {
             return ConnectionAccess::Deny(reason.clone());
         }
-        let (source, mut required, mut matched) = (NamespacedName::new("", source), Vec::new(), None);
+        let source = NamespacedName::new("", source);
+        let mut required = Vec::new();
+        let mut matched = None;
         for entry in &self.entries {
             match &entry.jwt {
                 Ok(jwt) => required.extend(jwt.clone()),

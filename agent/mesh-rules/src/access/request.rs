@@ -196,10 +196,8 @@ impl RequestRules {
         if lenient.is_some() || request.path().contains('%') || self.permissions.iter().any(|one| one.decoded.is_some())
         {
             let path = lenient.as_deref().unwrap_or(request.path());
-            let (lenient, decoded) = (
-                RequestWithReplacedPath { request, path },
-                RequestWithReplacedPath { request, path: &decode_path(path) },
-            );
+            let lenient = RequestWithReplacedPath { request, path };
+            let decoded = RequestWithReplacedPath { request, path: &decode_path(path) };
             let matches = |one: &Permission| {
                 one.http.matches(&lenient) || one.decoded.as_ref().unwrap_or(&one.http).matches(&decoded)
             };

@@ -123,10 +123,8 @@ fn resolvers_support_subsets_redirects_and_failover() {
 #[test]
 fn a_config_entry_change_is_rejected_if_it_breaks_a_discovery_chain() {
     let splitter = json!({"Kind": "service-splitter", "Name": "db", "Splits": [{"Weight": 100}]});
-    let (tcp, http) = (
-        validated_entries(&[service_defaults_entry("db", "tcp"), splitter.clone()]),
-        validated_entries(&[service_defaults_entry("db", "http"), splitter]),
-    );
+    let tcp = validated_entries(&[service_defaults_entry("db", "tcp"), splitter.clone()]);
+    let http = validated_entries(&[service_defaults_entry("db", "http"), splitter]);
     let put = |stored: &[Entry], entry: &Entry| {
         let state = agent_core::state::test_harness::cluster_with_documents(
             stored.iter().map(|entry| entry.put_op(None)).collect(),

@@ -38,7 +38,8 @@ fn typed_paths(of: GoType, path: &str, found: &mut BTreeSet<String>) {
 }
 
 fn paths_of(kind: Kind) -> (Vec<(String, bool)>, BTreeSet<String>) {
-    let (mut in_schema, mut typed) = (Vec::new(), BTreeSet::new());
+    let mut in_schema = Vec::new();
+    let mut typed = BTreeSet::new();
     schema_paths(&Shape::Object(kind.fields()), "", &mut in_schema);
     typed_paths(type_of(kind), "", &mut typed);
     (in_schema, typed)

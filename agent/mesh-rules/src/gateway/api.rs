@@ -31,7 +31,8 @@ pub(super) fn check_gateway(entry: &mut Entry) -> Result<(), ValidationError> {
     if listeners.is_empty() {
         return Err(invalid!("Listeners must contain at least one listener"));
     }
-    let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut ports = BTreeSet::new();
     for (place, listener) in listeners.iter().enumerate() {
         check_listener(listener).within(format_args!("Listeners[{place}]."))?;
         if !names.insert(listener.name) {
@@ -122,7 +123,8 @@ fn tcp_backend(service: &TcpService<'_>) -> Result<Backend, ValidationError> {
 /// Reads a certificate entry. An error never contains the private key.
 pub(super) fn read_certificate_entry(entry: &Value) -> Result<Certificate, ValidationError> {
     let CertificateEntry { chain, key } = CertificateEntry::decode(entry);
-    let (chain, key) = (chain.to_owned(), key.to_owned());
+    let chain = chain.to_owned();
+    let key = key.to_owned();
     if entry["Kind"] == Kind::FileSystemCertificate.name() {
         return match [&chain, &key].iter().all(|path| !path.is_empty() && !path.contains(char::is_control)) {
             true => Ok(Certificate::Files { chain, key }),
@@ -173,8 +175,8 @@ pub(super) fn compile_api_listeners(gateway: &Value, entries: &[Value]) -> Vec<R
             .find(|one| one["Kind"] == kind && string_field_of(one, "Name").eq_ignore_ascii_case(name))
             .cloned()
     };
-    let (name, all_routes) =
-        (string_field_of(gateway, "Name"), Vec::from_iter(entries.iter().map(Route::from_api_json)));
+    let name = string_field_of(gateway, "Name");
+    let all_routes = Vec::from_iter(entries.iter().map(Route::from_api_json));
     let compile = |fields: &ApiListener<'_>| -> Result<Listener, ValidationError> {
         let bound: Vec<&Route<'_>> = all_routes.iter().filter(|route| route.is_bound(name, fields)).collect();
         Ok(Listener {
@@ -214,7 +216,8 @@ pub(super) fn listener_tls_problems(entry: &Entry, find: &EntryLookup<'_>) -> Ve
 }
 
 pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    let (view, mut problems) = (entry.to_api_json(), Vec::new());
+    let view = entry.to_api_json();
+    let mut problems = Vec::new();
     let route = Route::from_api_json(&view);
     if route.parents.is_empty() {
         problems.push("the route has no effect: name an api-gateway in Parents".to_owned());
@@ -252,8 +255,9 @@ fn explain_unmatched_parent(parent: &Reference<'_>, route: &Route<'_>, gateway: 
 
 /// Returns a warning for each listener on which an older `tcp-route` takes precedence over `entry`.
 pub(crate) fn shadowed_listener_warnings(entry: &Entry, state: &State) -> Vec<String> {
-    let (view, others, mut warnings) =
-        (entry.to_api_json(), Vec::from_iter(state.config_entries_as_json(Kind::TcpRoute)), Vec::new());
+    let view = entry.to_api_json();
+    let others = Vec::from_iter(state.config_entries_as_json(Kind::TcpRoute));
+    let mut warnings = Vec::new();
     let route = Route::from_api_json(&view);
     for gateway in state.config_entries_as_json(Kind::ApiGateway) {
         let name = string_field_of(&gateway, "Name");

@@ -31,7 +31,8 @@ pub(super) fn compile_route_rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>,
         let weighted = backends.into_iter().zip(&fields.services);
         let in_use = weighted.filter(|(_, service)| !has_weights || service.weight != Some(0));
         let backends: Vec<Backend> = in_use.map(|(backend, _)| backend).collect();
-        let (matches, any_request) = (&fields.matches, RuleMatch::default());
+        let matches = &fields.matches;
+        let any_request = RuleMatch::default();
         for (index, one) in matches.iter().chain(matches.is_empty().then_some(&any_request)).enumerate() {
             let conditions = parse_request_match(one).within(format_args!("Rules[{place}].Matches[{index}]: "))?;
             rules.push(Rule { conditions, backends: backends.clone() });
@@ -60,11 +61,13 @@ fn build_backend(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<Backe
 
 /// Builds the route policy for one service of a rule. The service's filters override the rule's filters.
 fn build_route_policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<RoutePolicy, ValidationError> {
-    let (inner, outer) = (&service.filters, &rule.filters);
+    let inner = &service.filters;
+    let outer = &rule.filters;
     if [outer, inner].iter().any(|filters| !values_at_path(filters.jwt, "").is_empty()) {
         return Err(invalid!("Filters.{JWT_UNSUPPORTED_MESSAGE}"));
     }
-    let (no_retry, no_timeout) = (RetryFilter::default(), TimeoutFilter::default());
+    let no_retry = RetryFilter::default();
+    let no_timeout = TimeoutFilter::default();
     let retry = inner.retry.as_ref().or(outer.retry.as_ref()).unwrap_or(&no_retry);
     let timeout = inner.timeout.as_ref().or(outer.timeout.as_ref()).unwrap_or(&no_timeout);
     let destination = RouteDestination {
@@ -106,7 +109,8 @@ fn parse_request_match(fields: &RuleMatch<'_>) -> Result<RequestMatch, Validatio
     let named =
         |field: &str, list: &[NamedCondition<'_>], allowed: &[&str]| -> Result<Vec<HeaderMatch>, ValidationError> {
             let read = |one: &NamedCondition<'_>| {
-                let (name, value) = (one.name.to_owned(), parse_text_match(field, one.comparison, one.value, allowed)?);
+                let name = one.name.to_owned();
+                let value = parse_text_match(field, one.comparison, one.value, allowed)?;
                 match name.is_empty() {
                     true => Err(invalid!("{field}.Name is required")),
                     false => Ok(HeaderMatch { name, value, ignore_case: false, invert: false }),
@@ -138,7 +142,8 @@ fn parse_text_match(
     value: &str,
     allowed: &[&str],
 ) -> Result<TextMatch, ValidationError> {
-    let (kind, value) = (comparison.to_lowercase(), value.to_owned());
+    let kind = comparison.to_lowercase();
+    let value = value.to_owned();
     match kind.as_str() {
         kind if !allowed.contains(&kind) => Err(invalid!("{field}.Match must be one of {}", allowed.join(", "))),
         "exact" => Ok(TextMatch::Exact(value)),

@@ -38,8 +38,9 @@ fn compile_ingress_listener(
     fields: &IngressListener<'_>,
     links: &[GatewayLink],
 ) -> Result<Listener, ValidationError> {
-    let (port, tls, services) =
-        (parse_listener_port(fields.port)?, read_ingress_tls(gateway, fields)?, &fields.services);
+    let port = parse_listener_port(fields.port)?;
+    let tls = read_ingress_tls(gateway, fields)?;
+    let services = &fields.services;
     if matches!(fields.protocol, "" | "tcp") {
         let service = services.first().ok_or_else(|| invalid!("Services is empty"))?;
         return Ok(Listener { port, tls, routes: Routes::Tcp(Box::new(compile_ingress_backend(gateway, service)?)) });
@@ -133,7 +134,8 @@ pub(super) fn ingress_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<Str
     let closed = compile_ingress_listeners(&gateway, &[]).into_iter().filter_map(Result::err);
     let mut problems: Vec<String> = closed.map(|error| error.to_string()).collect();
     for (place, listener) in gateway.listeners.iter().enumerate() {
-        let (at, wanted) = (format!("Listeners[{place}]"), listener.protocol);
+        let at = format!("Listeners[{place}]");
+        let wanted = listener.protocol;
         let has_tls_settings = [gateway.tls, listener.tls].iter().any(|tls| !values_at_path(tls, "*").is_empty());
         if has_tls_settings && matches!(read_ingress_tls(&gateway, listener), Ok(None)) {
             problems.push(format!("TLS has no effect on {at}: set TLS.Enabled"));

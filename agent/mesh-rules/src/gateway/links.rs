@@ -245,7 +245,8 @@ fn resolve_link(state: &State, list: &GatewayServiceList, service: &str) -> Opti
 }
 
 fn links_from_routes(state: &State, gateway: &Value) -> Vec<GatewayLink> {
-    let (name, listeners) = (string_field_of(gateway, "Name"), ApiGateway::decode(gateway).listeners);
+    let name = string_field_of(gateway, "Name");
+    let listeners = ApiGateway::decode(gateway).listeners;
     let mut links = Vec::new();
     for view in state.gateway_route_entries() {
         let route = Route::from_api_json(&view);

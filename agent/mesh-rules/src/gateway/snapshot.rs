@@ -82,7 +82,8 @@ impl GatewaySnapshots for State {
         let gateway = self.gateway_entry(kind, name).as_ref().map(Entry::to_api_json).unwrap_or_default();
         let mut entries = Vec::new();
         if kind == Kind::ApiGateway {
-            let (name, listeners) = (string_field_of(&gateway, "Name"), ApiGateway::decode(&gateway).listeners);
+            let name = string_field_of(&gateway, "Name");
+            let listeners = ApiGateway::decode(&gateway).listeners;
             entries.extend(self.gateway_route_entries().filter(|view| {
                 let route = Route::from_api_json(view);
                 listeners.iter().any(|listener| route.is_bound(name, listener))
@@ -90,7 +91,8 @@ impl GatewaySnapshots for State {
             let references = listeners.iter().flat_map(|listener| &listener.tls.certificates);
             entries.extend(references.filter_map(|one| view(one.kind.parse().ok()?, one.name)));
         }
-        let (mesh, mut links) = (view(Kind::Mesh, "global").unwrap_or_default(), self.gateway_links(kind, name));
+        let mesh = view(Kind::Mesh, "global").unwrap_or_default();
+        let mut links = self.gateway_links(kind, name);
         for link in links.iter_mut().filter(|_| kind == Kind::TerminatingGateway) {
             link.protocol = service_protocol(&|kind, name| Entry::find(self, kind, name), &link.service);
         }

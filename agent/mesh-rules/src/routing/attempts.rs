@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn without_a_retry_policy_only_an_undelivered_request_is_retried() {
-        let (mut history, policy) = (AttemptHistory::default(), RetryPolicy::default());
+        let mut history = AttemptHistory::default();
+        let policy = RetryPolicy::default();
         for outcome in [AttemptOutcome::Reset, UNAVAILABLE] {
             assert_eq!(history.record_attempt(Some(key(1)), outcome, &policy, 0), ActionAfterAttempt::Finish);
         }

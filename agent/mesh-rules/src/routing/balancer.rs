@@ -192,7 +192,8 @@ fn effective_weight(candidate: &Candidate) -> u64 {
 /// Divides the `u64` range among the candidates by weight, and returns the index of the candidate that owns `point`.
 fn pick_candidate_by_weight(candidates: &[Candidate], point: u64) -> Option<usize> {
     let total: u64 = candidates.iter().map(effective_weight).sum();
-    let (target, mut sum) = (((u128::from(point) * u128::from(total)) >> 64) as u64, 0);
+    let target = ((u128::from(point) * u128::from(total)) >> 64) as u64;
+    let mut sum = 0;
     candidates.iter().position(|one| {
         sum += effective_weight(one);
         target < sum

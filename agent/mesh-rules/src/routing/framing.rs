@@ -89,7 +89,8 @@ impl FramingScanner {
     }
 
     fn finish_request_head(&mut self) -> ExpectedHttpLine {
-        let (length, is_chunked) = (self.content_length.take(), std::mem::take(&mut self.is_chunked));
+        let length = self.content_length.take();
+        let is_chunked = std::mem::take(&mut self.is_chunked);
         if is_chunked && length.is_some() {
             self.first_ambiguous.get_or_insert(self.requests);
         }

@@ -187,7 +187,9 @@ impl RequestMatch {
         };
         let mut headers = conditions("Header", &http.headers)?;
         headers.iter_mut().for_each(|header| header.name.make_ascii_lowercase());
-        let (exact, prefix, regex) = (http.path_exact, http.path_prefix, http.path_regex);
+        let exact = http.path_exact;
+        let prefix = http.path_prefix;
+        let regex = http.path_regex;
         let path = HeaderCondition { exact, prefix, regex, ..HeaderCondition::default() };
         let query: Vec<_> = http.query.iter().map(QueryCondition::as_header_condition).collect();
         Ok(RequestMatch {

@@ -244,7 +244,9 @@ mod tests {
 
     /// Repairs a response that arrives in pieces of `size` bytes.
     fn repair_response(response: &str, size: usize) -> Result<String, ResponseHeadError> {
-        let (mut repairer, mut output, mut is_done) = (ResponseHeadRepairer::new(200), Vec::new(), false);
+        let mut repairer = ResponseHeadRepairer::new(200);
+        let mut output = Vec::new();
+        let mut is_done = false;
         for piece in response.as_bytes().chunks(size) {
             match is_done {
                 true => output.extend_from_slice(piece),

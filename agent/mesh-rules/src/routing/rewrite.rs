@@ -22,7 +22,8 @@ impl PrefixMapping {
     /// The mapping of a route that replaces the prefix `public` with `internal`.
     #[must_use]
     pub fn new(public: &str, internal: &str) -> PrefixMapping {
-        let (public, internal) = (public.trim_end_matches('/'), internal.trim_end_matches('/'));
+        let public = public.trim_end_matches('/');
+        let internal = internal.trim_end_matches('/');
         PrefixMapping { public: public.to_owned(), internal: internal.to_owned() }
     }
 
@@ -142,7 +143,8 @@ mod tests {
 
     #[test]
     fn a_gateway_path_rewrite_combines_with_a_router_path_rewrite() {
-        let (gateway, router) = (PrefixMapping::new("/shop", "/v2"), PrefixMapping::new("/v2/admin/", "/"));
+        let gateway = PrefixMapping::new("/shop", "/v2");
+        let router = PrefixMapping::new("/v2/admin/", "/");
         assert_eq!(router.combine_with_earlier_rewrite(&gateway).public_prefix(), "/shop/admin");
     }
 }

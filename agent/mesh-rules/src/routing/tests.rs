@@ -155,7 +155,8 @@ fn nth_selection_input(turn: u64) -> SelectionInput {
 #[test]
 fn every_load_balancing_policy_respects_instance_weights() {
     for policy in ["round_robin", "random", "least_request", "maglev"] {
-        let (balancer, candidates) = (LoadBalancer::read(&json!({"Policy": policy})), candidates(&[1, 3]));
+        let balancer = LoadBalancer::read(&json!({"Policy": policy}));
+        let candidates = candidates(&[1, 3]);
         let light = (0..4000).filter(|turn| balancer.pick(&candidates, nth_selection_input(*turn)) == Some(0)).count();
         assert!((900..1100).contains(&light), "{policy}: {light}");
         assert_eq!(balancer.pick(&[], nth_selection_input(0)), None);

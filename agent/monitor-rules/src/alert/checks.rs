@@ -128,7 +128,8 @@ impl CheckAlertSource {
         let labels = labels.into_iter().filter(|(_, value)| !value.is_empty());
         let labels: BTreeMap<_, _> = labels.map(|(label, value)| (label.to_owned(), value.clone())).collect();
         let is_deselected = condition == AlertCondition::Clear && check.status != Status::Passing;
-        let (status, output) = (check.status.as_str().to_owned(), truncate_with_marker(&output, OUTPUT_BYTES_MAX));
+        let status = check.status.as_str().to_owned();
+        let output = truncate_with_marker(&output, OUTPUT_BYTES_MAX);
         AlertObservation {
             condition,
             subject: subject.replace(char::is_control, " "),

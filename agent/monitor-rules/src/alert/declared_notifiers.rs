@@ -92,10 +92,8 @@ pub fn declare_notifiers_op(
     if rules.is_empty() {
         content.known.servers.remove(id)?;
     } else {
-        let (stored, wanted) = (
-            content.known.servers.entry(id.to_owned()).or_default(),
-            ServerNotifiers { node: node.to_owned(), notifiers: rules.keys().cloned().collect(), rules },
-        );
+        let stored = content.known.servers.entry(id.to_owned()).or_default();
+        let wanted = ServerNotifiers { node: node.to_owned(), notifiers: rules.keys().cloned().collect(), rules };
         if stored.known == wanted {
             return None;
         }

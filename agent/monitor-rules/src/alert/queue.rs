@@ -119,7 +119,8 @@ impl<'a> Queue<'a> {
     /// Returns the keys of the alerts that have changed since `known`, which is an earlier snapshot of the state's
     /// documents. Then updates `known` to the current snapshot.
     pub(super) fn changed_alerts(&self, known: &mut Documents) -> Vec<String> {
-        let (prefix, before) = (self.alert_id(""), std::mem::replace(known, self.state.documents.clone()));
+        let prefix = self.alert_id("");
+        let before = std::mem::replace(known, self.state.documents.clone());
         let changed = before.changed_ids(&self.state.documents, Collection::Alert);
         changed.filter_map(|id| Some(id.strip_prefix(&prefix)?.to_owned())).collect()
     }

@@ -70,7 +70,8 @@ impl NotifierRules {
     /// Returns settings that can queue messages, but not deliver them. `None` if this version rejects the filter.
     pub(super) fn into_settings(self) -> Option<NotifierSettings> {
         let NotifierRules { plugin, sources, filter, policy } = self;
-        let (filter, config) = (CheckFilter::compile(&filter).ok()?, SensitivePluginConfig::default());
+        let filter = CheckFilter::compile(&filter).ok()?;
+        let config = SensitivePluginConfig::default();
         Some(NotifierSettings { plugin, config, tls: None, sources, filter, policy })
     }
 }

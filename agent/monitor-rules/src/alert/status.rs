@@ -69,12 +69,13 @@ pub fn notifier_statuses(
     declared: &NotifierDeclarations,
     progress: impl Fn(&str) -> DeliveryProgress,
 ) -> Vec<NotifierStatus> {
-    let (servers, declared) =
-        (servers_declaring_each_notifier(state), with_notifiers_of_other_servers(state, declared));
+    let servers = servers_declaring_each_notifier(state);
+    let declared = with_notifiers_of_other_servers(state, declared);
     let names: BTreeSet<&str> =
         declared.keys().chain(servers.keys()).map(String::as_str).chain(Queue::notifier_names(state)).collect();
     let status = |name: &str| {
-        let (queue, settings) = (Queue::new(state, name), declared.get(name));
+        let queue = Queue::new(state, name);
+        let settings = declared.get(name);
         let DeliveryProgress { failed_attempts, last_error, unsaved_drops } = progress(name);
         NotifierStatus {
             name: name.to_owned(),

@@ -284,7 +284,8 @@ fn only_changed_checks_are_evaluated_again_for_alerts() {
 /// comparison missed a change, an alert would be lost.
 #[test]
 fn alerts_track_every_check_change_in_a_large_catalog() {
-    let (mut trial, mut random) = (StateHarness::new(), SplitMix64::new(1));
+    let mut trial = StateHarness::new();
+    let mut random = SplitMix64::new(1);
     let mut source = CheckAlertSource::new("dc1", CheckFilter::compile("").unwrap());
     let mut failing = BTreeMap::new();
     for round in 0..600 {
@@ -327,7 +328,8 @@ fn harness_with_declared_notifier() -> NotifierHarness {
 
 #[test]
 fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
-    let (mut world, mut cleanup) = (harness_with_declared_notifier(), UnusedNotifierCleanup::default());
+    let mut world = harness_with_declared_notifier();
+    let mut cleanup = UnusedNotifierCleanup::default();
     let mut clean = |world: &mut NotifierHarness, after: Duration, members: &[&str]| {
         let members: BTreeSet<String> = members.iter().map(|id| (*id).to_owned()).collect();
         while let ops @ [_, ..] = &cleanup.plan_next_step(Instant::from_start(after), &world.trial.state, &members)[..]
@@ -386,7 +388,8 @@ proptest! {
         changes in prop::collection::vec((1..3_usize, 0..FLAP_WINDOW_S, 0..40_u8), 400),
     ) {
         let mut world = NotifierHarness::new("", delay_s, 1000);
-        let (statuses, mut position) = ([Passing, Warning, Critical], 0);
+        let statuses = [Passing, Warning, Critical];
+        let mut position = 0;
         for (step, seconds, election) in changes {
             position = (position + step) % statuses.len();
             world.set_service_status("web", statuses[position]);

@@ -276,7 +276,9 @@ fn build_next_message(
     let mut new_id = || format!("{:016x}", random.next_u64());
     let previous_severity = open.as_ref().map(|alert| alert.known.severity);
     let mut content = open.unwrap_or_else(|| {
-        let (subject, labels, started_at_ms) = (subject.clone(), labels.clone(), wall_time(entry.failing_since));
+        let subject = subject.clone();
+        let labels = labels.clone();
+        let started_at_ms = wall_time(entry.failing_since);
         DocumentBody::new(OpenAlert { id: new_id(), subject, severity: Severity::Warning, labels, started_at_ms })
     });
     let alert = &mut content.known;

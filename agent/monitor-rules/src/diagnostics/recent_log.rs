@@ -67,7 +67,8 @@ impl RecentLog {
     /// Adds a line. Returns whether the caller should save [`RecentLog::last_lines`] now.
     pub fn push(&mut self, origin: LineOrigin, text: &str, now: Instant) -> bool {
         let text = printable_line(text).into_boxed_str();
-        let (bytes, used) = (text.len() + LINE_OVERHEAD_BYTES, self.origins.entry(origin).or_default());
+        let bytes = text.len() + LINE_OVERHEAD_BYTES;
+        let used = self.origins.entry(origin).or_default();
         used.bytes += bytes;
         let should_save = origin != LineOrigin::Verbose && used.saves.try_take(SAVE_RATE, now);
         self.bytes += bytes;

@@ -108,8 +108,8 @@ fn the_first_crash_reason_is_retained_during_a_crash_loop() {
 
 #[test]
 fn a_supervisor_explains_how_the_previous_process_ended() {
-    let (now, killed) =
-        (timestamp_at_uptime("a", 1), |failure| file_after_crash(&CrashHistory::default(), failure, Vec::new()));
+    let now = timestamp_at_uptime("a", 1);
+    let killed = |failure| file_after_crash(&CrashHistory::default(), failure, Vec::new());
     for (file, expected) in [
         (Vec::new(), "the agent was killed by signal 6"),
         (killed(""), "the agent was killed by signal 6"),

@@ -113,7 +113,8 @@ impl FaultCounts {
     /// Counts a failure. Returns whether it begins a series.
     pub fn record(&mut self, now: Instant, kind: FaultKind, subject: &str, cause: &str) -> bool {
         self.0.retain(|fault| !fault.has_ended(now));
-        let (mut subject, cause) = (truncated(subject), truncated(cause));
+        let mut subject = truncated(subject);
+        let cause = truncated(cause);
         let of_kind = || self.0.iter().filter(|fault| fault.kind == kind);
         if of_kind().count() >= SUBJECTS_MAX && of_kind().all(|fault| fault.subject != subject) {
             // Single events of many checks or members must not add up to a flapping one.

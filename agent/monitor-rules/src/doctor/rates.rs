@@ -106,7 +106,8 @@ mod tests {
 
     /// Returns the facts after minutes in each of which `change` is applied to the totals.
     fn after_minutes(count: u64, change: impl Fn(u64, &mut Totals)) -> RateFacts {
-        let (mut rates, mut totals) = (Rates::default(), Totals::default());
+        let mut rates = Rates::default();
+        let mut totals = Totals::default();
         let mut facts = rates.sample(Instant::START, totals, 6_000);
         for minute in 1..=count {
             change(minute, &mut totals);

@@ -121,7 +121,8 @@ impl Provider {
 }
 
 fn parse_mdns_provider(arguments: &mut Arguments) -> Result<Provider, ArgumentError> {
-    let (service, domain) = (arguments.take("service"), arguments.take_or("domain", "local"));
+    let service = arguments.take("service");
+    let domain = arguments.take_or("domain", "local");
     if service.is_empty() {
         return Err(ArgumentError::Invalid { rule: "service is required, such as service=_lictor._tcp" });
     }
@@ -138,7 +139,8 @@ fn parse_mdns_provider(arguments: &mut Arguments) -> Result<Provider, ArgumentEr
     if timeout.is_zero() || timeout > MDNS_TIMEOUT_MAX {
         return Err(ArgumentError::Invalid { rule: "timeout must be from 1ms to 1m" });
     }
-    let (v4, v6) = (arguments.take_bool("v4", true)?, arguments.take_bool("v6", true)?);
+    let v4 = arguments.take_bool("v4", true)?;
+    let v6 = arguments.take_bool("v6", true)?;
     if !v4 && !v6 {
         return Err(ArgumentError::Invalid { rule: "v4 and v6 are both false: enable one of them" });
     }

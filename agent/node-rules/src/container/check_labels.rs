@@ -48,7 +48,8 @@ impl Container {
 
 fn describe_label_error(name: &str, ports: &BTreeSet<&str>) -> Option<String> {
     let (numbers, words): (Vec<&str>, Vec<&str>) = name.split('_').partition(|part| part.parse::<u32>().is_ok());
-    let (port, without_port) = (numbers.first(), words.join("_").to_uppercase());
+    let port = numbers.first();
+    let without_port = words.join("_").to_uppercase();
     let Some(nearest) = closest(&without_port, CHECK_LABELS) else {
         let is_check = without_port == "SERVICE_CHECK" || without_port.starts_with("SERVICE_CHECK_");
         return is_check.then(|| format!("unknown label {name:?}: use one of {}", CHECK_LABELS.join(", ")));

@@ -186,7 +186,8 @@ impl Policy {
 /// Returns the valid metadata pairs that fit within the size and count limits. Two pairs of the count limit are
 /// reserved for the metadata that identifies the service's discoverer.
 fn filter_valid_metadata(found: &[(String, String)]) -> BTreeMap<String, String> {
-    let (mut meta, mut bytes) = (BTreeMap::new(), 0);
+    let mut meta = BTreeMap::new();
+    let mut bytes = 0;
     for (key, value) in found {
         let size = key.len() + value.len();
         if meta.len() < META_PAIRS_MAX - 2

@@ -59,7 +59,8 @@ impl Reconciler {
     ) -> Plan {
         let (mut admitted, mut rejected) = validate_discovered_services(policy, view, results);
         // Fill `wanted` with the registered services first, so that a flood of new IDs cannot displace them.
-        let (mut wanted, mut missing_since) = (BTreeMap::new(), BTreeMap::new());
+        let mut wanted = BTreeMap::new();
+        let mut missing_since = BTreeMap::new();
         for known in services_of_discoverer(view, &policy.name).map(|local| local.definition()) {
             let since = self.missing_since.get(&known.id).copied().unwrap_or(now);
             if let Some((_, service)) = admitted.remove(&known.id) {
@@ -96,7 +97,8 @@ fn validate_discovered_services(
     let undiscovered = view.services.values().filter(|local| owning_discoverer(local).is_none());
     let mut in_use: BTreeSet<String> = undiscovered.map(|local| fold_case(&local.service.name)).collect();
     in_use.retain(|name| !policy.services.iter().flatten().any(|listed| listed == name));
-    let (mut admitted, mut rejected) = (AdmittedServices::new(), Vec::new());
+    let mut admitted = AdmittedServices::new();
+    let mut rejected = Vec::new();
     for found in results {
         let id = truncate_device_text(&found.id);
         match policy.validate_and_convert(found) {

@@ -144,7 +144,8 @@ mod tests {
         schedule.start(instant_at(0), "b", SECOND, Duration::from_millis(340));
         schedule.start(instant_at(0), "often", SECOND / 2, Duration::from_millis(333));
         assert_eq!(schedule.deadline(), Some(ms(300)));
-        let (a, b) = (schedule.start_next_due_check(ms(300)).unwrap(), schedule.start_next_due_check(ms(300)).unwrap());
+        let a = schedule.start_next_due_check(ms(300)).unwrap();
+        let b = schedule.start_next_due_check(ms(300)).unwrap();
         assert_eq!(schedule.start_next_due_check(ms(333)).unwrap().0, "often");
         assert!(schedule.finish_run(ms(304), &a.0, a.1) && schedule.finish_run(ms(349), &b.0, b.1));
         assert_eq!(schedule.deadline(), Some(ms(1300)));

@@ -30,7 +30,9 @@ fn first_label(line: &str) -> Option<Label> {
     let is_separator = |character: char| !character.is_alphanumeric() && character != '_';
     // Performance data follows the bar.
     let mut rest = line.split('|').next().unwrap_or_default();
-    let (mut position, mut is_leading, mut follows_number) = (0, true, false);
+    let mut position = 0;
+    let mut is_leading = true;
+    let mut follows_number = false;
     loop {
         rest = rest.trim_start_matches(is_separator);
         let word;

@@ -131,7 +131,8 @@ impl LocalState {
     /// A service must also not reach the catalog without its failing checks. So a withdrawn service is written with all
     /// its checks, and any other service with the checks whose updates were denied.
     pub(super) fn mark_related_records_pending(&mut self) {
-        let (view, pending) = (&self.view, &mut self.pending);
+        let view = &self.view;
+        let pending = &mut self.pending;
         let service_of = |id: &CheckId| view.checks.get(id).map(|local| &local.check.service_id);
         let withdrawn = pending.checks.iter().filter_map(service_of).filter(|id| view.withdrawn.contains(*id));
         pending.services.extend(withdrawn.cloned());
@@ -153,7 +154,8 @@ impl LocalState {
     /// last call. Each write removes a failed service from the catalog, or updates a node check.
     pub(super) fn plan_acl_fallback_writes(&mut self) -> Vec<(Command, Vec<RecordToSync>)> {
         let denied = std::mem::take(&mut self.fallback.denied_checks);
-        let (mut failed_services, mut writes) = (BTreeSet::new(), Vec::new());
+        let mut failed_services = BTreeSet::new();
+        let mut writes = Vec::new();
         let checks = denied.iter().filter_map(|id| self.view.checks.get(id));
         for local in checks.filter(|local| !self.awaits_first_result(local)) {
             let check = &local.check;

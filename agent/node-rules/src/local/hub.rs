@@ -44,7 +44,9 @@ impl LocalState {
     /// are not touched.
     pub(super) fn apply_hub_definitions(&mut self, now: Instant) {
         let assigned = Arc::clone(&self.settings.hub);
-        let (mut services, mut checks, mut refused) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut services = BTreeSet::new();
+        let mut checks = BTreeSet::new();
+        let mut refused = Vec::new();
         let mut nested = Vec::new();
         for spec in &assigned.services {
             match self.put_service_from_hub(now, spec.clone()) {

@@ -87,7 +87,8 @@ impl LocalView {
     /// The check would cause a privileged action that the policy does not permit for the check's origin. The error
     /// names the first such action.
     pub fn authorize_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<CheckRunPermissions, Denial> {
-        let (policy, name) = (&self.policy, service.map_or("", |service| &service.name));
+        let policy = &self.policy;
+        let name = service.map_or("", |service| &service.name);
         let author = DefinitionAuthor { origin: spec.origin, service: name };
         let withholds_certificate = !policy.allows(author, PrivilegedAction::PresentCertificate);
         let mut permit = CheckRunPermissions { withholds_certificate, ..CheckRunPermissions::default() };

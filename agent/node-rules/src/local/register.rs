@@ -148,7 +148,8 @@ impl LocalState {
     fn register_definitions(&mut self, now: Instant, definitions: Definitions) -> Result<(), Refusal> {
         let mut first = Ok(());
         for spec in definitions.services {
-            let (id, name) = (spec.service.id.clone(), spec.service.name.clone());
+            let id = spec.service.id.clone();
+            let name = spec.service.name.clone();
             if let Err(refusal) = self.add_service(now, spec, DefinitionSource::Config, false) {
                 self.log(
                     LogLine::new(LogSeverity::Warn, "could not register a service")
@@ -159,7 +160,8 @@ impl LocalState {
             }
         }
         for spec in definitions.checks {
-            let (id, name) = (spec.id.clone(), spec.name.clone());
+            let id = spec.id.clone();
+            let name = spec.name.clone();
             if let Err(refusal) = self.add_check(now, spec, DefinitionSource::Config) {
                 self.log(
                     LogLine::new(LogSeverity::Warn, "could not register a check").with_check(&id).with_error(&refusal),

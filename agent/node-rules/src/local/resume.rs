@@ -64,7 +64,8 @@ impl LocalState {
     /// comparison with the catalog.
     pub(super) fn restore_statuses_from_catalog(&mut self, now: Instant, remote: &CatalogNodeRecords, drift: &Drift) {
         let resumed = self.view.checks.iter().filter_map(|(id, local)| {
-            let (known, check) = (remote.checks.get(id)?, &local.check);
+            let known = remote.checks.get(id)?;
+            let check = &local.check;
             let is_same = known.kind == check.kind
                 && known.service_id == check.service_id
                 && (!drift.pending.services.contains(&check.service_id)

@@ -72,7 +72,8 @@ impl LocalState {
         let Some(local) = self.view.checks.get(id).filter(|local| local.spec.sets_tag.is_some()) else {
             return outcome;
         };
-        let (service_id, passes) = (local.check.service_id.clone(), outcome.status == Status::Passing);
+        let service_id = local.check.service_id.clone();
+        let passes = outcome.status == Status::Passing;
         if std::mem::replace(&mut self.tracks.entry(id.to_owned()).or_default().holds_tag, passes) != passes {
             let message = if passes { "Check sets its tag" } else { "Check no longer sets its tag" };
             self.log(LogLine::new(LogSeverity::Info, message).with_service(&service_id).with_check(id));

@@ -69,7 +69,8 @@ impl Reference {
         if !tag.is_none_or(is_tag) {
             return Err(invalid("the tag must have 1 to 128 letters, digits, '.', '_' or '-'"));
         }
-        let (registry, repository) = (registry.to_owned(), repository.to_owned());
+        let registry = registry.to_owned();
+        let repository = repository.to_owned();
         Ok(Reference { registry, repository, tag: tag.map(str::to_owned), digest })
     }
 }
@@ -123,7 +124,9 @@ impl AuthChallenge {
             return Some(AuthChallenge::Basic);
         }
         scheme.eq_ignore_ascii_case("bearer").then_some(())?;
-        let (mut realm, mut service, mut scopes) = (None, None, Vec::new());
+        let mut realm = None;
+        let mut service = None;
+        let mut scopes = Vec::new();
         while let Some((name, after_name)) = rest.split_once('=') {
             let (value, after_value) = split_parameter_value(after_name.trim_start())?;
             match name.trim_matches([' ', ',']).to_ascii_lowercase().as_str() {
@@ -164,7 +167,8 @@ fn split_parameter_value(text: &str) -> Option<(String, &str)> {
         let (value, rest) = text.split_once(',').unwrap_or((text, ""));
         return Some((value.trim().to_owned(), rest));
     };
-    let (mut value, mut characters) = (String::new(), quoted.chars());
+    let mut value = String::new();
+    let mut characters = quoted.chars();
     loop {
         match characters.next()? {
             '"' => return Some((value, characters.as_str())),

@@ -304,7 +304,9 @@ pub struct Release {
 impl Release {
     /// Creates a release that has no precompiled code yet.
     pub fn new(component: Digest, name: &str, version: &str, summary: &str) -> Release {
-        let (name, version, summary) = (name.to_owned(), version.to_owned(), summary.to_owned());
+        let name = name.to_owned();
+        let version = version.to_owned();
+        let summary = summary.to_owned();
         Release { manifest: Manifest { component, name, version, summary, variants: Vec::new() }, code: Vec::new() }
     }
 

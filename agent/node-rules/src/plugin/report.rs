@@ -211,7 +211,9 @@ mod tests {
     const NODE: GossipMember = GossipMember { name: "n1", is_alive: true };
 
     fn report(digest: &str, rejected: &str, error: &str) -> Report {
-        let (digest, rejected, error) = (digest.to_owned(), rejected.to_owned(), error.to_owned());
+        let digest = digest.to_owned();
+        let rejected = rejected.to_owned();
+        let error = error.to_owned();
         Report::from([("ping".to_owned(), PluginStatus { digest, rejected, error, ..PluginStatus::default() })])
     }
 

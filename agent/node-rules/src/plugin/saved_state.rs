@@ -235,13 +235,17 @@ mod tests {
 
     #[test]
     fn precompiled_code_needs_a_trusted_signature_or_a_configured_path() {
-        let (key, other) = (SigningKey::from_seed(&[1; 32]).0, SigningKey::from_seed(&[2; 32]).0);
-        let (version, digest) = (Digest::of(b"component"), Digest::of(b"code"));
+        let key = SigningKey::from_seed(&[1; 32]).0;
+        let other = SigningKey::from_seed(&[2; 32]).0;
+        let version = Digest::of(b"component");
+        let digest = Digest::of(b"code");
         let engine = EngineVersion { wasmtime: 48, revision: 1 };
         let variant = FileProvenance::Variant(Variant::sign(&version, engine, "portable", b"code", &key));
         let other_code = FileProvenance::Variant(Variant::sign(&version, engine, "portable", b"other", &key));
         let signed = FileProvenance::Published(Some(key.sign(&digest)));
-        let (ours, theirs, revoked) = ([key.public()], [other.public()], Err(SignatureError::Unknown(key.public())));
+        let ours = [key.public()];
+        let theirs = [other.public()];
+        let revoked = Err(SignatureError::Unknown(key.public()));
         for (provenance, keys, has_path, expected) in [
             (&variant, &ours[..], false, Ok(true)),
             (&variant, &theirs, false, revoked),

@@ -20,7 +20,10 @@ fn has_random_word(text: &str) -> bool {
 /// Splits text at its quotation marks, and joins the results of `convert`. The second argument of `convert` says
 /// whether the part is quoted. A quotation that is not closed lasts to the end.
 fn map_quoted_parts(text: &str, mut convert: impl FnMut(&str, bool) -> String) -> String {
-    let (mut result, mut start, mut open, mut previous) = (String::new(), 0, None, ' ');
+    let mut result = String::new();
+    let mut start = 0;
+    let mut open = None;
+    let mut previous = ' ';
     for (at, character) in text.char_indices() {
         let is_mark = match open {
             Some(mark) => character == mark && previous != '\\',

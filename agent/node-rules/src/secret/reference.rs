@@ -120,7 +120,8 @@ fn resolve_text_secrets(text: &str, values: &SecretValues) -> String {
 /// Replaces each reference to a known secret. `encode` receives the secret's value, and the text before and after the
 /// reference.
 fn substitute_references(text: &str, values: &SecretValues, encode: impl Fn(&str, &str, &str) -> String) -> String {
-    let (mut resolved, mut rest) = (String::new(), text);
+    let mut resolved = String::new();
+    let mut rest = text;
     for part in split_at_references(text) {
         match part {
             TextOrReference::Text(plain) => {
@@ -128,7 +129,8 @@ fn substitute_references(text: &str, values: &SecretValues, encode: impl Fn(&str
                 rest = &rest[plain.len()..];
             }
             TextOrReference::Reference(name) => {
-                let (before, reference) = (&text[..text.len() - rest.len()], format_reference(name));
+                let before = &text[..text.len() - rest.len()];
+                let reference = format_reference(name);
                 rest = &rest[reference.len()..];
                 resolved.push_str(&values.get(name).map_or(reference, |value| encode(&value.0, before, rest)));
             }

@@ -65,7 +65,8 @@ pub(super) async fn read_certificates(path: &str) -> Result<String, String> {
 /// Reads a private key, which must be inside `directory`. The path comes from a config entry, so this restriction keeps
 /// a config entry from selecting the agent's own keys.
 pub(super) async fn read_key(path: &str, directory: Option<&Path>) -> Result<String, String> {
-    let (path, directory) = (PathBuf::from(path), directory.map(Path::to_owned));
+    let path = PathBuf::from(path);
+    let directory = directory.map(Path::to_owned);
     run_blocking_read(move || {
         let resolved = fs::canonicalize(&path).map_err(|error| format_read_error(&path, &error))?;
         let directory = directory.and_then(|directory| fs::canonicalize(directory).ok());

@@ -25,7 +25,8 @@ impl DeadVisitorDetector {
     /// Runs `connection` until it ends, or until `caller` has acknowledged nothing for about a minute.
     pub async fn run_while_alive(self: Arc<Self>, env: Env, caller: Caller, connection: impl Future<Output = ()>) {
         let Some(address) = caller.address else { return connection.await };
-        let (address, mut searches) = (SocketAddr::new(address.ip().to_canonical(), address.port()), 0);
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let mut searches = 0;
         let mut connection = pin!(connection);
         while searches < SEARCHES_UNTIL_DEAD && timeout(SEARCH_INTERVAL, &mut connection).await.is_err() {
             // The search may wait for a thread, which must not stall the connection.

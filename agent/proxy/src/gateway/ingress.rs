@@ -144,25 +144,30 @@ impl Ingress {
 
     fn build_tls_termination(&self, settings: ListenerTls, is_http: bool) -> TlsTermination {
         let alpn: &'static [&'static str] = if is_http { &["h2", "http/1.1"] } else { &[] };
-        let (gateway, leaf) = (Arc::clone(&self.gateway), self.leaf.clone());
+        let gateway = Arc::clone(&self.gateway);
+        let leaf = self.leaf.clone();
         TlsTermination { gateway, settings, leaf, alpn, config: ReloadingTlsConfig::new() }
     }
 
     fn listen(&mut self, number: u16, port: Arc<ListenerState>) -> (watch::Sender<Arc<ListenerState>>, ShutdownGuard) {
-        let (env, address) = (self.gateway.host.env.clone(), self.gateway.spec.listen_address(number));
-        let (gateway, tls) = (self.gateway.spec.name.clone(), port.tls.is_some());
+        let env = self.gateway.host.env.clone();
+        let address = self.gateway.spec.listen_address(number);
+        let gateway = self.gateway.spec.name.clone();
+        let tls = port.tls.is_some();
         let opened = move |address: &str, listener: &dyn env::Listener| {
             enable_keepalive_probes(listener);
             tracing::info!(gateway, address, tls, "Gateway is listening");
         };
-        let ((tx, current), (guard, shutdown)) = (watch::channel(port), Shutdown::channel());
+        let (tx, current) = watch::channel(port);
+        let (guard, shutdown) = Shutdown::channel();
         let current = Arc::new(CurrentListenerState {
             port: current,
             registered: self.gateway.spec.inbound_settings(),
             connections: Arc::default(),
             overload: OverloadGuard::new(&self.gateway.capacity, &self.gateway.source),
         });
-        let (detector, shared_env) = (Arc::<DeadVisitorDetector>::default(), env.clone());
+        let detector = Arc::<DeadVisitorDetector>::default();
+        let shared_env = env.clone();
         let connection = move |stream, caller, shutdown| {
             let served = Box::pin(Arc::clone(&current).serve(stream, caller, shutdown));
             Arc::clone(&detector).run_while_alive(shared_env.clone(), caller, served)

@@ -96,7 +96,8 @@ impl GatewaySpec {
                 address => address.as_str().and_then(|address| address.parse().ok()),
             };
             let address = address.ok_or("proxy.config.bind_address must be an IP address")?;
-            let (kind, name) = (service.kind.clone(), service.name.clone());
+            let kind = service.kind.clone();
+            let name = service.name.clone();
             let max_connections = InboundSettings::read(&config).max_connections;
             Ok(GatewaySpec { kind, name, address, port: service.port, max_connections })
         })
@@ -135,7 +136,8 @@ impl Gateway {
     /// the gateway serves no traffic because ACLs reject its token.
     pub fn run<'a>(self, is_denied: watch::Sender<bool>, stop: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let (gateway, (tx, snapshots)) = (Arc::new(self), watch::channel(Snapshot::default()));
+            let gateway = Arc::new(self);
+            let (tx, snapshots) = watch::channel(Snapshot::default());
             let published = async {
                 tokio::select! {
                     biased;
@@ -185,7 +187,8 @@ impl Gateway {
 
     /// Watches the gateway's leaf certificate. The listeners that use the mesh CA present this certificate to clients.
     fn watch_certificate(&self, tasks: &mut JoinSet<()>) -> watch::Receiver<Option<LeafCertificate>> {
-        let (mut query, (tx, rx)) = (self.source.listener_certificate(&self.spec.name), watch::channel(None));
+        let mut query = self.source.listener_certificate(&self.spec.name);
+        let (tx, rx) = watch::channel(None);
         tasks.spawn_boxed(async move {
             loop {
                 tx.send_replace(Some(next_value(&mut query, "certificate of an ingress gateway").await));

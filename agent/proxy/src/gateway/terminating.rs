@@ -36,7 +36,8 @@ const INSTANCE_ATTEMPTS_MAX: usize = 3;
 /// Runs the gateway, and applies each configuration from `snapshots`. Drains the listener when `snapshots` closes.
 pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
     let services = Arc::new(LinkedServices { gateway: Arc::clone(gateway), linked: Mutex::default() });
-    let (address, (guard, shutdown)) = (gateway.spec.listen_address(gateway.spec.port), Shutdown::channel());
+    let address = gateway.spec.listen_address(gateway.spec.port);
+    let (guard, shutdown) = Shutdown::channel();
     let (loaded, is_loaded) = watch::channel(());
     let configured = async {
         while snapshots.changed().await.is_ok() {
@@ -190,7 +191,8 @@ impl LinkedService {
                 settings: gateway.spec.inbound_settings(),
                 service: Mutex::new(service),
             });
-            let ((tx, instances), mut task) = (watch::channel(None), JoinSet::new());
+            let (tx, instances) = watch::channel(None);
+            let mut task = JoinSet::new();
             task.spawn_boxed(publish_instances(Arc::clone(gateway), name.clone(), Arc::clone(&target), tx));
             let running = RunningProxy { target, instances, _task: task };
             running.apply_link_settings(gateway, &self.link);
@@ -201,7 +203,8 @@ impl LinkedService {
 
 impl RunningProxy {
     fn apply_link_settings(&self, gateway: &Arc<Gateway>, link: &GatewayLink) {
-        let (gateway, instances) = (Arc::clone(gateway), self.instances.clone());
+        let gateway = Arc::clone(gateway);
+        let instances = self.instances.clone();
         self.target.reset_connection_pool(Some(Arc::new(ExternalService {
             gateway,
             link: link.clone(),
@@ -217,7 +220,8 @@ async fn publish_instances(
     target: Arc<ForwardingTarget>,
     tx: watch::Sender<Option<Instances>>,
 ) {
-    let (mut query, name) = (gateway.source.external_instances(&service), format!("instances of {service}"));
+    let mut query = gateway.source.external_instances(&service);
+    let name = format!("instances of {service}");
     loop {
         let endpoints = next_value(&mut query, &name).await;
         let before = tx.borrow().clone();

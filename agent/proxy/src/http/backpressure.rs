@@ -44,8 +44,8 @@ impl ReadSizeLimit {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (start, bytes_max) =
-            (buffer.filled().len(), if self.is_fast { u64::MAX } else { SLOW_CONNECTION_READ_BYTES_MAX });
+        let start = buffer.filled().len();
+        let bytes_max = if self.is_fast { u64::MAX } else { SLOW_CONNECTION_READ_BYTES_MAX };
         ready!(Pin::new(&mut stream.take(bytes_max)).poll_read(cx, buffer))?;
         self.record_read(buffer.filled().len() - start, Instant::now());
         Poll::Ready(Ok(()))
@@ -122,7 +122,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_download_uses_little_buffer_space_and_can_resume() {
-        let ((mut client, server), (_guard, shutdown)) = (duplex(1_000), Shutdown::channel());
+        let (mut client, server) = duplex(1_000);
+        let (_guard, shutdown) = Shutdown::channel();
         let service = Arc::<EndlessDownload>::default();
         tokio::spawn(serve(Box::new(server), Caller::default(), service.clone(), shutdown));
         client.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
@@ -137,7 +138,8 @@ mod tests {
 
     #[test]
     fn the_read_size_limit_is_lifted_while_throughput_is_high() {
-        let (mut limit, start) = (ReadSizeLimit::new(), Instant::now());
+        let mut limit = ReadSizeLimit::new();
+        let start = Instant::now();
         let reads = [(FAST_CONNECTION_BYTES_MIN - 1, 0), (1, 0), (1, 1), (FAST_CONNECTION_BYTES_MIN, 3)];
         let is_fast = reads.map(|(bytes, seconds)| {
             limit.record_read(bytes, start + Duration::from_secs(seconds));

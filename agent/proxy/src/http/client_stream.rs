@@ -51,8 +51,10 @@ struct StreamState {
 
 impl ClientStream {
     pub fn new(stream: Box<dyn Stream>) -> ClientStream {
-        let (scanner, last_read) = (FramingScanner::default(), Instant::now());
-        let (read_limit, backpressure) = (ReadSizeLimit::new(), Backpressure::default());
+        let scanner = FramingScanner::default();
+        let last_read = Instant::now();
+        let read_limit = ReadSizeLimit::new();
+        let backpressure = Backpressure::default();
         let state =
             StreamState { stream, scanner, lookahead: None, last_read, has_written: false, read_limit, backpressure };
         ClientStream(Arc::new(Mutex::new(state)))
@@ -134,7 +136,8 @@ impl StreamState {
 
 impl AsyncRead for ClientStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (state, start) = (&mut *self.0.lock(), buffer.filled().len());
+        let state = &mut *self.0.lock();
+        let start = buffer.filled().len();
         match state.lookahead.take_if(|_| buffer.remaining() > 0) {
             Some(byte) => buffer.put_slice(&[byte]),
             None => ready!(state.read_limit.poll_read(&mut state.stream, cx, buffer))?,

@@ -38,7 +38,8 @@ pub(super) struct Http1Sender {
 /// Starts an HTTP/1.1 connection on `stream`. The connection's task ends when the sender is dropped and the last
 /// response is complete.
 pub(super) async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<Http1Sender> {
-    let (expects_head, backpressure) = (Arc::<AtomicBool>::default(), Backpressure::default());
+    let expects_head = Arc::<AtomicBool>::default();
+    let backpressure = Backpressure::default();
     let stream = ServiceStream {
         stream,
         expects_head: Arc::clone(&expects_head),
@@ -136,7 +137,8 @@ impl ServiceStream {
 
 impl AsyncRead for ServiceStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (this, start) = (self.get_mut(), buffer.filled().len());
+        let this = self.get_mut();
+        let start = buffer.filled().len();
         while this.repaired.is_empty() {
             let read = ready!(this.read_limit.poll_read(&mut this.stream, cx, buffer));
             let input = &buffer.filled()[start..];

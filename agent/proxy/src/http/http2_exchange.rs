@@ -42,7 +42,8 @@ pub(super) async fn exchange<F: Future<Output = Response<Body>>>(
 ) -> Result<(), h2::Error> {
     let (head, stream) = request.into_parts();
     // A gRPC client expects the reset of a stream that the service has ended.
-    let (is_upload, is_head) = (!stream.is_end_stream() && !is_grpc(&head), head.method == Method::HEAD);
+    let is_upload = !stream.is_end_stream() && !is_grpc(&head);
+    let is_head = head.method == Method::HEAD;
     let (wanted_tx, mut wanted) = expects_continue(&head.headers).then(oneshot::channel).unzip();
     let mut handled = pin!(handle(Request::from_parts(head, Upload::new(stream, wanted_tx, is_upload).into())));
     let response = loop {
@@ -108,7 +109,8 @@ fn data_length(pieces: &[Piece]) -> usize {
 }
 
 async fn read_ahead(body: &mut Body) -> Vec<Piece> {
-    let (mut pieces, deadline) = (Vec::new(), Instant::now() + REJECTION_WAIT);
+    let mut pieces = Vec::new();
+    let deadline = Instant::now() + REJECTION_WAIT;
     while pieces.len() < REJECTION_FRAMES_MAX
         && data_length(&pieces) < REJECTION_BYTES_MAX
         && matches!(pieces.last(), None | Some(Ok((_, false))))

@@ -340,7 +340,8 @@ impl Pool {
         outgoing: &OutgoingRequest,
     ) -> Result<Response<Body>, AttemptFailure> {
         let private = outgoing.per_client_pools().map(|pools| pools.get_or_create_own_pool_for(self));
-        let (pool, mut resends) = (private.as_deref().unwrap_or(self), 0);
+        let pool = private.as_deref().unwrap_or(self);
+        let mut resends = 0;
         loop {
             let (lease, is_reused) =
                 pool.lease_connection(to, limits, outgoing, resends > 0).await.map_err(AttemptFailure::unreachable)?;
@@ -505,7 +506,8 @@ impl Connections {
             return;
         }
         self.has_reaper = true;
-        let (pool, interval) = (Arc::downgrade(pool), self.http1_idle_timeout());
+        let pool = Arc::downgrade(pool);
+        let interval = self.http1_idle_timeout();
         tokio::spawn(async move {
             loop {
                 sleep(interval).await;

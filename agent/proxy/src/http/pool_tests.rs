@@ -65,7 +65,8 @@ impl Connect for Service {
 
 async fn serve_http2_with_stream_limit(stream: DuplexStream) {
     let handshake = h2::server::Builder::new().max_concurrent_streams(10).handshake::<_, bytes::Bytes>(stream);
-    let (mut connection, mut open) = (handshake.await.unwrap(), Vec::new());
+    let mut connection = handshake.await.unwrap();
+    let mut open = Vec::new();
     while let Some(Ok((_, mut respond))) = connection.accept().await {
         open.push(respond.send_response(Response::new(()), false).unwrap());
     }
@@ -124,7 +125,9 @@ async fn queued_requests_do_not_reuse_a_connection_after_a_connection_close_head
 #[tokio::test(start_paused = true)]
 async fn per_client_pools_count_toward_the_connection_limit() {
     for behavior in [KEEP_ALIVE_BEHAVIOR, ServiceBehavior::TenStreams] {
-        let (service, alice, bob) = (Service::new(behavior), PerClientPools::default(), PerClientPools::default());
+        let service = Service::new(behavior);
+        let alice = PerClientPools::default();
+        let bob = PerClientPools::default();
         let unfinished = service.send_with_connection_limit(&service.pool, Some(&alice)).await.unwrap();
         assert!(service.send_with_connection_limit(&service.pool, Some(&bob)).await.is_none());
         assert!(service.send_with_connection_limit(&service.pool, None).await.is_none());
@@ -141,7 +144,8 @@ async fn per_client_pools_count_toward_the_connection_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn an_ntlm_client_keeps_its_connection_between_requests() {
-    let (service, alice) = (Service::new(KEEP_ALIVE_BEHAVIOR), PerClientPools::default());
+    let service = Service::new(KEEP_ALIVE_BEHAVIOR);
+    let alice = PerClientPools::default();
     let authenticated = async {
         for _ in 0..3 {
             assert!(service.send_with_connection_limit(&service.pool, Some(&alice)).await.is_some());

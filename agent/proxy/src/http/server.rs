@@ -188,7 +188,8 @@ impl Connection {
             if responder.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
                 continue;
             }
-            let (shared, slot) = (Arc::clone(self), in_flight.try_acquire_slot(None));
+            let shared = Arc::clone(self);
+            let slot = in_flight.try_acquire_slot(None);
             tokio::spawn(async move {
                 let respond = |request| Arc::clone(&shared).respond(request);
                 if let Err(error) = http2_exchange::exchange(request, responder, &shared.polling, respond).await {
@@ -290,7 +291,8 @@ impl Connection {
     fn handle_with_request_id(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         let handler = Arc::clone(&self.handler);
         let Some(id) = RequestId::generate() else { return handler.handle(request, self.caller) };
-        let (to, method) = (handler.service(), request.method().clone());
+        let to = handler.service();
+        let method = request.method().clone();
         let response = handler.handle(request, self.caller);
         id.scope(async move {
             let response = response.await;
@@ -371,7 +373,8 @@ mod tests {
             }
         }
         for is_proxy in [true, false] {
-            let ((mut client, server), (_guard, shutdown)) = (duplex(sent.len()), Shutdown::channel());
+            let (mut client, server) = duplex(sent.len());
+            let (_guard, shutdown) = Shutdown::channel();
             client.write_all(&sent).await.unwrap();
             let handler = Arc::new(CountingHandler(is_proxy, AtomicU64::new(0)));
             let served = serve(Box::new(server), Caller::default(), handler.clone(), shutdown);
@@ -384,7 +387,8 @@ mod tests {
     async fn an_idle_client_is_disconnected() {
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
         for sent in [&b""[..], b"GET", b"GET / HTTP/1.1\r\nHost", &preface[..6], preface] {
-            let ((mut client, server), (_guard, shutdown)) = (duplex(4096), Shutdown::channel());
+            let (mut client, server) = duplex(4096);
+            let (_guard, shutdown) = Shutdown::channel();
             client.write_all(sent).await.unwrap();
             let served = serve(Box::new(server), Caller::default(), Arc::new(SlowHandler), shutdown);
             assert!(timeout(IDLE_TIMEOUT * 3, served).await.is_ok(), "{}", sent.escape_ascii());
@@ -394,8 +398,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_response_timeout_is_shorter_if_a_client_half_closes_late() {
         for (closes_after, ends_after) in [(0, 15), (5, 6)] {
-            let ((mut client, server), (_guard, shutdown), started) =
-                (duplex(4096), Shutdown::channel(), Instant::now());
+            let (mut client, server) = duplex(4096);
+            let (_guard, shutdown) = Shutdown::channel();
+            let started = Instant::now();
             let served = tokio::spawn(serve(Box::new(server), Caller::default(), Arc::new(SlowHandler), shutdown));
             client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
             sleep(Duration::from_secs(closes_after)).await;
@@ -407,7 +412,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_reset_http2_stream_cancels_its_request() {
-        let ((client, server), (_guard, shutdown), started) = (duplex(4096), Shutdown::channel(), Instant::now());
+        let (client, server) = duplex(4096);
+        let (_guard, shutdown) = Shutdown::channel();
+        let started = Instant::now();
         let handler = Arc::new(SlowHandler);
         tokio::spawn(serve(Box::new(server), Caller::default(), handler.clone(), shutdown));
         let (mut sender, connection) = h2::client::handshake(client).await.unwrap();
@@ -423,7 +430,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_idle_timeout_does_not_interrupt_a_slow_http2_request() {
-        let ((client, server), (_guard, shutdown), started) = (duplex(4096), Shutdown::channel(), Instant::now());
+        let (client, server) = duplex(4096);
+        let (_guard, shutdown) = Shutdown::channel();
+        let started = Instant::now();
         tokio::spawn(serve(Box::new(server), Caller::default(), Arc::new(SlowHandler), shutdown));
         let (mut sender, connection) = h2::client::handshake(client).await.unwrap();
         tokio::spawn(connection);

@@ -51,7 +51,8 @@ pub(crate) struct Authorizer {
 
 impl Authorizer {
     pub fn start(source: Arc<dyn ProxySource>, service: &str) -> Authorizer {
-        let ((tx, mode), mut task) = (watch::channel(None), JoinSet::new());
+        let (tx, mode) = watch::channel(None);
+        let mut task = JoinSet::new();
         task.spawn_boxed(publish_authorization_mode(source, service.to_owned(), tx));
         Authorizer { mode, _task: task }
     }

@@ -105,10 +105,12 @@ impl ProviderKeyCache {
     /// Starts a fetch if one is due. The fetch runs as a task, so that a client cannot cancel it and evade the backoff.
     fn refresh(self: &Arc<Self>, env: &Env, arrived: Instant, turn: OwnedMutexGuard<()>) -> Option<JoinHandle<()>> {
         let due = self.cache.lock().next_fetch_time(arrived, env.now())?;
-        let (provider, env) = (Arc::clone(self), env.clone());
+        let provider = Arc::clone(self);
+        let env = env.clone();
         Some(spawn(async move {
             sleep_until(env.to_tokio_instant(due)).await;
-            let (started, source) = (env.now(), &provider.source);
+            let started = env.now();
+            let source = &provider.source;
             let fetched = timeout(source.timeout, fetch(&env, source)).await;
             let fetched = fetched.unwrap_or_else(|_| Err("the request timed out".to_owned()));
             if let Err(error) = &fetched {

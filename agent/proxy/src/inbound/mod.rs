@@ -106,10 +106,8 @@ impl InboundProxy {
         caller: Caller,
         shutdown: Shutdown,
     ) -> Result<(), String> {
-        let (service, settings) = (
-            &self.context.service,
-            self.context.settings().await?.effective_inbound_settings(self.local_service().config),
-        );
+        let service = &self.context.service;
+        let settings = self.context.settings().await?.effective_inbound_settings(self.local_service().config);
         // For HTTP/1.1, `max_connections` applies to the proxy's connections to the service, and excess requests wait
         // in a queue. It does not apply to the connections from callers, because one caller's idle connection would
         // then lock out the others.
@@ -188,8 +186,8 @@ impl InboundProxy {
         listener: Shutdown,
     ) {
         let (guard, shutdown) = Shutdown::channel();
-        let (client, is_denied) =
-            (&requests.client, |access: &ConnectionAccess, _: u64| matches!(access, ConnectionAccess::Deny(_)));
+        let client = &requests.client;
+        let is_denied = |access: &ConnectionAccess, _: u64| matches!(access, ConnectionAccess::Deny(_));
         let supervised = async {
             if admitted.is_none() {
                 let allowed = self.authorizer.wait_for_access_condition(client, |access, revision| {

@@ -52,13 +52,15 @@ struct CachedDecision {
 
 impl RemoteAuthorizer {
     pub fn start(source: Arc<dyn ProxySource>, service: &str) -> Self {
-        let ((tx, generation), mut task) = (watch::channel(0), JoinSet::new());
+        let (tx, generation) = watch::channel(0);
+        let mut task = JoinSet::new();
         task.spawn_boxed(watch_intention_changes(source.intention_changes(service), tx));
         RemoteAuthorizer { service: service.to_owned(), source, generation, decisions: Mutex::default(), _task: task }
     }
 
     pub async fn allows(&self, client: &SpiffeId, peer: &str) -> Result<bool, Error> {
-        let (key, generation) = ((client.uri(), peer.to_owned()), *self.generation.borrow());
+        let key = (client.uri(), peer.to_owned());
+        let generation = *self.generation.borrow();
         let cached = self.decisions().get(&key).copied().filter(|cached| cached.generation == generation);
         let allowed = match cached {
             Some(cached) if cached.at.elapsed() < DECISION_TTL => return Ok(cached.allowed),

@@ -73,7 +73,8 @@ impl InboundRequestHandler {
     }
 
     async fn send_to_service(&self, settings: &Settings, head: Parts, body: Body) -> Response<Body> {
-        let (context, local) = (&self.proxy.context, self.proxy.local_service());
+        let context = &self.proxy.context;
+        let local = self.proxy.local_service();
         let settings = settings.effective_inbound_settings(local.config);
         let search = self.proxy.dead_callers.monitor_callers_while_requests_wait(&context.host.env, &local);
         tokio::select! {

@@ -123,7 +123,8 @@ impl<'a> InstanceSelector<'a> {
                 let group: &'a InstanceGroup = &self.routing.groups[*index];
                 if let Some(instance) = self.pick_instance(*index, &group.instances().await, *skips_ejected) {
                     instance.active.fetch_add(1, Ordering::Relaxed);
-                    let (upstream, endpoint) = (&group.destination.service, &instance.endpoint);
+                    let upstream = &group.destination.service;
+                    let endpoint = &instance.endpoint;
                     tracing::debug!(upstream, host = endpoint.host, port = endpoint.port, "selected an instance");
                     return Some(Attempt { group, group_index: *index, active: ActiveRequestGuard(instance) });
                 }
@@ -160,7 +161,8 @@ impl<'a> InstanceSelector<'a> {
     /// Records the result of an attempt for the passive health check.
     pub fn record_passive_health_result(&self, attempt: &Attempt<'_>, failed: bool) {
         let Some(check) = &self.settings.passive_health_check else { return };
-        let (instance, env) = (&attempt.active.0, &self.context.host.env);
+        let instance = &attempt.active.0;
+        let env = &self.context.host.env;
         let now = env.now();
         if !instance.health.lock().record_attempt(check, failed, now, env.random.u64()) {
             return;

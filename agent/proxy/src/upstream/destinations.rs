@@ -68,15 +68,18 @@ struct InstancePublisher {
 
 impl InstanceGroup {
     fn new(destination: &Destination, instances: watch::Receiver<Option<Instances>>) -> InstanceGroup {
-        let (destination, turn, removals, task) =
-            (destination.clone(), AtomicU64::new(0), Default::default(), JoinSet::new());
+        let destination = destination.clone();
+        let turn = AtomicU64::new(0);
+        let removals = Default::default();
+        let task = JoinSet::new();
         InstanceGroup { destination, turn, removals, silence: SilenceChecks::default(), instances, task }
     }
 
     fn watch(source: &Arc<dyn ProxySource>, destination: &Destination) -> Arc<InstanceGroup> {
         let publisher = InstancePublisher::new(source, destination);
         let mut group = InstanceGroup::new(destination, publisher.tx.subscribe());
-        let (mut query, name) = (source.instances(destination), format!("instances of {}", destination.service));
+        let mut query = source.instances(destination);
+        let name = format!("instances of {}", destination.service);
         let removals = group.removals.clone();
         group.task.spawn_boxed(async move {
             loop {
@@ -207,7 +210,8 @@ pub(super) async fn publish_upstream_routing(
         }));
     }
     let mut query = source.chain(&upstream.service, &upstream.datacenter);
-    let (name, mut current) = (format!("discovery chain of {}", upstream.service), None);
+    let name = format!("discovery chain of {}", upstream.service);
+    let mut current = None;
     loop {
         let chain = next_value(&mut query, &name).await;
         if current.as_ref() != Some(&chain) {
@@ -242,7 +246,8 @@ async fn publish_prepared_query_routing(
     loop {
         let publisher = InstancePublisher::new(source, &destination);
         let group = InstanceGroup::new(&destination, publisher.tx.subscribe());
-        let (removals, groups) = (group.removals.clone(), vec![Arc::new(group)]);
+        let removals = group.removals.clone();
+        let groups = vec![Arc::new(group)];
         tx.send_replace(Some(Arc::new(RoutingSnapshot {
             table: RouteTable::for_single_destination(destination.clone()),
             groups,

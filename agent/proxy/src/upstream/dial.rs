@@ -42,7 +42,9 @@ impl DirectRouteFailure {
         let mut failure = self.0.lock();
         if failure.is_some_and(|at| at.elapsed() >= DIRECT_ROUTE_TEST_INTERVAL) {
             *failure = Some(Instant::now());
-            let (shared, env, address) = (Arc::clone(&self.0), env.clone(), address.to_owned());
+            let shared = Arc::clone(&self.0);
+            let env = env.clone();
+            let address = address.to_owned();
             spawn(async move {
                 if connect(&env, &address, timeout).await.is_ok() {
                     *shared.lock() = None;
@@ -108,7 +110,8 @@ impl MeshDialer<'_> {
     /// Connects to the instance at `address`. If the instance is in another datacenter or a peer, first tries a tunnel
     /// through the servers, if one is available.
     async fn dial(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
-        let (host, destination) = (&self.context.host, self.destination);
+        let host = &self.context.host;
+        let destination = self.destination;
         let target = crate::remote_target(&destination.datacenter, &destination.peer);
         let mut removals = self.removals.subscribe();
         let direct = |timeout: Duration| async move {

@@ -43,14 +43,16 @@ pub(crate) struct UpstreamClient {
 impl UpstreamClient {
     /// Starts watching the upstream. Ignores `upstream.listen`.
     pub fn start(context: &Arc<Context>, upstream: Upstream) -> Arc<UpstreamClient> {
-        let ((tx, routing), mut task) = (watch::channel(None), JoinSet::new());
+        let (tx, routing) = watch::channel(None);
+        let mut task = JoinSet::new();
         task.spawn_boxed(destinations::publish_upstream_routing(
             Arc::clone(&context.host.source),
             upstream.clone(),
             tx,
         ));
         let meter = context.host.metrics.upstream_meter(&context.service, &upstream.label());
-        let (context, limiter) = (Arc::clone(context), UpstreamLimiter::default());
+        let context = Arc::clone(context);
+        let limiter = UpstreamLimiter::default();
         Arc::new(UpstreamClient {
             upstream,
             context,

@@ -63,7 +63,8 @@ impl UpstreamClient {
         caller: &Caller,
         overrides: &RoutePolicy,
     ) -> Response<Body> {
-        let (settings, random) = (settings.effective_upstream_settings(&self.upstream), &self.context.host.env.random);
+        let settings = settings.effective_upstream_settings(&self.upstream);
+        let random = &self.context.host.env.random;
         let selection = match routing.table.route_request(&Head(&head), random.u64()) {
             Ok(selection) => selection,
             Err(error) => return text_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
@@ -140,7 +141,8 @@ impl UpstreamClient {
             if let Some(attempt) = attempt.as_ref().filter(|_| !outgoing.is_aborted()) {
                 attempts.record_passive_health_result(attempt, outcome.is_failure());
             }
-            let (instance, random) = (attempt.as_ref().map(Attempt::key), self.context.host.env.random.u64());
+            let instance = attempt.as_ref().map(Attempt::key);
+            let random = self.context.host.env.random.u64();
             match outgoing.can_resend().then(|| attempts.history.record_attempt(instance, outcome, retry, random)) {
                 Some(ActionAfterAttempt::OtherInstance) => last_failure = result.err(),
                 Some(ActionAfterAttempt::Retry(backoff)) => {

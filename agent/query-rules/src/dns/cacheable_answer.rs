@@ -120,7 +120,8 @@ fn build_instance_records<'a>(
             Some(ip) => (record_for_queried_name(ttl_s, RecordData::address(ip)), Vec::new()),
             None => srv_records(view, instance, ttl_s, 0, &mut Vec::new()),
         };
-        let (key, next) = (ip.ok_or((&instance.node.name, addresses.main, addresses.port)), numbers.len());
+        let key = ip.ok_or((&instance.node.name, addresses.main, addresses.port));
+        let next = numbers.len();
         list.push(InstanceRecords { answer, additionals, dedup_key: *numbers.entry(key).or_insert(next) });
     }
     Some(list)

@@ -269,7 +269,8 @@ pub(super) fn srv_records(
     unresolved: &mut Vec<String>,
 ) -> (Record, Vec<Record>) {
     let Addresses { main: address, port, is_of_node, .. } = Addresses::of_instance(view.config, instance);
-    let (node, service) = (&instance.node, &instance.service);
+    let node = &instance.node;
+    let service = &instance.service;
     let weight =
         if worst_status(instance) == Status::Passing { service.weights.passing } else { service.weights.warning };
     let weight = u16::try_from(weight).unwrap_or(u16::MAX);

@@ -69,7 +69,8 @@ pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measur
     }
     if count > 1 && measure(answer) > room.bytes_max {
         // At least one answer is kept, regardless of its size.
-        let (mut fits, mut too_many) = (1, count);
+        let mut fits = 1;
+        let mut too_many = count;
         while fits + 1 < too_many {
             let middle = fits.midpoint(too_many);
             if measure(&keep_first_answers(answer, middle)) <= room.bytes_max {

@@ -26,7 +26,8 @@ fn authorizer_denying(resource: Resource<'static>) -> DenyResourceAuthorizer {
 }
 
 fn listing_with_authorizer(authorizer: &DenyResourceAuthorizer) -> CatalogListing<'_> {
-    let (filter, near) = (Filter::compile(RecordKind::Health, "").unwrap(), DistanceOrder::default());
+    let filter = Filter::compile(RecordKind::Health, "").unwrap();
+    let near = DistanceOrder::default();
     CatalogListing {
         datacenter: "dc1".into(),
         filter,
@@ -114,7 +115,8 @@ fn listing_a_record_requires_read_access_to_its_node_and_its_service() {
 
 #[test]
 fn filtering_checks_by_node_meta_uses_the_current_metadata_of_each_node() {
-    let (mut trial, authorizer) = (catalog_with_two_web_instances(), authorizer_denying(Resource::Acl));
+    let mut trial = catalog_with_two_web_instances();
+    let authorizer = authorizer_denying(Resource::Acl);
     let listing = CatalogListing { node_meta: meta_with_rack("a"), ..listing_with_authorizer(&authorizer) };
     let before = listing.checks_in_state(&trial.state, "warning");
     trial.register_successfully(registration(Node { meta: meta_with_rack("a"), ..node("b") }, None, vec![]));

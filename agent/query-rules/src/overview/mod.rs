@@ -170,7 +170,8 @@ impl<'a> OverviewBuilder<'a> {
         let own = of("");
         let of_node = stories(&own);
         let mut parts = vec![instance_timeline(&[], of_node.clone(), history.start_ms())];
-        let (mut services, mut names) = (BTreeSet::new(), BTreeSet::new());
+        let mut services = BTreeSet::new();
+        let mut names = BTreeSet::new();
         for service in self.state.services_of(folded) {
             let Some(place) = self.places.get(service.name.as_str()).copied() else { continue };
             let checks = of(&service.id);

@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn a_downsampled_chart_of_the_last_hour_still_shows_a_brief_failure() {
-        let (failing, passing) = (HealthCounts::of(&[Failing]), HealthCounts::of(&[Passing]));
+        let failing = HealthCounts::of(&[Failing]);
+        let passing = HealthCounts::of(&[Passing]);
         let step = |number: u64| (number * 10_000, if number == 1_001 { failing } else { passing });
         let all = trim_for_chart((0..=1_200).map(step).collect(), 12_000_000);
         assert!(all.len() <= ENTRIES_BEFORE_DOWNSAMPLING + 2, "{}", all.len());

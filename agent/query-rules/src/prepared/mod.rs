@@ -155,7 +155,8 @@ impl Query {
     fn decode_unless_session_ended(state: &State, document: &Document) -> Option<Query> {
         let query = Query::decode_document(document)?;
         let lives = query.session.is_empty() || state.sessions.contains_key(&query.session);
-        let (create_index, modify_index) = (document.create_index, document.modify_index);
+        let create_index = document.create_index;
+        let modify_index = document.modify_index;
         lives.then_some(Query { create_index, modify_index, ..query })
     }
 

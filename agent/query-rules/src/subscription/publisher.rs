@@ -215,7 +215,8 @@ impl UpdatePlan {
             (Some(cursor), None) => self.compute_changes_without_history(cursor),
             (None, _) => self.compute_snapshot(),
         };
-        let (version, token) = (self.latest.index, self.token.as_deref());
+        let version = self.latest.index;
+        let token = self.token.as_deref();
         let cursor = Cursor {
             publisher: self.publisher,
             version,
@@ -256,9 +257,13 @@ impl UpdatePlan {
     }
 
     fn compute_delta(&self, cursor: &Cursor, known: &InstanceSetVersion) -> InstanceChanges {
-        let (mut removed, mut instances) = (Vec::new(), Vec::new());
-        let (mut hid_one, mut lost_hidden) = (false, false);
-        let (old, new, empty) = (&known.instances, &self.latest.instances, NodeTable::default());
+        let mut removed = Vec::new();
+        let mut instances = Vec::new();
+        let mut hid_one = false;
+        let mut lost_hidden = false;
+        let old = &known.instances;
+        let new = &self.latest.instances;
+        let empty = NodeTable::default();
         for name in old.keys().chain(new.keys().filter(|name| !old.contains_key(*name))) {
             for (before, after) in old.get(name).unwrap_or(&empty).diff(new.get(name).unwrap_or(&empty)) {
                 let [before, after] = [before, after].map(|one| one.filter(|one| self.subject.includes(&one.service)));

@@ -142,9 +142,11 @@ proptest! {
     #[test]
     fn the_view_of_a_subscriber_always_equals_a_direct_read_of_the_state(steps in prop::collection::vec((command(), 0..16u8), 1..60), first in 0..4usize) {
         let tokens = [None, token_with_deny_rule(ResourceKind::Node, "a"), token_with_deny_rule(ResourceKind::Service, "proxy"), token_with_deny_rule(ResourceKind::Service, "web")];
-        let (mut trial, mut servers) = (StateHarness::new(), [Publisher::new(1), Publisher::new(2)]);
+        let mut trial = StateHarness::new();
+        let mut servers = [Publisher::new(1), Publisher::new(2)];
         let mut subscribers = [false, true].map(|connect| Subscriber { subject: Subject::new("web", connect).unwrap(), view: None });
-        let (mut server, mut token) = (0, first);
+        let mut server = 0;
+        let mut token = first;
         for (command, event) in steps {
             trial.apply(command);
             match event {
@@ -176,8 +178,9 @@ fn state_with_instances(count: usize) -> StateHarness {
 
 #[test]
 fn an_update_contains_only_the_changed_instances_even_after_a_switch_of_servers() {
-    let (mut trial, mut publisher, mut subscriber) =
-        (state_with_instances(50), Publisher::new(1), Subscriber::for_web_service());
+    let mut trial = state_with_instances(50);
+    let mut publisher = Publisher::new(1);
+    let mut subscriber = Subscriber::for_web_service();
     assert_eq!(subscriber.poll(&mut publisher, &trial.state, &None).instances.len(), 50);
     for status in [Status::Warning, Status::Critical] {
         register_web_with_status(&mut trial, "n7", status);
@@ -197,8 +200,9 @@ fn an_update_contains_only_the_changed_instances_even_after_a_switch_of_servers(
 
 #[test]
 fn an_update_does_not_reveal_an_instance_that_the_token_cannot_read() {
-    let (mut trial, mut publisher, mut subscriber) =
-        (state_with_instances(3), Publisher::new(1), Subscriber::for_web_service());
+    let mut trial = state_with_instances(3);
+    let mut publisher = Publisher::new(1);
+    let mut subscriber = Subscriber::for_web_service();
     let token = token_with_deny_rule(ResourceKind::Node, "n1");
     assert!(subscriber.poll(&mut publisher, &trial.state, &token).cursor.is_filtered);
     trial.deregister("n1", None, None);
@@ -208,8 +212,9 @@ fn an_update_does_not_reveal_an_instance_that_the_token_cannot_read() {
 
 #[test]
 fn a_subscriber_detects_when_its_view_diverges_from_the_state_of_the_servers() {
-    let (mut lost, mut other, mut subscriber) =
-        (state_with_instances(2), state_with_instances(2), Subscriber::for_web_service());
+    let mut lost = state_with_instances(2);
+    let mut other = state_with_instances(2);
+    let mut subscriber = Subscriber::for_web_service();
     register_web_with_status(&mut lost, "n0", Status::Warning);
     subscriber.poll(&mut Publisher::new(1), &lost.state, &None);
     assert_eq!(subscriber.fetch(&mut Publisher::new(2), &other.state, &None).base, UpdateBase::Empty);
@@ -232,8 +237,9 @@ fn an_oversized_update_or_an_update_for_another_service_is_rejected() {
 
 #[test]
 fn a_server_remembers_a_limited_number_of_subscribed_services_and_their_versions() {
-    let (mut trial, mut publisher, mut subscriber) =
-        (state_with_instances(1), Publisher::new(1), Subscriber::for_web_service());
+    let mut trial = state_with_instances(1);
+    let mut publisher = Publisher::new(1);
+    let mut subscriber = Subscriber::for_web_service();
     subscriber.poll(&mut publisher, &trial.state, &None);
     for number in 0..=VERSIONS_MAX {
         register_web_with_status(&mut trial, "n0", [Status::Critical, Status::Passing][number % 2]);
@@ -277,7 +283,8 @@ fn while_a_subscription_is_down_its_view_answers_only_queries_that_allow_cached_
 #[test]
 fn cache_control_limits_the_age_of_a_cached_response() {
     let at_65_s = |header| {
-        let (control, age) = (CacheControl::parse(header)?, Duration::from_secs(65));
+        let control = CacheControl::parse(header)?;
+        let age = Duration::from_secs(65);
         Some((control.is_fresh(age), control.allows_stale_on_error(age)))
     };
     assert_eq!(at_65_s("no-transform"), Some((true, false)));

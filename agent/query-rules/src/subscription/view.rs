@@ -80,7 +80,8 @@ impl View {
         let changed_index = unchanged.map_or(index, |old| old.changed_index);
         let mut view = match (&base, old) {
             (UpdateBase::Empty, _) => {
-                let (state, entries) = (Arc::default(), OrdMap::new());
+                let state = Arc::default();
+                let entries = OrdMap::new();
                 View { state, cursor, index, changed_index, pretty, entries, bytes: 0, host_names: 0 }
             }
             (_, Some(old)) => View { cursor, index, changed_index, pretty, ..old.clone() },
@@ -171,7 +172,8 @@ impl View {
     }
 
     fn insert(&mut self, subject: &Subject, instance: InstanceRecords) {
-        let (key, bytes) = (key_of(&instance.service), estimated_memory_bytes(&instance));
+        let key = key_of(&instance.service);
+        let bytes = estimated_memory_bytes(&instance);
         let InstanceRecords { node, service, checks } = instance;
         let address = if service.address.is_empty() { &node.address } else { &service.address };
         let entry = Entry { bytes, has_host_name: address.parse::<IpAddr>().is_err() };

@@ -47,7 +47,9 @@ pub(super) struct Frame<'a> {
 impl<'a> Frame<'a> {
     pub fn encode(&self) -> Bytes {
         let length = u32::try_from(self.value.len()).expect("entries are bounded by the message size").to_le_bytes();
-        let (id, index, epoch) = (self.log_id.to_le_bytes(), self.index.to_le_bytes(), self.epoch.to_le_bytes());
+        let id = self.log_id.to_le_bytes();
+        let index = self.index.to_le_bytes();
+        let epoch = self.epoch.to_le_bytes();
         let mut bytes = [&id[..], &length, &index, &epoch, self.value, &[0; CHECKSUM_BYTES]].concat();
         write_checksum(&mut bytes);
         bytes.into()
@@ -63,7 +65,9 @@ impl<'a> Frame<'a> {
         let (id, rest) = verify_and_strip_checksum(bytes)?.split_first_chunk()?;
         let (index, rest) = rest.get(4..)?.split_first_chunk()?;
         let (epoch, value) = rest.split_first_chunk()?;
-        let (log_id, index, epoch) = (u64::from_le_bytes(*id), u64::from_le_bytes(*index), u32::from_le_bytes(*epoch));
+        let log_id = u64::from_le_bytes(*id);
+        let index = u64::from_le_bytes(*index);
+        let epoch = u32::from_le_bytes(*epoch);
         Some(Frame { log_id, index, epoch, value })
     }
 

@@ -54,7 +54,8 @@ impl Database {
     pub fn commit<'a>(&self, round: u64, ops: impl Iterator<Item = &'a Op>) -> io::Result<()> {
         run_redb_calls(|| {
             let transaction = self.redb.begin_write()?;
-            let (mut meta, mut log) = (transaction.open_table(META)?, transaction.open_table(LOG)?);
+            let mut meta = transaction.open_table(META)?;
+            let mut log = transaction.open_table(LOG)?;
             let mut set = |key, value: &[u8]| {
                 meta.insert(key, &*Frame { log_id: self.log_id, index: NO_ENTRY_INDEX, epoch: 0, value }.encode())
                     .map(drop)
@@ -120,8 +121,9 @@ impl Database {
             let last = log
                 .last()?
                 .map(|(index, frame)| Frame::decode_value_at_index(frame.value(), index.value()).map(Bytes::from));
-            let (committed, purged, snapshot) =
-                (self.meta(COMMITTED_LOG_ID_KEY)?, self.meta(LAST_PURGED_LOG_ID_KEY)?, self.meta(SNAPSHOT_KEY)?);
+            let committed = self.meta(COMMITTED_LOG_ID_KEY)?;
+            let purged = self.meta(LAST_PURGED_LOG_ID_KEY)?;
+            let snapshot = self.meta(SNAPSHOT_KEY)?;
             Ok(DiskState { committed, purged, last: last.transpose()?, log_bytes, snapshot, ..DiskState::default() })
         })
     }

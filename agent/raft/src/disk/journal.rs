@@ -154,7 +154,9 @@ pub(super) struct JournalScan {
 /// Fails if the journal has damage that a single interrupted append cannot explain.
 pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<JournalScan> {
     let mut scan = JournalScan::default();
-    let (mut heads, mut record, mut end) = (Vec::new(), Vec::new(), 0);
+    let mut heads = Vec::new();
+    let mut record = Vec::new();
+    let mut end = 0;
     for position in 0..JOURNAL_BLOCKS {
         let (head, payload) = read_block(file, position)?;
         let head = head.filter(|head| head.log_id == log_id);
@@ -202,7 +204,8 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<JournalSc
 /// Reads the journal for salvage. Returns the log ID, if any block is intact. Also returns the payloads of all blocks,
 /// including damaged ones.
 pub(super) fn read_payloads_for_salvage(file: &File) -> io::Result<(Option<u64>, Vec<u8>)> {
-    let (mut log_id, mut payloads) = (None, Vec::new());
+    let mut log_id = None;
+    let mut payloads = Vec::new();
     for position in 0..JOURNAL_BLOCKS {
         let (head, payload) = read_block(file, position)?;
         log_id = log_id.or(head.map(|head| head.log_id));
@@ -240,7 +243,8 @@ pub(super) fn decode(mut record: &[u8]) -> Option<Vec<Op>> {
         let (number, rest) = rest.split_first_chunk()?;
         let (length, rest) = rest.split_first_chunk()?;
         let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        let (number, bytes) = (u64::from_le_bytes(*number), Bytes::from(bytes));
+        let number = u64::from_le_bytes(*number);
+        let bytes = Bytes::from(bytes);
         ops.push(match *code {
             ENTRY_OPCODE => Op::Append(vec![(number, bytes)]),
             TRUNCATE_OPCODE => Op::Truncate { from: number },
@@ -292,7 +296,8 @@ mod tests {
 
     #[test]
     fn zeroed_blocks_are_reported_as_damage_unless_they_look_like_a_torn_write() {
-        let (torn, intact) = (Some((2, true)), Some((3, false)));
+        let torn = Some((2, true));
+        let intact = Some((3, false));
         let cases =
             [(0..1, None), (1..3, None), (3..4, torn), (2..5, torn), (4..6, None), (2..30, None), (6..99, intact)];
         for (blocks, expected) in cases {

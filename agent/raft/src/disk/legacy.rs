@@ -51,8 +51,8 @@ impl LegacyDirectory {
             _ => return Err(damage_error("the format version is missing")).at(path()),
         }
         let read_number = |key| read_meta(&redb, key).and_then(|value| value.as_deref().map(decode_u64).transpose());
-        let (round, snapshot) =
-            (read_number(database::JOURNAL_ROUND_KEY).at(path())?, read_number(database::SNAPSHOT_ID_KEY).at(path())?);
+        let round = read_number(database::JOURNAL_ROUND_KEY).at(path())?;
+        let snapshot = read_number(database::SNAPSHOT_ID_KEY).at(path())?;
         let mut legacy = LegacyDirectory { dir: dir.clone(), redb, snapshot: None, journaled: Vec::new(), gap: None };
         if let Some(id) = snapshot {
             legacy.snapshot =
@@ -85,7 +85,9 @@ impl LegacyDirectory {
         let read = |file: File| read_at(&file, 0, file.len()?.min(JOURNAL_BYTES as u64) as usize);
         let bytes = none_if_damaged(self.dir.open(journal::JOURNAL_FILE_NAME, OpenMode::Read).and_then(read))?
             .unwrap_or_default();
-        let (mut at, mut expected, mut later) = (0, 0, Vec::new());
+        let mut at = 0;
+        let mut expected = 0;
+        let mut later = Vec::new();
         while at < bytes.len() {
             // Each record is numbered with its round (its pass through the journal file). `round` is the current number
             // according to the database. A record from `round + 1` means that the database has lost its last commit.

@@ -68,7 +68,8 @@ impl DirectoryRebuild {
         id: u64,
         StoredSnapshot { record, data }: &StoredSnapshot,
     ) -> io::Result<()> {
-        let (mut offset, mut number) = (0, 0);
+        let mut offset = 0;
+        let mut number = 0;
         while offset < data.size_bytes() {
             let bytes = Bytes::from(data.chunk_at(offset)?);
             offset += bytes.len() as u64;
@@ -79,7 +80,8 @@ impl DirectoryRebuild {
     }
 
     pub(crate) fn copy_entries(&mut self, entries: impl Iterator<Item = io::Result<(u64, Bytes)>>) -> io::Result<()> {
-        let (mut batch, mut size) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut size = 0;
         for entry in entries {
             let (index, bytes) = entry?;
             size += bytes.len();

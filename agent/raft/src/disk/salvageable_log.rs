@@ -67,7 +67,8 @@ impl SalvageableLog {
     }
 
     fn scan_file_for_entries(&mut self, file: usize, lineage: &LogHistory) -> io::Result<()> {
-        let (source, marker) = (&self.files[file], lineage.log_id.to_le_bytes());
+        let source = &self.files[file];
+        let marker = lineage.log_id.to_le_bytes();
         let length = source.len()?;
         for start in (0..length).step_by(BLOCK_BYTES) {
             let window = (length - start).min((BLOCK_BYTES + FRAME_HEAD_BYTES - 1) as u64) as usize;

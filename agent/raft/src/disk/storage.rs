@@ -60,12 +60,12 @@ impl Storage {
 
     /// Verifies all files and replays the journal.
     pub fn open(dir: Dir, manifest: Manifest, cache_bytes: usize) -> Result<Storage, OpenError> {
-        let (in_database, in_journal) =
-            (|| dir.path(database::DATABASE_FILE_NAME), || dir.path(journal::JOURNAL_FILE_NAME));
+        let in_database = || dir.path(database::DATABASE_FILE_NAME);
+        let in_journal = || dir.path(journal::JOURNAL_FILE_NAME);
         let file = dir.open(database::DATABASE_FILE_NAME, OpenMode::Write).at(in_database())?;
         let database = Database::open(file, &manifest, cache_bytes).at(in_database())?;
-        let (round, snapshot) =
-            (database.journal_round().at(in_database())?, database.snapshot_id().at(in_database())?);
+        let round = database.journal_round().at(in_database())?;
+        let snapshot = database.snapshot_id().at(in_database())?;
         if let Some(id) = snapshot {
             SnapshotFile::open(&dir, id)
                 .and_then(SnapshotFile::verify)

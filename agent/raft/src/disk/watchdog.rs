@@ -41,7 +41,8 @@ impl Watchdog {
     pub(crate) async fn run(&self, is_only_voter: impl Fn() -> bool) {
         let mut stalled = Duration::ZERO;
         loop {
-            let (progress, completed) = (self.health.progress(), self.completed.load(Ordering::Acquire));
+            let progress = self.health.progress();
+            let completed = self.completed.load(Ordering::Acquire);
             if completed == self.submitted.load(Ordering::Acquire) && stalled.is_zero() {
                 self.has_work.notified().await;
                 continue;

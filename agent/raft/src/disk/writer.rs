@@ -208,7 +208,8 @@ impl Writer {
         // Each attempt to resume writes is expensive: it reads all files and writes to them. So try less often if the
         // pending writes are unlikely to fit on the disk.
         let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_OVERHEAD_BYTES;
-        let (refreshes, wanted) = (self.backoff.0 + 1, self.backoff.1);
+        let refreshes = self.backoff.0 + 1;
+        let wanted = self.backoff.1;
         if refreshes < if has_space { wanted } else { WRITE_RESUME_BACKOFF_LIMITS.1 } {
             self.backoff.0 = refreshes;
             return;
@@ -239,7 +240,8 @@ impl Writer {
             *end = next_log_index_after(*end, op);
             Some(*end)
         });
-        let (required, found) = (ends.fold(self.durable_end, u64::min), storage.next_log_index()?);
+        let required = ends.fold(self.durable_end, u64::min);
+        let found = storage.next_log_index()?;
         if found < required {
             return Err(damage_error(format!("acknowledged log entries starting at index {found} are missing")));
         }

@@ -124,7 +124,8 @@ async fn purging_removes_entries_that_were_evicted_from_the_cache() {
 async fn a_vote_is_written_unless_it_only_confirms_the_stored_candidate() {
     let files = FileSystem::default();
     let (mut log, _) = open_log_and_state_machine(files.open_disk(Duration::ZERO).await.unwrap()).await;
-    let (won, pending) = (Vote::new_committed, Vote::new);
+    let won = Vote::new_committed;
+    let pending = Vote::new;
     for (vote, flushes) in [(pending(1, 7), 2), (won(1, 7), 0), (won(2, 7), 2), (pending(3, 7), 2), (won(3, 8), 2)] {
         let before = files.sync_count();
         log.save_vote(&vote).await.unwrap();

@@ -98,7 +98,8 @@ impl TestNetwork {
     }
 
     async fn start(self: &Arc<Self>, id: &str, bootstrap: bool) -> (Consensus, Arc<Store>) {
-        let (store, counter) = (Arc::new(Store::new(State::default())), AtomicU64::new(1));
+        let store = Arc::new(Store::new(State::default()));
+        let counter = AtomicU64::new(1);
         let config = Config {
             server: server(id),
             bootstrap,
@@ -220,7 +221,8 @@ async fn a_follower_with_a_new_address_is_reachable_before_the_membership_is_upd
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let [leader, moved, other] = [0, 1, 2].map(|place| &servers[place].0);
-    let (id, to) = (id_of(moved), server_with_new_address(&id_of(moved)));
+    let id = id_of(moved);
+    let to = server_with_new_address(&id_of(moved));
     wires.moved.lock().unwrap().insert(id.clone(), to.address);
     wires.knows_new_addresses.store(true, Ordering::Relaxed);
     moved.write(put_command("k", 1)).await.unwrap();
@@ -341,7 +343,8 @@ async fn a_sole_voter_stays_leader_even_if_it_cannot_reach_the_non_voters() {
 async fn a_heartbeat_from_a_deposed_leader_does_not_reset_the_last_contact_time() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
-    let (from, to) = (raft_id(&id_of(&servers[0].0)), raft_id(&id_of(&servers[1].0)));
+    let from = raft_id(&id_of(&servers[0].0));
+    let to = raft_id(&id_of(&servers[1].0));
     let vote = |server: &Consensus| server.inner.raft.server_metrics().borrow_watched().vote;
     let deposed = vote(&servers[1].0);
     servers[0].0.change_membership(&Change::Transfer(Some(id_of(&servers[2].0)))).await.unwrap();
@@ -422,7 +425,8 @@ async fn a_single_server_can_add_a_voter_and_then_remove_itself() {
 async fn membership_changes_are_forwarded_and_idempotent() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
-    let (follower, other) = (&servers[1].0, id_of(&servers[2].0));
+    let follower = &servers[1].0;
+    let other = id_of(&servers[2].0);
     let _learner = wires.start("d", false).await;
 
     for _ in 0..2 {
@@ -460,7 +464,8 @@ async fn leadership_is_transferred_on_request() {
 async fn a_leadership_transfer_fails_and_changes_nothing_if_the_target_is_unreachable() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
-    let (leader, to) = (&servers[0].0, id_of(&servers[2].0));
+    let leader = &servers[0].0;
+    let to = id_of(&servers[2].0);
     let term = leader.leadership().term;
     wires.cut.lock().unwrap().insert(to.clone());
 

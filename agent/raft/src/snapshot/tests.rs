@@ -101,7 +101,8 @@ fn encoded_state(writes: u64) -> SnapshotData {
 async fn a_reader_gets_a_consistent_snapshot_while_the_snapshot_is_being_replaced() {
     let disk = Arc::new(PausableDisk::default());
     let store = SnapshotStore::load(disk.clone(), Arc::default()).await.unwrap();
-    let (old, new) = (encoded_state(3), encoded_state(9));
+    let old = encoded_state(3);
+    let new = encoded_state(9);
     disk.ends.open();
     store.store_snapshot_data(&meta(3), &old).await.unwrap();
     disk.ends.wait_for_arrival().await;

@@ -64,7 +64,8 @@ fn natural_cmp(one: &str, other: &str) -> Ordering {
     let Some(place) = one.iter().zip(&other).position(|(one, other)| one != other) else {
         return one.len().cmp(&other.len());
     };
-    let (first, second) = (one[place], other[place]);
+    let first = one[place];
+    let second = other[place];
     match (first.is_alphabetic(), second.is_alphabetic()) {
         (true, true) => return first.cmp(&second),
         (false, true) => return Ordering::Less,
@@ -82,7 +83,8 @@ fn natural_cmp(one: &str, other: &str) -> Ordering {
     // A zero that follows a nonzero digit in the same number is significant, so it must not be treated as a leading
     // zero.
     let goes_on = (first == '0' || second == '0') && before.clone().any(|digit| *digit != '0');
-    let (mine, theirs) = (digits(&one), digits(&other));
+    let mine = digits(&one);
+    let theirs = digits(&other);
     let value = |letters: &[char], count| {
         let number = number(letters, count);
         if goes_on {

@@ -142,7 +142,8 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::list(items))
     }),
     function("split", 2, |_, given| {
-        let (text, separator) = (given.text(0)?, given.text(1)?);
+        let text = given.text(0)?;
+        let separator = given.text(1)?;
         Ok(match separator.is_empty() {
             true => Value::string_list(text.chars().map(String::from)),
             false => Value::string_list(text.split(&*separator)),

@@ -57,7 +57,9 @@ pub const FUNCTIONS: &[Function] = &[
     function("mergeMap", 2, |scope, given| merge_arguments(scope, given, false)),
     function("mergeMapWithOverride", 2, |scope, given| merge_arguments(scope, given, true)),
     function("splitToMap", 3, |_, given| {
-        let (items, pair, text) = (given.text(0)?, given.text(1)?, given.text(2)?);
+        let items = given.text(0)?;
+        let pair = given.text(1)?;
+        let text = given.text(2)?;
         let parts = split(text.trim(), &items);
         let entries: BTreeMap<Key, Value> = parts
             .iter()
@@ -238,12 +240,15 @@ impl KeyTree {
             .into());
         }
         let mut tree = self;
-        let (mut rest, mut before) = (key, key);
+        let mut rest = key;
+        let mut before = key;
         while let Some((top, below)) = rest.split_once('/') {
             match tree.0.entry(top.to_owned()).or_insert_with(|| KeyTreeNode::Tree(KeyTree::default())) {
                 KeyTreeNode::Tree(inner) => tree = inner,
                 KeyTreeNode::Value(taken) => {
-                    let (path, top, taken) = (go::quote(before), go::quote(top), go::quote(&format_value(taken)));
+                    let path = go::quote(before);
+                    let top = go::quote(top);
+                    let taken = go::quote(&format_value(taken));
                     return Err(format!("{function}: not a map: {path}: {top} already has value {taken}").into());
                 }
             }

@@ -234,7 +234,8 @@ pub fn render(
 ) -> Result<RenderOutput, (TemplateError, BTreeSet<Dependency>)> {
     let mut scope = RenderScope::new(Dialect::ConsulTemplate, facts, &NO_KEYS, host, options);
     let missing_key = options.missing_key_policy(MissingKeyPolicy::Zero);
-    let (mut printed, mut each) = (Vec::new(), None);
+    let mut printed = Vec::new();
+    let mut each = None;
     let ran = memory::with_memory_limit(host.memory_bytes_max(), || match for_each {
         None => template.run(&Value::Absent, missing_key, &mut scope).map(|text| printed = text),
         Some(for_each) => for_each.run(template, missing_key, &mut scope).map(|files| each = Some(files)),

@@ -66,7 +66,8 @@ fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, FunctionEr
         Value::Int(number) => *number,
         _ => 0,
     };
-    let (first, second) = (whole(one), whole(other));
+    let first = whole(one);
+    let second = whole(other);
     if second == 0 && matches!(name, "divide" | "modulo") {
         return Err("runtime error: integer divide by zero".into());
     }

@@ -50,7 +50,8 @@ pub const FUNCTIONS: &[Function] = &[
         path => Ok(Value::Bool(scope.read(Dependency::parse_key(path)?).is_some_and(|value| value != Value::Nil))),
     }),
     function("keyOrDefault", 2, |scope, given| {
-        let (path, otherwise) = (given.text(0)?, Value::Text(given.bytes(1)?.clone()));
+        let path = given.text(0)?;
+        let otherwise = Value::Text(given.bytes(1)?.clone());
         if path.is_empty() {
             return Ok(otherwise);
         }

@@ -31,7 +31,8 @@ pub const FUNCTIONS: &[Function] = &[
 ];
 
 fn set_in_map(scope: &mut RenderScope<'_>, given: &Arguments<'_>, replaces: bool) -> Result<Value, FunctionError> {
-    let (name, key) = (given.text(0)?, Key::Text(given.bytes(1)?.clone()));
+    let name = given.text(0)?;
+    let key = Key::Text(given.bytes(1)?.clone());
     let known = scope.scratch.entry(name.clone().into_owned()).or_insert_with(|| Value::map(BTreeMap::new()));
     let Value::Map(map) = known else {
         return Err(format!("{} is not a map", go::quote(&name)).into());

@@ -113,7 +113,10 @@ fn write_braced_items<I>(
 /// Formats the arguments like `printf`, except that `%#v` prints types too.
 fn spew_sprintf(given: &Arguments<'_>) -> Result<Vec<u8>, FunctionError> {
     let format = given.text(0)?;
-    let (mut plain, mut values, mut rest, mut next) = (String::new(), given.0[1..].to_vec(), &*format, 0);
+    let mut plain = String::new();
+    let mut values = given.0[1..].to_vec();
+    let mut rest = &*format;
+    let mut next = 0;
     while let Some((before, after)) = rest.split_once('%') {
         let flags = after.len() - after.trim_start_matches(['#', '+']).len();
         let verb = after[flags..].chars().next().unwrap_or_default();

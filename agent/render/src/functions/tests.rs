@@ -18,7 +18,9 @@ fn edge_case_values() -> Vec<Value> {
 /// A panic in a template function would crash the agent.
 #[test]
 fn template_functions_do_not_panic_on_edge_case_arguments() {
-    let (values, facts, options) = (edge_case_values(), DependencyValues::new(), RenderOptions::default());
+    let values = edge_case_values();
+    let facts = DependencyValues::new();
+    let options = RenderOptions::default();
     for function in all_functions() {
         for count in function.least..=function.most.min(function.least.max(3)) {
             // Try every combination of values for the first two arguments. To limit the number of cases, derive the

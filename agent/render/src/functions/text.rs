@@ -12,7 +12,8 @@ pub const SPLIT_PART_OVERHEAD_BYTES: usize = 64;
 
 pub const FUNCTIONS: &[Function] = &[
     function("indent", 2, |_, given| {
-        let (spaces, text) = (given.integer(0)?, given.text(1)?);
+        let spaces = given.integer(0)?;
+        let text = given.text(1)?;
         let spaces = usize::try_from(spaces).map_err(|_| "indent value must be a positive integer")?;
         let lines = text.split('\n').filter(|line| !line.is_empty()).count();
         if spaces.saturating_mul(lines.max(1)) > text_bytes_max() {
@@ -34,23 +35,27 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(replace_occurrences(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
     }),
     function("split", 2, |_, given| {
-        let (separator, text) = (given.text(0)?, given.text(1)?);
+        let separator = given.text(0)?;
+        let text = given.text(1)?;
         Ok(Value::string_list(split(text.trim(), &separator)))
     }),
     function("toLower", 1, |_, given| Ok(Value::from(to_lower_case(&given.text(0)?)))),
     function("toTitle", 1, |_, given| Ok(Value::from(to_title_case(&given.text(0)?)))),
     function("toUpper", 1, |_, given| Ok(Value::from(to_upper_case(&given.text(0)?)))),
     function("trim", 2, |_, given| {
-        let (letters, text) = (given.text(0)?, given.text(1)?);
+        let letters = given.text(0)?;
+        let text = given.text(1)?;
         Ok(Value::from(text.trim_matches(|letter| letters.contains(letter))))
     }),
     function("trimPrefix", 2, |_, given| {
-        let (prefix, text) = (given.text(0)?, given.text(1)?);
+        let prefix = given.text(0)?;
+        let text = given.text(1)?;
         Ok(Value::from(text.strip_prefix(&*prefix).unwrap_or(&text)))
     }),
     function("trimSpace", 1, |_, given| Ok(Value::from(given.text(0)?.trim()))),
     function("trimSuffix", 2, |_, given| {
-        let (suffix, text) = (given.text(0)?, given.text(1)?);
+        let suffix = given.text(0)?;
+        let text = given.text(1)?;
         Ok(Value::from(text.strip_suffix(&*suffix).unwrap_or(&text)))
     }),
 ];
@@ -93,7 +98,8 @@ pub fn replace_occurrences(text: &str, from: &str, to: &str, count: usize) -> Re
 /// Replaces all matches of a regular expression. `$1` in `to` expands to the first capture group.
 pub fn replace_regex_matches(pattern: &Regex, text: &str, to: &str) -> Result<String, FunctionError> {
     let mut length = text.len();
-    let (mut refused, references) = (Ok(()), to.matches('$').count());
+    let mut refused = Ok(());
+    let references = to.matches('$').count();
     let new = pattern.replace_all(text, |found: &Captures<'_>| {
         let mut new = String::new();
         if refused.is_ok() && memory::admit_allocation(references.saturating_mul(found[0].len())) {

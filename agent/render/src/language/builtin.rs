@@ -67,7 +67,8 @@ pub fn call(name: &str, values: &[Value]) -> Result<Value, FunctionError> {
 }
 
 fn eq(values: &[Value]) -> Result<Value, FunctionError> {
-    let (first, others) = (&values[0], &values[1..]);
+    let first = &values[0];
+    let others = &values[1..];
     if others.is_empty() {
         return Err("missing argument for comparison".into());
     }

@@ -108,7 +108,8 @@ impl<'a> Lexer<'a> {
     fn read_token(&mut self, closing: &str) -> Result<Token, String> {
         let rest = self.rest();
         let mut letters = rest.chars();
-        let (first, second) = (letters.next().unwrap_or_default(), letters.next().unwrap_or_default());
+        let first = letters.next().unwrap_or_default();
+        let second = letters.next().unwrap_or_default();
         let simple = |lexer: &mut Self, length, token| {
             lexer.at += length;
             Ok(token)

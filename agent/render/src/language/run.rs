@@ -94,7 +94,8 @@ impl<'t> Evaluator<'t, '_> {
             Some((end, _)) => format!("{}...", &written[..end]),
             None => written.to_owned(),
         };
-        let (file, running) = (&self.template.name, go::quote(self.name));
+        let file = &self.template.name;
+        let running = go::quote(self.name);
         // If the memory limit was exceeded, report the limit instead of `reason`. Values created after the limit is
         // exceeded are empty, and these empty values cause misleading errors.
         let exceeded = memory::is_memory_limit_exceeded().then(|| {
@@ -218,7 +219,8 @@ impl<'t> Evaluator<'t, '_> {
     fn check_printed_size(&self, at: Span, values: &[Value]) -> Result<(), TemplateError> {
         // Scale the estimate by the nesting depth, because more deeply nested values are printed with more indentation.
         let indented = |value: &Value| value.estimated_printed_bytes().saturating_mul(1 + value.depth() / 8);
-        let (bytes, max) = (values.iter().map(indented).fold(0, usize::saturating_add), memory::render_bytes_max() / 2);
+        let bytes = values.iter().map(indented).fold(0, usize::saturating_add);
+        let max = memory::render_bytes_max() / 2;
         if bytes > max {
             return self.fail(at, format!("the values expand to more than {max} bytes, which is the limit"));
         }

@@ -302,7 +302,8 @@ impl Value {
     pub fn list(items: impl IntoIterator<Item = Value>) -> Value {
         let mut charge = MemoryCharge::new(size_of::<List>());
         let items: Vec<Value> = items.into_iter().take_while(|_| charge.add(size_of::<Value>())).collect();
-        let (depth, printed_bytes) = (container_depth(&items), sum_printed_bytes(&items));
+        let depth = container_depth(&items);
+        let printed_bytes = sum_printed_bytes(&items);
         let nested_maps = nested_maps(&items);
         Value::List(Arc::new(List { items, depth, printed_bytes, nested_maps, _charge: charge }))
     }
@@ -337,7 +338,8 @@ impl Value {
     pub fn record(shape: &'static RecordShape, values: Vec<Value>) -> Value {
         debug_assert_eq!(shape.fields.len(), values.len(), "{}", shape.name);
         let depth = container_depth(&values);
-        let (printed_bytes, _charge) = (sum_printed_bytes(&values), MemoryCharge::new(size_of_val(&*values)));
+        let printed_bytes = sum_printed_bytes(&values);
+        let _charge = MemoryCharge::new(size_of_val(&*values));
         Value::Record(Arc::new(Record { shape, values, depth, printed_bytes, _charge }))
     }
 

@@ -44,7 +44,9 @@ async fn other_files_and_unfinished_writes_are_not_reported() {
     let directory = tempfile::tempdir().unwrap();
     shell(directory.path(), "mkdir -p a/below");
     let watch = async |name| FileWatch::of_file(&directory.path().join(name)).await.unwrap();
-    let (file, folder, last) = (watch("f").await, watch("a").await, watch("last").await);
+    let file = watch("f").await;
+    let folder = watch("a").await;
+    let last = watch("last").await;
     let _open = fs::File::create(directory.path().join("f")).unwrap();
     // Events arrive in order.
     shell(directory.path(), "touch other a/below/f last");

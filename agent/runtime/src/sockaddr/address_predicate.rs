@@ -34,7 +34,8 @@ pub(super) fn selector_predicates(key: &str, wanted: &str) -> Result<Vec<Address
 }
 
 fn address_type_predicate(wanted: &str) -> Result<AddressPredicate, String> {
-    let (mut ipv4, mut ipv6) = (false, false);
+    let mut ipv4 = false;
+    let mut ipv6 = false;
     for kind in wanted.to_ascii_lowercase().split('|') {
         match kind {
             "ip" => (ipv4, ipv6) = (true, true),

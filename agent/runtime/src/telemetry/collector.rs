@@ -272,8 +272,10 @@ mod tests {
     async fn statsd_dogstatsd_and_statsite_each_receive_metrics_in_their_own_format() {
         let naming = NamingConfig { host: "box".to_owned(), ..NamingConfig::default() };
         let metrics = Arc::new(Metrics::new(Env::real().clock, naming, &["unknown", "/v1/kv/"]));
-        let (statsd, dogstatsd) = (UdpSocket::bind("127.0.0.1:0").await, UdpSocket::bind("127.0.0.1:0").await);
-        let (statsd, dogstatsd) = (statsd.expect("a port"), dogstatsd.expect("a port"));
+        let statsd = UdpSocket::bind("127.0.0.1:0").await;
+        let dogstatsd = UdpSocket::bind("127.0.0.1:0").await;
+        let statsd = statsd.expect("a port");
+        let dogstatsd = dogstatsd.expect("a port");
         let statsite = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = |kind, address: io::Result<std::net::SocketAddr>| Collector {
             kind,

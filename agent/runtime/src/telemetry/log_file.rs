@@ -269,7 +269,8 @@ mod tests {
     #[test]
     fn rotates_by_age() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let (path, clock) = (folder.path().join("agent.log"), clock());
+        let path = folder.path().join("agent.log");
+        let clock = clock();
         let mut file = LogFile::open(&path, &rotation_options(0, 1000, -1), &clock).expect("a new file");
         file.write("first\n", &clock).expect("a writable folder");
         clock.0.fetch_add(1000, Ordering::Relaxed);
@@ -280,7 +281,8 @@ mod tests {
     #[test]
     fn writes_to_the_old_file_if_rotation_fails() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let (before, after) = (folder.path().join("before"), folder.path().join("after"));
+        let before = folder.path().join("before");
+        let after = folder.path().join("after");
         let mut file =
             LogFile::open(&before.join("agent.log"), &rotation_options(1, 0, 0), &clock()).expect("a new file");
         file.write("first\n", &clock()).expect("a writable folder");

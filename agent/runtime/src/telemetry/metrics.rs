@@ -234,7 +234,8 @@ impl Metrics {
             return (name, labels.into_iter().collect());
         }
         let place = place - TIMERS.len();
-        let (route, method) = (self.routes[place / METHODS.len()], METHODS[place % METHODS.len()]);
+        let route = self.routes[place / METHODS.len()];
+        let method = METHODS[place % METHODS.len()];
         (HTTP_TIMER_NAME, vec![("method".into(), method.to_owned()), ("path".into(), route.to_owned())])
     }
 }

@@ -15,7 +15,8 @@ use crate::input_file::read_input_file;
 pub fn from_environment(keys: &[String]) -> Keys {
     let mut found = Keys::new();
     for (name, value) in std::env::vars_os() {
-        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let name = name.to_string_lossy();
+        let value = value.to_string_lossy();
         let wanted = |key: &String| name.starts_with(&key.trim_start_matches('/').replace('/', "_").to_uppercase());
         if keys.iter().any(wanted) {
             found.insert(format!("/{}", name.to_lowercase().replace('_', "/")), Text::from(value.as_bytes()));

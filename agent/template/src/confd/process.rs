@@ -165,7 +165,8 @@ impl Confd {
 
     async fn render(&self, resource: &Resource, known: Option<&DependencyValues>) -> Result<(), String> {
         let keys = self.load_resource_keys(resource, known).await?;
-        let (host, given) = (self.host.clone(), resource.clone());
+        let host = self.host.clone();
+        let given = resource.clone();
         let staged = spawn_blocking(move || {
             let text = render_resource_template(&given, &keys, &host)?;
             let target = Target {
@@ -223,7 +224,9 @@ impl Confd {
         let found = match &self.settings.backend {
             Backend::Env => from_environment(&wanted),
             Backend::File { paths, filter } => {
-                let (paths, filter, wanted) = (paths.clone(), filter.clone(), wanted.clone());
+                let paths = paths.clone();
+                let filter = filter.clone();
+                let wanted = wanted.clone();
                 let read = spawn_blocking(move || from_files(&paths, &filter, &wanted));
                 read.await.map_err(|error| error.to_string())??
             }

@@ -105,8 +105,10 @@ fn decode(mut block: ConfigBlock, folder: &Path, prefix: &str) -> Result<Resourc
     let mode = block.take_octal_file_mode("mode")?;
     // An absent ID or -1 means the user or group of this process.
     let owner = |text: Option<String>| text.filter(|text| text != "-1").unwrap_or_default();
-    let (uid, gid) = (owner(block.take_string("uid")?), owner(block.take_string("gid")?));
-    let (user, group) = (owner(block.take_string("owner")?), owner(block.take_string("group")?));
+    let uid = owner(block.take_string("uid")?);
+    let gid = owner(block.take_string("gid")?);
+    let user = owner(block.take_string("owner")?);
+    let group = owner(block.take_string("group")?);
     let own_prefix = block.take_string("prefix")?.unwrap_or_default();
     let prefix = if prefix.is_empty() { own_prefix } else { prefix.to_owned() };
     let command = |text: Option<String>| text.filter(|text| !text.is_empty());

@@ -103,7 +103,8 @@ fn decode(block: &mut ConfigBlock) -> Result<Settings, String> {
     };
     let mut nodes = block.take_strings("node")?.unwrap_or_default();
     nodes.extend(block.take_strings("nodes")?.unwrap_or_default());
-    let (basic, user) = (block.take_bool("basic-auth")?.unwrap_or(false), block.take_string("username")?);
+    let basic = block.take_bool("basic-auth")?.unwrap_or(false);
+    let user = block.take_string("username")?;
     let password = block.take_string("password")?.unwrap_or_default();
     let mut warnings = Vec::new();
     for key in ["srv-domain", "srv-record"] {

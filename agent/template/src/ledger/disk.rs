@@ -27,7 +27,8 @@ pub(super) fn describe_error(path: &Path, error: &io::Error) -> String {
 /// `expected`.
 pub(super) fn inspect_path(path: &Path, expected: &[BlobRef]) -> Result<PathState, String> {
     let read = || -> io::Result<PathState> {
-        let (found, directory) = (fs::symlink_metadata(path)?, path.parent().unwrap_or(path));
+        let found = fs::symlink_metadata(path)?;
+        let directory = path.parent().unwrap_or(path);
         let is_readable =
             found.len() <= ORIGINAL_FILE_BYTES_MAX || expected.iter().any(|content| content.size == found.len());
         Ok(if fs::canonicalize(directory)? != directory {

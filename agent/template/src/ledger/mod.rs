@@ -106,7 +106,8 @@ impl Ledger {
             None => Store::open(None, log),
         };
         let (command_lock, running, problems, is_frozen) = Default::default();
-        let (store, opened) = (Arc::new(Mutex::new(store)), Instant::now());
+        let store = Arc::new(Mutex::new(store));
+        let opened = Instant::now();
         Ledger(Arc::new(LedgerState { store, command_lock, running, problems, is_frozen, opened, report }))
     }
 
@@ -221,7 +222,9 @@ impl Ledger {
     ///
     /// Dropping the future does not interrupt the command.
     pub(crate) async fn run_command(&self, name: &str, exec: &Exec, destinations: Vec<String>) -> Result<(), String> {
-        let (ledger, name, exec) = (self.clone(), name.to_owned(), exec.clone());
+        let ledger = self.clone();
+        let name = name.to_owned();
+        let exec = exec.clone();
         unwrap_join_result(spawn(ledger.run_command_and_record_result(name, exec, destinations)).await).await
     }
 
@@ -257,7 +260,8 @@ impl Ledger {
             return Ok(());
         }
         for destination in destinations {
-            let (ledger, result) = (self.clone(), result.clone());
+            let ledger = self.clone();
+            let result = result.clone();
             self.with_store(move |store| ledger.record_result(store, &destination, &result)).await;
         }
         self.0.running.lock().clear();
@@ -288,7 +292,9 @@ impl Ledger {
         if self.is_shutting_down() || self.0.store.lock().await.records().all(is_assigned) {
             return true;
         }
-        let (_turn, ledger, assignment) = (self.0.command_lock.lock().await, self.clone(), assignment.clone());
+        let _turn = self.0.command_lock.lock().await;
+        let ledger = self.clone();
+        let assignment = assignment.clone();
         let take_back = move |store: &mut Store| {
             let with_files = store.records().filter(|record| !record.files.is_empty());
             let destinations: Vec<String> = with_files.map(|record| record.destination.clone()).collect();

@@ -52,7 +52,8 @@ pub(super) fn record_planned_write(
     is_agent_steady: bool,
 ) -> Result<PlannedWrite, String> {
     check_output_paths(template, product)?;
-    let (mut record, mut claim) = (store.get(&template.destination), PlannedWrite::default());
+    let mut record = store.get(&template.destination);
+    let mut claim = PlannedWrite::default();
     for file in product.planned_files(template) {
         record_planned_file(store, &mut record, template, &file, &mut claim)?;
     }
@@ -94,7 +95,8 @@ fn record_planned_file(
     file: &PlannedFile<'_>,
     claim: &mut PlannedWrite,
 ) -> Result<(), String> {
-    let (path, content) = (resolve_in_sandbox(file.path, &template.options.sandbox)?, BlobRef::of(file.text));
+    let path = resolve_in_sandbox(file.path, &template.options.sandbox)?;
+    let content = BlobRef::of(file.text);
     let known = record.files.get(&path).filter(|known| known.is_written).cloned();
     let found = record_planned_write_to_path(store, record, &path, content)?;
     match (known, &found) {
@@ -187,7 +189,8 @@ pub(super) fn record_completed_write(
     claim: &PlannedWrite,
 ) -> Result<(), String> {
     claim.deleted.iter().for_each(|(path, attributes)| disk::restore_owner(path, *attributes));
-    let (mut record, mut result) = (store.get(&template.destination), Ok(()));
+    let mut record = store.get(&template.destination);
+    let mut result = Ok(());
     let backups: BTreeSet<PathBuf> = claim.paths.iter().map(|path| backup_path(path)).collect();
     let root = fs::canonicalize(&template.options.sandbox).ok();
     record.predates_ledger = false;

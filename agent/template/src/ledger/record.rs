@@ -300,7 +300,8 @@ mod tests {
 
     #[test]
     fn a_successful_command_runs_again_only_if_the_template_or_its_files_change() {
-        let (mut run, first) = (CommandRun::default(), Digest::of(b"1"));
+        let mut run = CommandRun::default();
+        let first = Digest::of(b"1");
         for (receipt, files_change, is_owed) in
             [(first, false, true), (first, false, false), (first, true, true), (Digest::of(b"2"), false, true)]
         {
@@ -325,7 +326,8 @@ mod tests {
     ///
     /// The callback `end` simulates what the agent records as it exits.
     fn count_command_starts(files_change: bool, end: fn(&mut CommandRun)) -> u32 {
-        let (mut run, mut starts) = (CommandRun::default(), 0);
+        let mut run = CommandRun::default();
+        let mut starts = 0;
         for _ in 0..10 {
             run.prepare_for_write(Digest::of(b"1"), files_change);
             if run.is_pending() {

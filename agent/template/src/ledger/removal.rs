@@ -28,7 +28,8 @@ pub struct CleanupContext {
 /// destination.
 pub(super) fn revert_removed_templates(store: &mut Store, assignment: &CleanupContext) -> BTreeMap<String, String> {
     let resolve = |paths: &[PathBuf]| -> Vec<PathBuf> { paths.iter().flat_map(fs::canonicalize).collect() };
-    let (roots, own) = (resolve(&assignment.directories), resolve(&assignment.own_destinations));
+    let roots = resolve(&assignment.directories);
+    let own = resolve(&assignment.own_destinations);
     let is_unassigned = |record: &&TemplateRecord| !assignment.destinations.contains(&record.destination);
     let unassigned: Vec<TemplateRecord> = store.records().filter(is_unassigned).cloned().collect();
     let mut errors = BTreeMap::new();

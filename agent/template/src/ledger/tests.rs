@@ -42,7 +42,8 @@ impl Node {
         let block = json!({"template": {"contents": "x", "destination": self.path(name), "command": "true"}});
         let mut template = decode_agent_templates(block.as_object().cloned().unwrap()).unwrap().templates.remove(0);
         template.options.sandbox = self.path("").display().to_string();
-        let (ledger, command_name) = (Some(self.ledger().await), "reload".to_owned());
+        let ledger = Some(self.ledger().await);
+        let command_name = "reload".to_owned();
         TemplateSettings { is_confined: true, ledger, command_name, ..template }
     }
 

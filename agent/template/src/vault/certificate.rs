@@ -52,7 +52,8 @@ impl Vault {
         reuse: &mut CertificateReuseOptions,
     ) -> Option<StoredCertificate> {
         let accepts_due = std::mem::take(&mut reuse.accepts_due);
-        let (files, parameters) = (reuse.files.clone(), query.parameters.clone());
+        let files = reuse.files.clone();
+        let parameters = query.parameters.clone();
         let read = spawn_blocking(move || read_certificate(&files, &parameters));
         let (value, (from_ms, until_ms)) = read.await.ok()??;
         // Request the health endpoint to get Vault's time, which every response contains. This endpoint needs no token

@@ -112,7 +112,8 @@ impl From<agent_api::Error> for VaultError {
 impl Vault {
     /// Creates a client without opening a connection.
     pub fn new(settings: VaultSettings) -> Arc<Vault> {
-        let (new_tokens, requests) = (watch::Sender::new(()), Semaphore::new(CONCURRENT_REQUESTS_MAX));
+        let new_tokens = watch::Sender::new(());
+        let requests = Semaphore::new(CONCURRENT_REQUESTS_MAX);
         let (session, mounts, clock) = Default::default();
         Arc::new(Vault { settings, new_tokens, session, mounts, clock, requests })
     }
@@ -160,7 +161,8 @@ impl Vault {
     /// Sends one request, and returns the response whatever its status.
     pub(super) async fn exchange(&self, to: &Endpoint, call: Call, token: &str) -> Result<RawResponse, VaultError> {
         let transport = self.create_transport(to, token).await?;
-        let (target, path) = (call.target(), call.path.clone());
+        let target = call.target();
+        let path = call.path.clone();
         let timed_out = |_| VaultError::Other(format!("Vault did not respond within {REQUEST_TIMEOUT:?}"));
         let response = timeout(REQUEST_TIMEOUT, transport.send(call)).await.map_err(timed_out)?;
         // Remove the query string from the URL in the error message, because the query string may be secret.
@@ -173,7 +175,8 @@ impl Vault {
     /// they have been renewed.
     async fn create_transport(&self, to: &Endpoint, token: &str) -> Result<HttpTransport, VaultError> {
         let VaultSettings { tls, ca_pem, namespace, user_agent, .. } = &self.settings;
-        let (address, basic_auth) = (to.address.clone(), to.basic_auth.clone());
+        let address = to.address.clone();
+        let basic_auth = to.basic_auth.clone();
         let config = Config { address, basic_auth, tls: tls.clone(), ..Config::default() };
         let mut transport = HttpTransport::with_ca_pem(config, ca_pem).await?.with_proxy_from_env();
         for (name, value) in [

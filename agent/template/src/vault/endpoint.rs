@@ -45,7 +45,9 @@ impl Endpoint {
     /// token.
     pub fn follow_redirect(&self, location: &str, api_path: &str) -> Result<Endpoint, AddressError> {
         let url = UrlParts::of(location);
-        let (scheme, host, path) = (url.scheme.unwrap_or_default(), url.authority, url.path());
+        let scheme = url.scheme.unwrap_or_default();
+        let host = url.authority;
+        let path = url.path();
         let is_host = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c));
         match scheme {
             "http" if self.address.https => {

@@ -58,7 +58,8 @@ impl Lease {
             Some(token) => (Some(RenewalTarget::Token(token)), &response["auth"]),
             None => (text(&response["lease_id"]).map(RenewalTarget::LeaseId), response),
         };
-        let (data, lifetime) = (&response["data"], positive_seconds(&lease["lease_duration"]));
+        let data = &response["data"];
+        let lifetime = positive_seconds(&lease["lease_duration"]);
         match (subject, lifetime) {
             (Some(subject), Some(lifetime)) if lease["renewable"] == true => {
                 return Lease::Renewable(RenewableLease { subject, lifetime });
@@ -94,7 +95,8 @@ fn lifetime_from_secret_data(data: &Json, now_ms: UnixMs) -> Option<Duration> {
     if data["secret_id"].is_string() {
         return positive_seconds(&data["secret_id_ttl"]);
     }
-    let (certificate, until_ms) = (data["certificate"].as_str()?, data["expiration"].as_u64()?.saturating_mul(1_000));
+    let certificate = data["certificate"].as_str()?;
+    let until_ms = data["expiration"].as_u64()?.saturating_mul(1_000);
     // Prefer the validity period in the certificate. A request with `format=der` returns no PEM that `validity_of`
     // could parse, so fall back to the `expiration` field.
     issued_certificate_lifetime(validity_of(certificate).unwrap_or((now_ms, until_ms)), now_ms)

@@ -44,7 +44,8 @@ impl Vault {
             self.send(call, "").await.map_err(|error| failed(error.mask_values([jwt].iter()).to_string()))?;
         let auth = &response["auth"];
         let token = auth["client_token"].as_str().ok_or_else(|| failed("the response has no token".to_owned()))?;
-        let (lifetime, is_renewable) = (positive_seconds(&auth["lease_duration"]), auth["renewable"] == true);
+        let lifetime = positive_seconds(&auth["lease_duration"]);
+        let is_renewable = auth["renewable"] == true;
         Ok(current.insert(Session { token: token.to_owned(), started, lifetime, is_renewable }).clone())
     }
 

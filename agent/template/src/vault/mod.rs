@@ -41,7 +41,8 @@ impl Vault {
         updates: mpsc::Sender<DependencyUpdate>,
     ) {
         let Dependency::Vault(query) = &*dependency else { return };
-        let (mut new_tokens, mut failures) = (self.new_tokens.subscribe(), 0);
+        let mut new_tokens = self.new_tokens.subscribe();
+        let mut failures = 0;
         let mut overdue_reads = 0;
         loop {
             new_tokens.mark_unchanged();
@@ -53,7 +54,8 @@ impl Vault {
                 }
                 Err(error) => {
                     failures += 1;
-                    let (dependency, reason) = (Arc::clone(&dependency), error.to_string().into());
+                    let dependency = Arc::clone(&dependency);
+                    let reason = error.to_string().into();
                     let Some(wait) = retry_delay(&self.settings.retry, failures) else {
                         // Ignore a send error, because the runner may have stopped already.
                         let _ = updates.send(DependencyUpdate::RetriesExhausted(dependency, reason)).await;

@@ -118,7 +118,8 @@ impl CertificateSources {
     /// Reads the files that the settings name, and builds the configurations.
     pub fn build_active_tls(self) -> Result<ActiveTls, ConfigError> {
         let settings = &self.settings;
-        let (own, strict_roots) = (self.own_certificate()?, self.roots()?);
+        let own = self.own_certificate()?;
+        let strict_roots = self.roots()?;
         let roots = strict_roots.as_deref().map(|roots| Arc::new(self.roots_for_agents(roots.clone(), own.as_ref())));
         // A server without TLS files is allowed to start. It rejects every agent until it has obtained its own
         // certificate.
@@ -169,7 +170,8 @@ impl CertificateSources {
             last_known_ms: self.last_known_ms(own.as_ref()),
             digest: Some(Digest::of(&contents)),
             checks: settings.for_checks.then(|| {
-                let (protocols, name) = (settings.protocols.clone(), settings.check_server_name.clone());
+                let protocols = settings.protocols.clone();
+                let name = settings.check_server_name.clone();
                 Arc::new(TlsConnector::from_agent_settings(strict_roots, own, protocols, name))
             }),
             sources: self,

@@ -12,7 +12,8 @@ pub(crate) fn contents(der: &[u8], tag: Tag) -> Option<&[u8]> {
 
 /// The elements of a sequence, each with its header.
 pub(crate) fn elements(sequence: &[u8]) -> Option<Vec<&[u8]>> {
-    let (mut rest, mut elements) = (contents(sequence, Tag::Sequence)?, Vec::new());
+    let mut rest = contents(sequence, Tag::Sequence)?;
+    let mut elements = Vec::new();
     while !rest.is_empty() {
         let (next, _) = Any::from_der(rest).ok()?;
         elements.push(&rest[..rest.len() - next.len()]);

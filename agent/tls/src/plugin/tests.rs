@@ -28,7 +28,8 @@ async fn read_text_from_server(
         stream.write_all(b"hello").await?;
         stream.flush().await
     });
-    let (default, settings) = (default_config().await.unwrap(), Arc::new(settings));
+    let default = default_config().await.unwrap();
+    let settings = Arc::new(settings);
     let session = connect(&default, Some(&settings), Box::new(client), "device.test").await;
     let mut text = String::new();
     session.map_err(|error| error.to_string())?.read_to_string(&mut text).await.unwrap();
@@ -42,7 +43,8 @@ fn settings_with_trust(trust: ServerTrust) -> PluginTls {
 #[tokio::test]
 async fn a_pinned_certificate_is_accepted_only_if_the_server_has_the_private_key() {
     let files = Files::new();
-    let (expired, other) = (files.issue_with_expiry("other.test", 1_000_000_000_000), files.issue("other.test"));
+    let expired = files.issue_with_expiry("other.test", 1_000_000_000_000);
+    let other = files.issue("other.test");
     let pinned =
         settings_with_trust(ServerTrust::Pins(vec![Digest::of(&parse_ca_pem(&expired.certificate).unwrap()[0])]));
     for tls12_only in [true, false] {

@@ -67,7 +67,8 @@ async fn echo(address: std::net::SocketAddr, client: &TlsConnector) -> Result<St
 
 #[tokio::test]
 async fn a_tls_port_serves_only_tls_clients() {
-    let (files, tls) = (Files::new(), Arc::default());
+    let files = Files::new();
+    let tls = Arc::default();
     let settings = port_settings_for(&files);
     PortTls::load(&tls, &settings).await.expect("good files");
     let address = start_echo_server(&tls, &settings).await;
@@ -82,7 +83,8 @@ async fn a_tls_port_serves_only_tls_clients() {
 
 #[tokio::test]
 async fn verify_incoming_requires_a_trusted_client_certificate() {
-    let (files, tls) = (Files::new(), Arc::default());
+    let files = Files::new();
+    let tls = Arc::default();
     let settings = PortTlsSettings { verify_incoming: true, ..port_settings_for(&files) };
     PortTls::load(&tls, &settings).await.expect("good files");
     let address = start_echo_server(&tls, &settings).await;
@@ -96,7 +98,8 @@ async fn verify_incoming_requires_a_trusted_client_certificate() {
 
 #[tokio::test]
 async fn an_idle_client_is_disconnected_after_the_handshake_timeout() {
-    let (files, tls) = (Files::new(), Arc::default());
+    let files = Files::new();
+    let tls = Arc::default();
     let settings = PortTlsSettings { handshake_timeout: Duration::from_millis(20), ..port_settings_for(&files) };
     PortTls::load(&tls, &settings).await.expect("good files");
     let mut silent = TcpStream::connect(start_echo_server(&tls, &settings).await).await.expect("it listens");
@@ -105,14 +108,18 @@ async fn an_idle_client_is_disconnected_after_the_handshake_timeout() {
 
 #[tokio::test]
 async fn a_failed_reload_reports_the_file_name_and_keeps_the_old_configuration() {
-    let (files, tls) = (Files::new(), Arc::default());
+    let files = Files::new();
+    let tls = Arc::default();
     let settings = port_settings_for(&files);
     PortTls::load(&tls, &settings).await.expect("good files");
     let address = start_echo_server(&tls, &settings).await;
     files.write("other.key", &files.issue("localhost").key);
     files.write("empty.pem", "# nothing yet\n");
-    let (cert, key) = (files.path("leaf.pem"), files.path("leaf.key"));
-    let (other, empty, missing) = (files.path("other.key"), files.path("empty.pem"), files.path("missing.pem"));
+    let cert = files.path("leaf.pem");
+    let key = files.path("leaf.key");
+    let other = files.path("other.key");
+    let empty = files.path("empty.pem");
+    let missing = files.path("missing.pem");
     let with = |cert_file: &str, key_file: &str| PortTlsSettings {
         cert_file: cert_file.to_owned(),
         key_file: key_file.to_owned(),

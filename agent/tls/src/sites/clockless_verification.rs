@@ -146,7 +146,8 @@ mod tests {
     #[test]
     fn name_constraints_apply_even_when_dates_are_ignored() {
         for (domain, is_valid) in [("consul", true), ("example", false)] {
-            let ((root, first), (_, second)) = (create_test_ca("a", &[domain.to_owned()]), create_test_ca("b", &[]));
+            let (root, first) = create_test_ca("a", &[domain.to_owned()]);
+            let (_, second) = create_test_ca("b", &[]);
             let chain =
                 [issue_leaf_in_year(&second, 55), pem_to_der(&first.cross_sign(&second, two_years_from(56)).unwrap())];
             assert_eq!(verify_ignoring_dates(&root, &chain).is_ok(), is_valid);

@@ -62,7 +62,8 @@ fn the_age_of_a_cached_response_includes_agent_downtime_unless_the_clock_is_wron
         assert!(cache.take_contents_to_save(clocks_at_second(0)).is_none());
         cache.get(ClockReadings { wall_ms, ..clocks_at_second(5) }, &key(0)).unwrap().1 / 1000
     };
-    let (saved_ms, later_ms) = (clocks_at_second(100).wall_ms, clocks_at_second(1_000).wall_ms);
+    let saved_ms = clocks_at_second(100).wall_ms;
+    let later_ms = clocks_at_second(1_000).wall_ms;
     assert_eq!(age(saved_ms, later_ms), 1_000);
     assert_eq!([age(saved_ms, 5_000), age(100_000, later_ms), age(saved_ms, 2 * START_MS)], [105; 3]);
 }

@@ -46,8 +46,8 @@ fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &DialOu
 
 #[test]
 fn the_backoff_is_longer_after_a_rejection_than_after_a_timeout() {
-    let (mut schedule, rejection) =
-        (schedule_with_dial_in_flight(DialReason::Configured, 0), DialOutcome::Rejected("removed".to_owned()));
+    let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
+    let rejection = DialOutcome::Rejected("removed".to_owned());
     assert_delays(&mut schedule, instant_at(0), &no_response_outcome(), &[1, 2, 4, 8, 16, 30, 30]);
     assert_delays(&mut schedule, instant_at(100), &rejection, &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
     assert_delays(&mut schedule, instant_at(2_000), &rejection, &[900; 40]);
@@ -111,7 +111,9 @@ fn a_server_dials_a_second_server_of_a_remote_datacenter_for_redundancy() {
 
 #[test]
 fn a_datacenter_behind_nat_is_rarely_dialed_until_its_relay_fails() {
-    let (mut schedule, mut attempts, day) = (DialSchedule::new(Duration::from_secs(30), 0), 0, instant_at(86_400));
+    let mut schedule = DialSchedule::new(Duration::from_secs(30), 0);
+    let mut attempts = 0;
+    let day = instant_at(86_400);
     set_links(&mut schedule, instant_at(0), &["17", "47"]);
     while let Some(now) = schedule.deadline().filter(|now| *now < day) {
         for address in due_addresses(&mut schedule, now, &[]) {

@@ -39,7 +39,8 @@ impl<'a> RelayDuties<'a> {
             server.links.keys().for_each(|slot| words[*slot as usize / 64] |= 1 << (slot % 64));
             words
         };
-        let (me, lists) = (*directory.slots.get(me)?, directory.servers.iter().map(to_bits).collect());
+        let me = *directory.slots.get(me)?;
+        let lists = directory.servers.iter().map(to_bits).collect();
         Some(RelayDuties { directory, me, lists, tree: OnceCell::new() })
     }
 
@@ -93,7 +94,9 @@ impl<'a> RelayDuties<'a> {
 
     /// Returns each child and its parent in the breadth-first tree from `root`. Names break ties, so that all agree.
     fn tree_edges(&self, root: ServerSlot) -> Vec<(ServerSlot, ServerSlot)> {
-        let (mut edges, mut level, mut is_reached) = (Vec::new(), vec![root], vec![false; self.lists.len()]);
+        let mut edges = Vec::new();
+        let mut level = vec![root];
+        let mut is_reached = vec![false; self.lists.len()];
         is_reached[root as usize] = true;
         while !level.is_empty() {
             level.compact_sort_by_key(|slot| &self.server(*slot).name);

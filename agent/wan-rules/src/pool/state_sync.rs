@@ -66,7 +66,8 @@ impl Pool {
         has_member: impl Fn(&Member<Server>, bool) -> bool,
         has_list: impl Fn(Fingerprint) -> bool,
     ) -> PoolUpdates {
-        let (mut members, passed_on) = (self.member_records(), self.records_to_pass_on());
+        let mut members = self.member_records();
+        let passed_on = self.records_to_pass_on();
         let lists =
             || lists_of(&passed_on, &self.directory).map(|(of, version)| (of, Fingerprint::of_list(of, version)));
         let fingerprints = members.iter().map(Fingerprint::of_member).chain(lists().map(|(_, list)| list)).collect();

@@ -165,9 +165,11 @@ pub fn validate_rules(rules: &[KeyReplicationRule], datacenter: &str) -> Result<
             return Err(RuleError::InvalidSource { position });
         }
         for (earlier_position, other) in rules[..position].iter().enumerate() {
-            let (one, other) = (rule.destination(), other.destination());
+            let one = rule.destination();
+            let other = other.destination();
             if one.starts_with(other) || other.starts_with(one) {
-                let (destination, earlier_destination) = (one.to_owned(), other.to_owned());
+                let destination = one.to_owned();
+                let earlier_destination = other.to_owned();
                 return Err(RuleError::Overlap { position, destination, earlier_position, earlier_destination });
             }
         }
@@ -178,7 +180,8 @@ pub fn validate_rules(rules: &[KeyReplicationRule], datacenter: &str) -> Result<
 /// Splits operations into transactions within the size limits.
 fn split_into_transactions(ops: Vec<KvOp>) -> Vec<Command> {
     let mut commands = Vec::new();
-    let (mut together, mut bytes) = (Vec::new(), 0);
+    let mut together = Vec::new();
+    let mut bytes = 0;
     for op in ops {
         let size = if let KvOp::Set(write) = &op { write.value.len() } else { 0 };
         if together.len() == TRANSACTION_OPS_MAX || !together.is_empty() && bytes + size > TRANSACTION_VALUE_BYTES_MAX {
@@ -202,7 +205,8 @@ mod tests {
     use super::*;
 
     fn rule() -> KeyReplicationRule {
-        let (datacenter, source) = ("dc1".to_owned(), "app/".to_owned());
+        let datacenter = "dc1".to_owned();
+        let source = "app/".to_owned();
         KeyReplicationRule {
             datacenter,
             source,

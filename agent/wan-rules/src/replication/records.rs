@@ -191,7 +191,9 @@ pub fn plan_writes(
     let is_copy = |document: &Document| {
         is_shared(document) && (was_primary || source_datacenter_of(&Record::from_document(document)).is_some())
     };
-    let (mut gone, mut written, mut skipped) = (BTreeSet::new(), Vec::new(), Vec::new());
+    let mut gone = BTreeSet::new();
+    let mut written = Vec::new();
+    let mut skipped = Vec::new();
     let has_records = !news.changed.is_empty() || news.all.as_ref().is_some_and(|all| !all.is_empty());
     if let Some(all) = news.all {
         let all: BTreeSet<(Collection, String)> = all.into_iter().collect();
@@ -263,7 +265,9 @@ fn describe(document: &Document) -> String {
 }
 
 fn split_into_commands(ops: Vec<DocumentOp>) -> Vec<Command> {
-    let (mut commands, mut together, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut commands = Vec::new();
+    let mut together = Vec::new();
+    let mut bytes = 0;
     for op in ops {
         let size = if let DocumentOp::Put { document, .. } = &op { document.text.len() } else { 0 };
         if together.len() == OPS_MAX || !together.is_empty() && bytes + size > DOCUMENT_BYTES_PER_COMMAND_MAX {

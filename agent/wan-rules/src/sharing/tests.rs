@@ -101,7 +101,8 @@ fn a_datacenter_that_passed_a_record_on_loses_its_authority_once_the_sponsor_con
 
 #[test]
 fn a_ca_rotation_spreads_and_is_never_undone() {
-    let ([mut hub, mut east, _], [restored_hub, ..]) = (federation(), federation());
+    let [mut hub, mut east, _] = federation();
+    let [restored_hub, ..] = federation();
     hub.write(|state| replace_datacenter_ca_ops(state, "north", b"north", b"next"));
     for sender in [&hub, &restored_hub] {
         east.hear(sender);

@@ -133,7 +133,8 @@ impl World {
 
     fn dial_due_targets(&mut self, name: &Name) {
         let Dialers { public, datacenters, running, .. } = self.dialers.as_mut().unwrap();
-        let (dialer, pool) = (running.get_mut(name).unwrap(), self.pools.get_mut(name).unwrap());
+        let dialer = running.get_mut(name).unwrap();
+        let pool = self.pools.get_mut(name).unwrap();
         let neighbors = pool.directory().neighbors(name);
         let mut members: Vec<_> = pool.members().map(|(server, _)| (server.name.clone(), server.life)).collect();
         members.retain(|(name, _)| pool.has_route(name));
@@ -141,7 +142,8 @@ impl World {
         let seen = Some(members.iter().map(|(name, life)| (*life, neighbors.contains(name))).collect());
         if dialer.seen != seen {
             let describe = |site| {
-                let (name, addresses) = (format!("dc{site}"), vec![address_of(&server_name(site, 0)).to_string()]);
+                let name = format!("dc{site}");
+                let addresses = vec![address_of(&server_name(site, 0)).to_string()];
                 let dialed = if site < *public { addresses.clone() } else { Vec::new() };
                 let record = DatacenterRecord { addresses, dialed, ..DatacenterRecord::default() };
                 RemoteDatacenter { links: DatacenterLinks::of(pool, &name), name, record }
@@ -152,7 +154,8 @@ impl World {
             dialer.seen = seen;
         }
         let steps = dialer.schedule.take_due_targets(self.now, &neighbors, &|_| false);
-        let (run, deadline) = (dialer.started, dialer.schedule.deadline());
+        let run = dialer.started;
+        let deadline = dialer.schedule.deadline();
         for step in steps {
             let (time, has_succeeded) = self.attempt(name, &step);
             self.schedule_event_after(time, Event::Dialer(name.clone(), DialerEvent::Ended(run, step, has_succeeded)));
@@ -163,7 +166,8 @@ impl World {
     /// Sends the packets of an attempt. Returns its duration, and whether it succeeds.
     fn attempt(&mut self, name: &Name, step: &DialStep) -> (Duration, bool) {
         let address = step.address();
-        let (site, other) = (site_at(address), server_name(site_at(address), 0));
+        let site = site_at(address);
+        let other = server_name(site_at(address), 0);
         let is_listening = site < self.dialers.as_ref().unwrap().public && self.pools.contains_key(&other);
         match (step, is_listening) {
             (DialStep::Knock(..), true) => {

@@ -114,7 +114,8 @@ fn updates_in_the_foca_format_are_decoded_unless_they_are_truncated() {
 
 #[test]
 fn a_departed_server_is_forgotten_although_the_others_restart_in_turn() {
-    let (mut world, gone) = (converged_pool_with_hub(4), server_name(3, 0));
+    let mut world = converged_pool_with_hub(4);
+    let gone = server_name(3, 0);
     world.stop(&gone);
     world.step(&server_name(0, 0), Input::ForceLeave { name: gone.clone(), prune: true });
     for day in 0..9 {
@@ -130,7 +131,9 @@ fn a_departed_server_is_forgotten_although_the_others_restart_in_turn() {
 
 #[test]
 fn a_new_server_gets_a_route_after_thousands_of_others_have_come_and_gone() {
-    let (mut world, hub, observer) = (converged_pool_with_hub(2), server_name(0, 0), server_name(1, 0));
+    let mut world = converged_pool_with_hub(2);
+    let hub = server_name(0, 0);
+    let observer = server_name(1, 0);
     let version = world.pools[&observer].directory().connection_list(&hub).unwrap().version;
     for number in 1..=directory::SERVERS_MAX + 10 {
         let name = server_name(2, number);

@@ -142,7 +142,8 @@ fn traffic_follows_the_change_if_half_of_the_datacenters_are_behind_nat() {
 #[test]
 fn waiting_for_a_datacenter_is_cheap_and_finds_it_soon_even_if_it_cannot_dial() {
     const DAY: Duration = Duration::from_secs(86_400);
-    let (mut world, absent) = (federation(10, 10), server_name(3, 0));
+    let mut world = federation(10, 10);
+    let absent = server_name(3, 0);
     costs(&mut world, 10);
     world.dialers.as_mut().unwrap().muted = Some(absent.clone());
     // The servers of the datacenter are reaped during the second absence.

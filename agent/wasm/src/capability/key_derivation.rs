@@ -125,7 +125,8 @@ mod tests {
     #[tokio::test]
     async fn pbkdf2_gives_the_same_key_as_ring() {
         for iterations in [1, 2, 4096] {
-            let (mut expected, count) = ([0; 32], NonZeroU32::new(iterations).unwrap());
+            let mut expected = [0; 32];
+            let count = NonZeroU32::new(iterations).unwrap();
             ring::pbkdf2::derive(ring::pbkdf2::PBKDF2_HMAC_SHA256, count, b"salt", b"pencil", &mut expected);
             assert_eq!(pbkdf2_sha256(b"pencil", b"salt", iterations).await, expected);
         }

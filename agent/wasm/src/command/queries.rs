@@ -58,7 +58,8 @@ impl Query {
         }
         match (service, services, nodes, key, prefix) {
             (Some(service), false, false, None, None) => {
-                let (tag, passing) = (tag.unwrap_or_default(), passing.unwrap_or(true));
+                let tag = tag.unwrap_or_default();
+                let passing = passing.unwrap_or(true);
                 Ok(DataDependency::Instances { service, tag, passing, datacenter })
             }
             (None, true, false, None, None) => Ok(DataDependency::Services { datacenter }),

@@ -28,7 +28,8 @@ pub(super) enum Mount {
 
 /// Returns each mount with its path in the guest. Reads only sysfs, which does not block.
 pub(super) fn list(grants: &Grants, reports_denials: bool) -> Vec<(Mount, String)> {
-    let (mut mounts, mut devices_left) = (Vec::new(), SYSFS_DEVICES_MAX);
+    let mut mounts = Vec::new();
+    let mut devices_left = SYSFS_DEVICES_MAX;
     for DirectoryGrant { host, guest } in &grants.directories {
         let devices = is_sysfs_device_directory(host).then(|| fs::read_dir(host));
         // A host without devices of a class has no such directory, and one configuration must fit all hosts of a fleet.

@@ -104,7 +104,8 @@ impl RunState {
     /// Opens the descriptors with which a module starts.
     pub(crate) fn open_initial_descriptors(&mut self) -> wasmtime::Result<()> {
         let input = stdin::Host::get_stdin(&mut self.cli())?;
-        let (output, errors) = (stdout::Host::get_stdout(&mut self.cli())?, stderr::Host::get_stderr(&mut self.cli())?);
+        let output = stdout::Host::get_stdout(&mut self.cli())?;
+        let errors = stderr::Host::get_stderr(&mut self.cli())?;
         let initial = [
             Descriptor::Input(self.table.delete(input)?),
             Descriptor::Output(self.table.delete(output)?),

@@ -46,7 +46,8 @@ impl RunState {
             },
             (descriptor, _) => {
                 let file = descriptor.as_file()?;
-                let (handle, position) = (file.handle(), file.position);
+                let handle = file.handle();
+                let position = file.position;
                 let (bytes, _) = HostDescriptor::read(self, handle, room, offset.unwrap_or(position)).await?;
                 if offset.is_none() {
                     self.descriptors.get(fd)?.as_file()?.position = position.saturating_add(bytes.len() as u64);
@@ -82,7 +83,8 @@ impl RunState {
 
     pub(super) async fn seek_file(&mut self, fd: Fd, distance: Filedelta, from: Whence) -> Result<Filesize> {
         let file = self.descriptors.get(fd)?.as_file()?;
-        let (handle, position) = (file.handle(), file.position);
+        let handle = file.handle();
+        let position = file.position;
         let start = match from {
             Whence::Set => 0,
             Whence::Cur => position,
@@ -138,7 +140,8 @@ impl RunState {
 
     async fn list_directory(&mut self, directory: Handle) -> Result<Vec<DirectoryEntry>> {
         let special = |name: &str| DirectoryEntry { type_: DescriptorType::Directory, name: name.to_owned() };
-        let (stream, mut entries) = (self.read_directory(directory).await?, vec![special("."), special("..")]);
+        let stream = self.read_directory(directory).await?;
+        let mut entries = vec![special("."), special("..")];
         let listed = loop {
             let borrowed = wasmtime::component::Resource::<DirectoryEntryStream>::new_borrow(stream.rep());
             match self.read_directory_entry(borrowed).await {

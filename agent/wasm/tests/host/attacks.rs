@@ -12,7 +12,8 @@ fn no_grants() -> Grants {
 async fn an_infinite_loop_hits_the_cpu_limit_without_blocking_other_tasks() {
     let fixture = Fixture::new();
     let plugin = fixture.load("hostile").await;
-    let (grants, limits) = (no_grants(), Limits::default());
+    let grants = no_grants();
+    let limits = Limits::default();
     let spinning = plugin.check(&grants, &limits, "spins", r#"{"do": "spin"}"#);
     // The runtime has one thread, so this timer can fire only if the guest's infinite loop is interrupted.
     let beside = tokio::time::sleep(Duration::from_millis(1));
@@ -40,7 +41,8 @@ async fn sleeping_hits_the_wall_time_limit_and_uses_no_cpu_time() {
 async fn a_canceled_plugin_run_releases_its_resources() {
     let fixture = Fixture::new();
     let plugin = fixture.load("hostile").await;
-    let (grants, limits) = (no_grants(), Limits::default());
+    let grants = no_grants();
+    let limits = Limits::default();
     let run = plugin.check(&grants, &limits, "waits", r#"{"do": "sleep"}"#);
     tokio::time::timeout(Duration::from_millis(100), run).await.unwrap_err();
     fixture.assert_host_unharmed().await;
@@ -75,10 +77,12 @@ async fn all_plugins_share_a_total_memory_limit() {
 #[tokio::test]
 async fn a_plugin_waits_instead_of_failing_when_memory_is_short() {
     let fixture = Fixture::with_settings(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
-    let (plugin, wall) = (fixture.load("hostile").await, Duration::from_millis(100));
+    let plugin = fixture.load("hostile").await;
+    let wall = Duration::from_millis(100);
     let mut runs = tokio::task::JoinSet::new();
     for number in 0..24 {
-        let (plugin, grows) = (plugin.clone(), number % 4 == 3);
+        let plugin = plugin.clone();
+        let grows = number % 4 == 3;
         runs.spawn(async move {
             let (config, limits) = match grows {
                 true => (

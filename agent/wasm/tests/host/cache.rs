@@ -98,8 +98,8 @@ async fn unused_cache_entries_over_the_limit_are_evicted() {
         fs::write(cache.join(format!("{i:064}-0011223344556677.cwasm")), "old").unwrap();
     }
     // No process has such a high ID.
-    let (left, in_use) =
-        (format!("left.{}.new", i32::MAX), format!("open.{}.new", std::os::unix::process::parent_id()));
+    let left = format!("left.{}.new", i32::MAX);
+    let in_use = format!("open.{}.new", std::os::unix::process::parent_id());
     fs::write(cache.join(&left), "by a writer that died").unwrap();
     fs::write(cache.join(&in_use), "by another process that is still writing").unwrap();
     fixture.load("hostile").await;
@@ -114,7 +114,8 @@ async fn large_precompiled_code_is_mapped_from_a_private_copy() {
     let head = b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x07\x0a\x01\x06_start\0\0\x0a\x04\x01\x02\0\x0b";
     let module = [&head[..], b"\x0b\x86\x80\x80\x02\x01\x01\x80\x80\x80\x02", &vec![7; 4 << 20]].concat();
     let target = agent_wasm::CompileTarget::parse(std::env::consts::ARCH).unwrap();
-    let (compiled, folder) = (agent_wasm::Host::compile(&module, target).unwrap(), tempfile::tempdir().unwrap());
+    let compiled = agent_wasm::Host::compile(&module, target).unwrap();
+    let folder = tempfile::tempdir().unwrap();
     let start =
         |cache: &std::path::Path| Fixture::with_settings(Some(cache.into()), 64 << 20, rustls::RootCertStore::empty());
     let is_mapped = || std::fs::read_to_string("/proc/self/maps").unwrap().contains(folder.path().to_str().unwrap());

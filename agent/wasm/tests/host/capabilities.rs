@@ -154,7 +154,8 @@ async fn only_granted_serial_ports_are_opened() {
         return;
     }
     let devices = DevicePluginFixture::new().await;
-    let (port, neighbor) = (UppercaseEchoTerminal::new(), UppercaseEchoTerminal::new());
+    let port = UppercaseEchoTerminal::new();
+    let neighbor = UppercaseEchoTerminal::new();
     let denied = format!("add {:?} to allow.serial", port.path);
     devices.assert_capability_output(&Grants::default(), "serial", &port.path, &["Critical", &denied]).await;
     devices
@@ -184,7 +185,8 @@ async fn a_serial_port_has_only_one_user_at_a_time() {
     let directory = tempfile::tempdir().unwrap();
     let alias = directory.path().join("by-id").display().to_string();
     std::os::unix::fs::symlink(&port.path, &alias).unwrap();
-    let (direct, aliased) = (serial_grants(&port.path), serial_grants(&alias));
+    let direct = serial_grants(&port.path);
+    let aliased = serial_grants(&alias);
     let impatient = json!({"use": "serial", "with": alias, "timeout_ms": 200});
 
     let holder = devices.run(&direct, json!({"use": "serial", "with": port.path, "then": "hang"}));
@@ -221,7 +223,8 @@ async fn start_uppercase_echo_server() -> SocketAddr {
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         loop {
-            let (mut stream, mut request) = (listener.accept().await.unwrap().0, [0; 5]);
+            let mut stream = listener.accept().await.unwrap().0;
+            let mut request = [0; 5];
             while stream.read_exact(&mut request).await.is_ok() {
                 stream.write_all(&request.to_ascii_uppercase()).await.unwrap();
             }
@@ -235,8 +238,10 @@ async fn connecting_to_an_exclusive_tcp_device_requires_a_network_grant() {
     if passed_in_own_process() {
         return;
     }
-    let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_echo_server().await);
-    let (with, granted) = (address.to_string(), network_grants(&["127.0.0.1:*"]));
+    let devices = DevicePluginFixture::new().await;
+    let address = start_uppercase_echo_server().await;
+    let with = address.to_string();
+    let granted = network_grants(&["127.0.0.1:*"]);
     let denied = format!("add {with:?} to allow.network");
     for grants in [Grants::default(), network_grants(&["127.0.0.1:1"]), network_grants(&["127.0.0.2:*"])] {
         devices.assert_capability_output(&grants, "gateway", &with, &["Critical", &denied]).await;
@@ -248,9 +253,11 @@ async fn connecting_to_an_exclusive_tcp_device_requires_a_network_grant() {
 
 #[tokio::test]
 async fn two_host_names_for_the_same_tcp_device_share_one_lock() {
-    let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_echo_server().await);
+    let devices = DevicePluginFixture::new().await;
+    let address = start_uppercase_echo_server().await;
     devices.fixture.names.set("localhost", "127.0.0.1");
-    let (grants, alias) = (network_grants(&["127.0.0.1:*"]), format!("localhost:{}", address.port()));
+    let grants = network_grants(&["127.0.0.1:*"]);
+    let alias = format!("localhost:{}", address.port());
     let holder = devices.run(&grants, json!({"use": "gateway", "with": address.to_string(), "then": "hang"}));
     let second = async {
         wait_until("the first run is connected", || devices.count_resource_acquisitions() == 1).await;
@@ -282,7 +289,8 @@ async fn a_plugin_connects_only_to_granted_unix_sockets() {
     let devices = DevicePluginFixture::new().await;
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
-    let (listener, _silent) = (UnixListener::bind(path("a")).unwrap(), UnixListener::bind(path("ab")).unwrap());
+    let listener = UnixListener::bind(path("a")).unwrap();
+    let _silent = UnixListener::bind(path("ab")).unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             stream.read_exact(&mut [0; 5]).await.unwrap();
@@ -316,9 +324,10 @@ async fn udp_reaches_only_granted_ports_and_has_a_timeout() {
         return;
     }
     let devices = DevicePluginFixture::new().await;
-    let (server, silent) =
-        (UdpSocket::bind("127.0.0.1:0").await.unwrap(), UdpSocket::bind("127.0.0.1:0").await.unwrap());
-    let (address, neighbor) = (server.local_addr().unwrap().to_string(), silent.local_addr().unwrap().to_string());
+    let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = server.local_addr().unwrap().to_string();
+    let neighbor = silent.local_addr().unwrap().to_string();
     answer_datagrams(server);
     let denied = format!("add {address:?} to allow.network");
     devices.assert_capability_output(&Grants::default(), "udp", &address, &["Critical", &denied]).await;
@@ -342,7 +351,8 @@ async fn multicast_reaches_only_granted_groups() {
     let group = server.local_addr().unwrap();
     answer_datagrams(server);
     let multicast = |group: SocketAddr| Grants { multicast: vec![group], ..Grants::default() };
-    let (text, denied) = (group.to_string(), format!("add \"{group}\" to allow.multicast"));
+    let text = group.to_string();
+    let denied = format!("add \"{group}\" to allow.multicast");
     let neighbors = [(Ipv4Addr::new(239, 255, 77, 2), group.port()).into(), (ip, group.port() ^ 1).into()];
     for grants in [Grants::default(), network_grants(&[&text]), multicast(neighbors[0]), multicast(neighbors[1])] {
         devices.assert_capability_output(&grants, "multicast", &text, &["Critical", &denied]).await;
@@ -372,7 +382,8 @@ async fn a_host_name_grant_covers_only_that_name_and_port() {
     });
     devices.fixture.names.set("localhost", "127.0.0.1");
     devices.fixture.names.set("db.example", "127.0.0.1");
-    let (granted, other) = (format!("localhost:{port}"), format!("db.example:{port}"));
+    let granted = format!("localhost:{port}");
+    let other = format!("db.example:{port}");
     let grants = network_grants(&[&granted]);
     let refused = ["Critical", "was not allowed to connect to 127.0.0.1", "allow.network"];
     devices

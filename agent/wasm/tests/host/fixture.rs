@@ -74,7 +74,8 @@ impl Fixture {
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let (log, names) = (Arc::new(Log::default()), Arc::new(FakeResolver::default()));
+        let log = Arc::new(Log::default());
+        let names = Arc::new(FakeResolver::default());
         let host = Host::new(HostSettings {
             cache,
             memory_bytes_max: memory_bytes_max.max(2 << 20),

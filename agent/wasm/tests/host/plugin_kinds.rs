@@ -12,7 +12,8 @@ async fn one_component_can_act_as_check_and_notifier_and_discoverer() {
     let fixture = Fixture::new();
     let plugin = fixture.load("devices").await;
     assert_eq!(WitWorld::ALL.map(|world| plugin.supports(world)), [true, false, true, true]);
-    let (grants, limits) = (Grants::default(), Limits::default());
+    let grants = Grants::default();
+    let limits = Limits::default();
 
     let sample = Notification::sample("dc1", "n1", 1);
     plugin.notify(&grants, &limits, "ops", "{}", &sample).await.result.unwrap();
@@ -81,7 +82,8 @@ async fn run_devices_plugin(file: &[u8]) {
     tokio::spawn(async move { device.send_to(b"here", device.recv_from(&mut [0; 100]).await.unwrap().1).await });
     let fixture = Fixture::new();
     let plugin = fixture.host.load_trusted_file(file.to_vec()).await.unwrap();
-    let (grants, limits) = (network_grants(&[&address]), Limits::default());
+    let grants = network_grants(&[&address]);
+    let limits = Limits::default();
 
     let config = serde_json::json!({"use": "udp", "with": address}).to_string();
     assert_report_contains(&plugin.check(&grants, &limits, "", &config).await, &["Passing: here"]);
@@ -95,7 +97,8 @@ async fn run_devices_plugin(file: &[u8]) {
 /// The adapter in Go's components takes an empty read for the end of the file.
 #[tokio::test]
 async fn a_read_that_does_not_block_returns_the_data_of_a_file() {
-    let (fixture, file) = (Fixture::new(), tempfile::NamedTempFile::new().unwrap());
+    let fixture = Fixture::new();
+    let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "disk 2 has failed").unwrap();
     let grants = Grants { files: vec![file.path().into()], ..Grants::default() };
     let ran = fixture.load("extended").await.check(&grants, &Limits::default(), "", "{}").await;

@@ -15,11 +15,12 @@ fn module_fixture() -> Fixture {
 
 #[tokio::test]
 async fn a_module_lists_a_large_directory_and_is_told_what_it_may_not_use() {
-    let (fixture, folder) = (module_fixture(), tempfile::tempdir().unwrap());
+    let fixture = module_fixture();
+    let folder = tempfile::tempdir().unwrap();
     (0..500).for_each(|number| std::fs::write(folder.path().join(format!("file-{number}")), "ab").unwrap());
     let directories = vec![DirectoryGrant { host: folder.path().into(), guest: "/var/log".into() }];
-    let (grants, limits) =
-        (Grants { directories, ..Grants::default() }, Limits { cpu: Duration::from_secs(5), ..Limits::default() });
+    let grants = Grants { directories, ..Grants::default() };
+    let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
     for (what, with, expected) in [
         ("list", "/var/log", "Passing: 500 1000"),
         ("read", "var/log/file-1", "Passing: ab"),
@@ -51,7 +52,8 @@ async fn a_precompiled_module_is_native_code_and_needs_trust() {
 
 #[tokio::test]
 async fn a_module_that_cannot_run_is_rejected_with_the_reason() {
-    let (types, start) = (&b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0"[..], &b"\x07\x0a\x01\x06_start\0\0"[..]);
+    let types = &b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0"[..];
+    let start = &b"\x07\x0a\x01\x06_start\0\0"[..];
     for (sections, expected) in [
         (vec![], "exports no function _start"),
         (vec![&b"\x02\x0d\x01\x03env\x05abort\0\0"[..], start], "imports env.abort, but a module gets only WASI 0.1"),
@@ -67,8 +69,8 @@ async fn a_module_that_cannot_run_is_rejected_with_the_reason() {
 #[tokio::test]
 async fn a_rendered_file_is_complete_and_stays_out_of_the_log() {
     let fixture = Fixture::new();
-    let (plugin, limits) =
-        (fixture.host.load(guest_module()).await.unwrap(), Limits { files_bytes: 7, ..Limits::default() });
+    let plugin = fixture.host.load(guest_module()).await.unwrap();
+    let limits = Limits { files_bytes: 7, ..Limits::default() };
     let render = async |action: &str, input: &'static str| {
         let config = format!(r#"{{"args": ["{action}", ""]}}"#);
         let ran = plugin.render_input(&Grants::default(), &limits, "", &config, input.into()).await;

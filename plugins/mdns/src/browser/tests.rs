@@ -55,7 +55,8 @@ fn questions_for_missing_records(browser: &Browser) -> Vec<String> {
 
 #[test]
 fn the_browser_queries_for_the_records_that_an_instance_still_lacks() {
-    let (mut browser, [pointer, srv, txt, a]) = (browser("_IPP._tcp.local.").unwrap(), printer_records());
+    let mut browser = browser("_IPP._tcp.local.").unwrap();
+    let [pointer, srv, txt, a] = printer_records();
     browser.receive(&encode_response(&[pointer]), DEVICE).unwrap();
     assert_eq!(
         questions_for_missing_records(&browser),
@@ -155,7 +156,8 @@ fn a_damaged_packet_never_causes_an_error() {
     let intact = encode_response(&printer_records());
     for position in 0..intact.len() {
         for byte in 0..=u8::MAX {
-            let (mut browser, mut damaged) = (browser("_ipp._tcp").unwrap(), intact.clone());
+            let mut browser = browser("_ipp._tcp").unwrap();
+            let mut damaged = intact.clone();
             damaged[position] = byte;
             browser.receive(&damaged[..=position], DEVICE).unwrap();
             browser.receive(&damaged, DEVICE).unwrap();

@@ -65,16 +65,19 @@ fn merge_lists(call: &Arguments, mut old: Vec<Value>, new: Vec<Value>) -> Result
 }
 
 fn dict2items(_: &mut State, call: &Arguments) -> Result {
-    let (key_name, value_name) = (call.string_or("key_name", "key")?, call.string_or("value_name", "value")?);
+    let key_name = call.string_or("key_name", "key")?;
+    let value_name = call.string_or("value_name", "value")?;
     let to_item = |(key, value)| Value::from_object(Map::from([(key_name.into(), key), (value_name.into(), value)]));
     Ok(pairs(call.input)?.into_iter().map(to_item).collect())
 }
 
 fn items2dict(_: &mut State, call: &Arguments) -> Result {
-    let (key_name, value_name) = (call.string_or("key_name", "key")?, call.string_or("value_name", "value")?);
+    let key_name = call.string_or("key_name", "key")?;
+    let value_name = call.string_or("value_name", "value")?;
     let mut map = Map::new();
     for item in call.items()? {
-        let (key, value) = (item.get_attr(key_name)?, item.get_attr(value_name)?);
+        let key = item.get_attr(key_name)?;
+        let value = item.get_attr(value_name)?;
         if key.is_undefined() || value.is_undefined() {
             return Err(call.error("each item needs the fields that key_name and value_name specify"));
         }
@@ -119,7 +122,8 @@ fn product(_: &mut State, call: &Arguments) -> Result {
 /// Selects items by whether they are in the input and in the other list. Ansible's order is arbitrary. This one is
 /// stable, so that an unchanged file is not written again.
 fn select_members(call: &Arguments, is_selected: fn(bool, bool) -> bool) -> Result {
-    let (left, right) = (call.items()?, items(call.required("other")?)?);
+    let left = call.items()?;
+    let right = items(call.required("other")?)?;
     if left.iter().chain(&right).all(|item| item.as_str().is_some()) {
         let [left, right] = [left, right].map(IndexSet::<Value>::from_iter);
         let selected = left.union(&right).filter(|item| is_selected(left.contains(*item), right.contains(*item)));

@@ -90,7 +90,8 @@ fn indent(_: &mut State, call: &Arguments) -> Result {
         Some(prefix) => prefix.to_owned(),
         None => " ".repeat(call.size("width", 4)?),
     };
-    let (first, blank) = (call.flag("first", false), call.flag("blank", false));
+    let first = call.flag("first", false);
+    let blank = call.flag("blank", false);
     let mut result = String::new();
     for (index, line) in strings::lines(&(call.text()? + "\n"), false).into_iter().enumerate() {
         let is_indented = if index == 0 { first } else { blank || !line.is_empty() };
@@ -102,7 +103,8 @@ fn indent(_: &mut State, call: &Arguments) -> Result {
 
 fn truncate(_: &mut State, call: &Arguments) -> Result {
     let text = call.input.as_str().ok_or_else(|| call.error("the value must be a string"))?;
-    let (length, end) = (call.size("length", 255)?, call.string_or("end", "...")?);
+    let length = call.size("length", 255)?;
+    let end = call.string_or("end", "...")?;
     let kept = length.checked_sub(end.chars().count()).ok_or_else(|| call.error("end is longer than length"))?;
     if text.chars().count() <= length + call.size("leeway", 5)? {
         return Ok(call.input.clone());
@@ -117,7 +119,8 @@ fn join(state: &mut State, call: &Arguments) -> Result {
     if let Some(attribute) = call.optional("attribute") {
         input = state.apply_filter("map", &[input, Kwargs::from_iter([("attribute", attribute.clone())]).into()])?;
     }
-    let (items, separator) = (python::items(&input)?, call.get("d").cloned().unwrap_or("".into()));
+    let items = python::items(&input)?;
+    let separator = call.get("d").cloned().unwrap_or("".into());
     if matches!(state.auto_escape(), AutoEscape::None) {
         return strings::join(state, &items, &print::text(&separator)?);
     }

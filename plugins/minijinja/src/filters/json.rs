@@ -53,7 +53,8 @@ impl Style {
             Some(_) => return Err(call.error("separators must be two strings")),
             None => (if indent.is_some() { "," } else { ", " }.into(), ": ".into()),
         };
-        let (sort_keys, ensure_ascii) = (call.flag("sort_keys", sort_keys), call.flag("ensure_ascii", true));
+        let sort_keys = call.flag("sort_keys", sort_keys);
+        let ensure_ascii = call.flag("ensure_ascii", true);
         Ok(Style { indent, sort_keys, ensure_ascii, comma, colon })
     }
 

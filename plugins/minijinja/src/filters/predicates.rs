@@ -34,7 +34,8 @@ fn is_subset(part: &Value, whole: &Value) -> Result {
 }
 
 fn version(_: &mut State, call: &Arguments) -> Result {
-    let (left, right) = (version_parts(&call.text()?), version_parts(&print::text(call.required("version")?)?));
+    let left = version_parts(&call.text()?);
+    let right = version_parts(&print::text(call.required("version")?)?);
     let difference = left.iter().zip(&right).find(|(left, right)| left != right);
     if left.is_empty() || right.is_empty() || difference.is_some_and(|(left, right)| left.kind() != right.kind()) {
         return Err(call.error("a version is empty, or has letters where the other has a number"));

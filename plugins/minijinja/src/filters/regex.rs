@@ -29,9 +29,11 @@ fn match_start(call: &Arguments) -> Result<Option<usize>> {
 }
 
 fn replace(_: &mut State, call: &Arguments) -> Result {
-    let (text, count) = (call.text()?, call.size("count", 0)?);
+    let text = call.text()?;
+    let count = call.size("count", 0)?;
     let search = prepare(call, &text)?;
-    let (mut result, mut copied) = (String::new(), 0);
+    let mut result = String::new();
+    let mut copied = 0;
     for found in search.all()?.iter().take(if count == 0 { usize::MAX } else { count }) {
         result += &text[copied..found.range.start];
         expand(call.string_or("replacement", "")?, &search, found, &mut result)?;

@@ -56,11 +56,13 @@ fn format(state: &State, text: &str, operand: &Value) -> Result {
 fn modulo(left: &Value, right: &Value) -> Result {
     let by_zero = || invalid("division by zero");
     if as_float(left).or(as_float(right)).is_none() {
-        let (left, right) = (i128::try_from(left.clone())?, i128::try_from(right.clone())?);
+        let left = i128::try_from(left.clone())?;
+        let right = i128::try_from(right.clone())?;
         let rest = left.checked_rem_euclid(right).ok_or_else(by_zero)?;
         return Ok(Value::from(if rest != 0 && right < 0 { rest + right } else { rest }));
     }
-    let (left, right) = (f64::try_from(left.clone())?, f64::try_from(right.clone())?);
+    let left = f64::try_from(left.clone())?;
+    let right = f64::try_from(right.clone())?;
     let rest = (right != 0.0).then_some(left % right).ok_or_else(by_zero)?;
     Ok(Value::from(if rest != 0.0 && (rest < 0.0) != (right < 0.0) { rest + right } else { rest.copysign(right) }))
 }
@@ -80,7 +82,8 @@ fn compare(left: &Value, right: &Value) -> Result<Ordering> {
         _ if is_list(value) => items(value).map(Value::from),
         _ => Ok(value.clone()),
     };
-    let (left, right) = (normalize(left)?, normalize(right)?);
+    let left = normalize(left)?;
+    let right = normalize(right)?;
     if left.kind() != right.kind() {
         return Err(invalid(format!("cannot compare {} with {}: convert one, as in | int", left.kind(), right.kind())));
     }

@@ -55,7 +55,8 @@ impl<'a> Search<'a> {
 
     /// Unlike regex-lite's iterator, this finds an empty match directly after another match.
     pub fn all(&self) -> Result<Vec<Match<'a>>> {
-        let (mut matches, mut next) = (Vec::new(), Some(0));
+        let mut matches = Vec::new();
+        let mut next = Some(0);
         while let Some(found) = next.and_then(|start| self.find_at(start)) {
             let end = found.range.end;
             next = Some(end);
@@ -103,7 +104,8 @@ fn has_flag(pattern: &str, flag: char) -> bool {
 }
 
 fn translate(pattern: &str, has_final_break: bool) -> Result<String> {
-    let (mut result, mut characters) = (String::new(), pattern.chars());
+    let mut result = String::new();
+    let mut characters = pattern.chars();
     // Within `[...]`, the position of its first member in `result`.
     let mut class_start = None;
     while let Some(character) = characters.next() {

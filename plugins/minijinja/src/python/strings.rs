@@ -20,11 +20,13 @@ pub const METHODS: &[Function] = &[
         Ok(lines(&call.text()?, call.flag("keepends", false)).into_iter().collect())
     }),
     ("partition", &["sep"], |_, call| {
-        let (text, separator) = (call.text()?, call.string("sep")?);
+        let text = call.text()?;
+        let separator = call.string("sep")?;
         Ok(triple(text.split_once(separator).map_or([&text, "", ""], |(left, right)| [left, separator, right])))
     }),
     ("rpartition", &["sep"], |_, call| {
-        let (text, separator) = (call.text()?, call.string("sep")?);
+        let text = call.text()?;
+        let separator = call.string("sep")?;
         Ok(triple(text.rsplit_once(separator).map_or(["", "", &text], |(left, right)| [left, separator, right])))
     }),
     ("removeprefix", &["prefix"], |_, call| {
@@ -70,7 +72,9 @@ fn rsplit(_: &mut State, call: &Arguments) -> Result {
 }
 
 fn pad(call: &Arguments, left_share: fn(usize, usize) -> usize) -> Result {
-    let (text, width, fill) = (call.text()?, call.size("width", 80)?, call.string_or("fillchar", " ")?);
+    let text = call.text()?;
+    let width = call.size("width", 80)?;
+    let fill = call.string_or("fillchar", " ")?;
     let missing = width.saturating_sub(text.chars().count());
     let left = left_share(missing, width);
     Ok(format!("{}{text}{}", fill.repeat(left), fill.repeat(missing - left)).into())

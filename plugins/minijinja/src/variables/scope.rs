@@ -90,7 +90,9 @@ impl Scope {
         } else if is_list(written) {
             items(written)?.iter().map(|item| self.defer_strings(name, item)).collect()
         } else if let Some(text) = written.to_str().filter(|text| has_tags(text)) {
-            let (expander, entry_error, name) = (self.expander.clone(), self.entry_error.clone(), name.to_owned());
+            let expander = self.expander.clone();
+            let entry_error = self.entry_error.clone();
+            let name = name.to_owned();
             Ok(defer(move || match expander.expand(&text) {
                 Ok(value) => to_mutable(&value),
                 Err(failure) => {

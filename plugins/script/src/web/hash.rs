@@ -19,7 +19,8 @@ pub fn define_functions(native: &Object<'_>) -> Result<()> {
 }
 
 fn digest<'js>(call: &Call<'js>) -> Result<TypedArray<'js, u8>> {
-    let (algorithm, key) = (call.argument(0, "the algorithm").secret(), call.argument(2, "the key"));
+    let algorithm = call.argument(0, "the algorithm").secret();
+    let key = call.argument(2, "the key");
     let compute = match algorithm.text()?.to_ascii_lowercase().replace('-', "").as_str() {
         "md5" => compute::<md5::Md5>,
         "sha1" => compute::<sha1::Sha1>,

@@ -37,7 +37,8 @@ pub fn define_functions(native: &Object<'_>) -> Result<()> {
 }
 
 fn resolve(call: &Call<'_>) -> Result<Url> {
-    let (url, base) = (call.argument(0, "the URL").coerce_to_text()?, call.argument(1, "the base"));
+    let url = call.argument(0, "the URL").coerce_to_text()?;
+    let base = call.argument(1, "the base");
     let parsed = match base.is_undefined() {
         true => Url::parse(&url),
         false => Url::parse(&base.coerce_to_text()?).context("URL(): the base is invalid")?.join(&url),
@@ -47,8 +48,10 @@ fn resolve(call: &Call<'_>) -> Result<Url> {
 
 /// Fails for an invalid value, which a browser would ignore.
 fn replace_part(call: &Call<'_>) -> Result<Url> {
-    let (mut url, part) = (Url::parse(&call.argument(0, "the URL").text()?)?, call.argument(1, "the part").text()?);
-    let (value, mut result) = (call.argument(2, &part).coerce_to_text()?, Ok(()));
+    let mut url = Url::parse(&call.argument(0, "the URL").text()?)?;
+    let part = call.argument(1, "the part").text()?;
+    let value = call.argument(2, &part).coerce_to_text()?;
+    let mut result = Ok(());
     match part.as_str() {
         "href" => result = quirks::set_href(&mut url, &value).map_err(drop),
         "protocol" => result = quirks::set_protocol(&mut url, &value),

@@ -33,7 +33,8 @@ pub fn measure_backup_memory(options: &Options, kind: SystemKind) -> io::Result<
     let mut measure = |line, subject: &ProcessUnderTest, verb, new_state_bytes| {
         subject.wait_until_idle()?;
         reset_peak_resident_bytes(subject.id())?;
-        let (before, started) = (subject.usage()?.resident, Instant::now());
+        let before = subject.usage()?.resident;
+        let started = Instant::now();
         let mut command = Command::new(&options.lictor);
         command.args(["snapshot", verb, &format!("-http-addr={}:8500", subject.address)]);
         let output = command.arg(directory.path().join("backup.snap")).output()?;
@@ -70,7 +71,8 @@ pub fn measure_backup_memory(options: &Options, kind: SystemKind) -> io::Result<
 }
 
 fn incompressible_value(key: u64) -> Vec<u8> {
-    let (mut value, mut state) = (Vec::with_capacity(VALUE_BYTES), key);
+    let mut value = Vec::with_capacity(VALUE_BYTES);
+    let mut state = key;
     while value.len() < VALUE_BYTES {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         value.extend_from_slice(&(state ^ state >> 32).to_le_bytes());

@@ -59,7 +59,8 @@ pub fn measure_many_clients(options: &Options, kind: SystemKind) -> io::Result<V
     let mut cluster = Cluster::start_with_server_arguments(options, kind, LaunchMode::Durable, 0, &arguments)?;
     cluster.servers[0].caller.put("/v1/catalog/register", br#"{"Node": "clients", "Address": "192.0.2.1"}"#)?;
     cluster.servers[0].caller.put("/v1/kv/shared", b"0")?;
-    let (runtime, progress) = (tokio::runtime::Builder::new_multi_thread().enable_all().build()?, Arc::default());
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let progress = Arc::default();
     let addresses = Vec::from_iter(cluster.servers.iter().map(|server| SocketAddr::from((server.address, RPC_PORT))));
     runtime.spawn(start_clients(addresses, Arc::clone(&progress)));
     wait_for_count(&cluster.servers[0], &progress.locks, CLIENTS, "the locks")?;
@@ -68,8 +69,8 @@ pub fn measure_many_clients(options: &Options, kind: SystemKind) -> io::Result<V
 
     let leader = cluster.leader()?;
     let leader = cluster.servers.remove(leader);
-    let (connections, memory) =
-        (std::fs::read_dir(format!("/proc/{}/fd", leader.id()))?.count(), read_usage(leader.id())?);
+    let connections = std::fs::read_dir(format!("/proc/{}/fd", leader.id()))?.count();
+    let memory = read_usage(leader.id())?;
     let killed = Instant::now();
     leader.kill()?;
     let survivor = &mut cluster.servers[0];
@@ -112,14 +113,16 @@ async fn start_clients(addresses: Vec<SocketAddr>, progress: Arc<Progress>) {
     let metrics = Arc::new(Metrics::new(env.clock.clone(), NamingConfig::default(), &[]));
     let access = AccessControl::with_acls_disabled(env.clone());
     let candidate = |address: &SocketAddr| {
-        let (id, name) = (address.to_string(), address.to_string());
+        let id = address.to_string();
+        let name = address.to_string();
         let server = GossipServer { id, name, address: *address, presence: GossipPresence::Alive };
         CandidateServer { server, expect: 3, bootstrap: false, cluster: Some(1), level: 0, may_limit_requests: false }
     };
     let mut starts = tokio::time::interval(RENEWAL_INTERVAL / CLIENTS as u32);
     for number in 0..CLIENTS {
         starts.tick().await;
-        let (datacenter, node) = ("dc1".to_owned(), format!("client-{number}"));
+        let datacenter = "dc1".to_owned();
+        let node = format!("client-{number}");
         let identity = PeerIdentity { datacenter, node, cluster: Arc::new(|| None), tls: Arc::default() };
         let pool = Pool::new(env.clone(), identity);
         let servers = Servers::new(env.clone(), pool, Arc::clone(&metrics), Arc::clone(&access), HOLD_TIME, 0);

@@ -43,7 +43,8 @@ pub fn measure_deployment(options: &Options, kind: SystemKind) -> io::Result<Vec
     client.wait_for_response("/v1/acl/token/self", |_| true)?;
     populate_keys_to_read(client)?;
 
-    let (target, mut figures) = (cluster.as_load_target(&cluster.clients[0]), Vec::new());
+    let target = cluster.as_load_target(&cluster.clients[0]);
+    let mut figures = Vec::new();
     for (number, (clients, write_label, read_label)) in (0..).zip(LOADS) {
         let plan = LoadPlan::from_options(options, clients);
         figures.extend(figures_for_write_load(write_label, kind, &run_write_load(plan, &target, kind, number)?));
@@ -55,7 +56,8 @@ pub fn measure_deployment(options: &Options, kind: SystemKind) -> io::Result<Vec
 /// Returns the cluster and its management token.
 fn start_lictor(options: &Options, folder: &Path) -> io::Result<(Cluster, String)> {
     let set_up = |node: &str, flags: &[String]| {
-        let (address, config) = (unique_address(), format!("-config-dir={}", folder.join(node).display()));
+        let address = unique_address();
+        let config = format!("-config-dir={}", folder.join(node).display());
         let mut init = Command::new(&options.lictor);
         init.args(["init", &config, &format!("-node={node}"), &format!("-bind={address}")]).args(flags);
         init.arg(format!("-data-dir={}", folder.join(node).join("data").display()));
@@ -82,7 +84,8 @@ fn start_consul(options: &Options, folder: &Path) -> io::Result<(Cluster, String
     for words in ["tls ca create", "tls cert create -server", "tls cert create -client"] {
         consul(words)?;
     }
-    let (gossip_key, path) = (consul("keygen")?, folder.display());
+    let gossip_key = consul("keygen")?;
+    let path = folder.display();
     let settings = |role: &str| {
         vec![format!(
             r#"-hcl=encrypt = "{}" primary_datacenter = "dc1"

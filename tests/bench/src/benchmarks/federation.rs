@@ -69,7 +69,8 @@ impl Testbed<'_> {
         measure: impl FnOnce(&Testbed<'_>) -> io::Result<T> + Send,
     ) -> io::Result<T> {
         let network = Network::with_hosts(2);
-        let (near, far) = (network.host(0), network.host(1));
+        let near = network.host(0);
+        let far = network.host(1);
         let _link = LinkEmulator::start_between(near, far, "1")?;
         ip(near, &format!("route add 10.79.2.0/23 via {FAR_IP}"))?;
         ip(far, &format!("route add 10.79.1.0/24 via {NEAR_IP}"))?;
@@ -136,7 +137,8 @@ pub fn measure_outages(options: &Options, kind: SystemKind) -> io::Result<Vec<Fi
         let mut dc2 = testbed.start_datacenter(2, 3, Some(&mut dc1[0]))?;
         let _dc3 = testbed.start_datacenter(3, 1, Some(&mut dc1[0]))?;
         for number in [2, 3] {
-            let (datacenter, address) = (format!("dc{number}"), format!("192.0.2.{number}"));
+            let datacenter = format!("dc{number}");
+            let address = format!("192.0.2.{number}");
             let instance =
                 json!({ "Datacenter": datacenter, "Node": "db", "Address": address, "Service": { "Service": "db" } });
             dc1[0].wait_for_response(&format!("/v1/catalog/nodes?dc=dc{number}"), |_| true)?;
@@ -177,9 +179,11 @@ fn wait_until_dc2_answers(servers: &[ProcessUnderTest]) -> io::Result<()> {
 /// Probes the servers in turn, without waiting for earlier probes. Returns when the last failed probe ended, or when
 /// the first probe ended if none failed.
 fn time_until_last_failure(servers: &[ProcessUnderTest], probe: fn(Ipv4Addr) -> io::Result<()>) -> Duration {
-    let (start, mut probes) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut probes = Vec::new();
     for server in servers.iter().cycle().take_while(|_| start.elapsed() < PROBING_TIME) {
-        let (address, is_first) = (server.address, probes.is_empty());
+        let address = server.address;
+        let is_first = probes.is_empty();
         probes.push(thread::spawn(move || (probe(address).is_err() || is_first).then(|| start.elapsed())));
         server.pause(PROBE_INTERVAL);
     }
@@ -187,7 +191,8 @@ fn time_until_last_failure(servers: &[ProcessUnderTest], probe: fn(Ipv4Addr) -> 
 }
 
 fn send_http(server: Ipv4Addr, request: &str, body: &str) -> io::Result<()> {
-    let (mut stream, mut response) = (TcpStream::connect(wire::api_address(server))?, String::new());
+    let mut stream = TcpStream::connect(wire::api_address(server))?;
+    let mut response = String::new();
     stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     let length = body.len();
     let head = format!("{request} HTTP/1.1\r\nHost: {server}\r\nConnection: close\r\nContent-Length: {length}");
@@ -198,7 +203,8 @@ fn send_http(server: Ipv4Addr, request: &str, body: &str) -> io::Result<()> {
 
 /// Checks that the failover query resolves to `expected`.
 fn resolve(server: Ipv4Addr, expected: [u8; 4]) -> io::Result<()> {
-    let (socket, mut answer) = (UdpSocket::bind((server, 0))?, [0; 512]);
+    let socket = UdpSocket::bind((server, 0))?;
+    let mut answer = [0; 512];
     socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
     socket.send_to(&dns::encode_query("db.query.consul", dns::A), (server, 8600))?;
     let length = socket.recv(&mut answer)?;

@@ -122,7 +122,8 @@ impl<'a> Federation<'a> {
                 arguments.push(format!("-retry-join-wan={}", run_on_host(first, || wan_join_target(primary))?));
             }
             let server = run_on_host(host, || {
-                let (role, mode) = (Role::AloneWithArgs(arguments), LaunchMode::FastRaft);
+                let role = Role::AloneWithArgs(arguments);
+                let mode = LaunchMode::FastRaft;
                 let mut server =
                     ProcessUnderTest::start_with_address_and_role(host.address, role, &[], options, kind, mode)?;
                 server.wait_for_response("/v1/acl/policies?dc=dc1", |_| true).map(|()| server)
@@ -145,7 +146,8 @@ impl<'a> Federation<'a> {
 
     /// Returns the mean bytes from the start of `event` until its effects are over, and that time.
     fn measure_event(&mut self, event: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<(f64, Duration)> {
-        let (before, started) = (self.mean_bytes()?, Instant::now());
+        let before = self.mean_bytes()?;
+        let started = Instant::now();
         event(self)?;
         self.pause(EVENT_TIME + Duration::from_secs(self.options.datacenters as u64));
         self.wait_until_converged()?;

@@ -31,7 +31,8 @@ pub fn measure_instructions(options: &Options, kind: SystemKind) -> io::Result<V
     let output = format!("--callgrind-out-file={}", profile.display());
     let wrapper = ["valgrind", "--quiet", "--tool=callgrind", &output];
     let role = Role::AloneWithArgs(vec!["-hcl=connect { sidecars = true }".to_owned()]);
-    let (address, mode) = (unique_address(), LaunchMode::Durable);
+    let address = unique_address();
+    let mode = LaunchMode::Durable;
     let mut agent = ProcessUnderTest::start_with_address_and_role(address, role, &wrapper, options, kind, mode)?;
     agent.wait_for_leadership()?;
     key::populate_keys_to_read(&mut agent)?;

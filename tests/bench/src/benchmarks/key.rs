@@ -31,7 +31,8 @@ pub const KEYS_TO_READ: u64 = 1_000;
 /// Encodes a write to this client's next key. Each client cycles through `keys_each` keys. The 100-byte value always
 /// differs from the key's current value, because a no-op write is cheaper than a real write.
 pub fn encode_key_write(turn: RequestId, keys_each: u64, request: &mut Vec<u8>) {
-    let (client, number) = (turn.client, turn.turn % keys_each);
+    let client = turn.client;
+    let number = turn.turn % keys_each;
     let value = format!("{:0>100}", turn.turn);
     wire::encode_put(request, format_args!("/v1/kv/bench/write/{client:03}/{number:04}"), value.as_bytes());
 }

@@ -217,7 +217,8 @@ fn wait_for_routes(subject: &ProcessUnderTest, port: u16) -> io::Result<()> {
 fn measure_large_download(subject: &ProcessUnderTest) -> io::Result<Figure> {
     let before = subject.usage()?.anonymous;
     let (_, mut reader) = request((subject.address, FIRST_UPSTREAM_PORT).into(), "/large")?;
-    let (mut block, mut peak) = (vec![0; 1 << 20], before);
+    let mut block = vec![0; 1 << 20];
+    let mut peak = before;
     for number in 0..LARGE_DOWNLOAD_BYTES / block.len() {
         if number % 256 == 0 {
             subject.pause(Duration::from_secs(1));

@@ -44,8 +44,11 @@ pub fn measure_ping_checks(options: &Options, kind: SystemKind) -> io::Result<Ve
     wait_until_all_pass(&mut subject)?;
     subject.pause(CHECK_INTERVAL);
 
-    let (started, before, replies_before) = (Instant::now(), subject.usage()?, count_echo_replies()?);
-    let (mut resident, mut anonymous) = (0, 0);
+    let started = Instant::now();
+    let before = subject.usage()?;
+    let replies_before = count_echo_replies()?;
+    let mut resident = 0;
+    let mut anonymous = 0;
     for _ in 0..MEASURED_INTERVALS {
         subject.pause(CHECK_INTERVAL);
         // Polling once per interval misses no failure, because a failed check keeps its status until its next run.
@@ -53,7 +56,8 @@ pub fn measure_ping_checks(options: &Options, kind: SystemKind) -> io::Result<Ve
         let usage = subject.usage()?;
         (resident, anonymous) = (resident.max(usage.resident), anonymous.max(usage.anonymous));
     }
-    let (seconds, after) = (started.elapsed().as_secs_f64(), subject.usage()?);
+    let seconds = started.elapsed().as_secs_f64();
+    let after = subject.usage()?;
     let runs = (count_echo_replies()? - replies_before) as f64 / f64::from(PACKETS_PER_RUN);
 
     if let Some(check) = first_unsuccessful_check(&mut subject)? {

@@ -177,7 +177,9 @@ async fn measure_running_checks(
 /// Accepts a TCP check's connections until `until`, and measures the gaps between them. Returns the largest deviation
 /// of a gap from `CHECK_INTERVAL`.
 async fn max_interval_deviation(server: TcpListener, from: Instant, until: Instant) -> io::Result<Duration> {
-    let (mut off, mut runs, mut last) = (Duration::ZERO, 0, None::<Instant>);
+    let mut off = Duration::ZERO;
+    let mut runs = 0;
+    let mut last = None::<Instant>;
     while let Ok(accepted) = timeout_at(until, server.accept()).await {
         drop(accepted?);
         let now = Instant::now();

@@ -20,7 +20,9 @@ const NODES_PER_CLIENT: u64 = 20;
 /// Encodes the registration of a node with a service and a check. The service's port and the check's output change each
 /// time the node is registered.
 fn encode_registration(turn: RequestId, request: &mut Vec<u8>) {
-    let (client, node, round) = (turn.client, turn.turn % NODES_PER_CLIENT, turn.turn / NODES_PER_CLIENT);
+    let client = turn.client;
+    let node = turn.turn % NODES_PER_CLIENT;
+    let round = turn.turn / NODES_PER_CLIENT;
     let body = format!(
         r#"{{"Node":"node-{client:03}-{node:03}","Address":"10.1.{client}.{node}",
         "Service":{{"ID":"web-1","Service":"web-{client:03}","Tags":["v1","primary"],"Port":{port}}},

@@ -41,20 +41,24 @@ const SCRIPT: &str = r#"
 /// time.
 pub fn measure_script_checks(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let directory = tempfile::tempdir()?;
-    let (plugin, (url, requests)) = (precompile(options, "script", directory.path())?, start_device());
+    let plugin = precompile(options, "script", directory.path())?;
+    let (url, requests) = start_device();
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, LaunchMode::Durable)?;
     subject.configure(options, &configuration(&plugin, &url))?;
     subject.pause(2 * CHECK_INTERVAL);
     verify_all_pass(&mut subject)?;
 
-    let (before, requests_before) = (subject.usage()?, requests.load(Ordering::Relaxed));
-    let (mut resident, mut anonymous) = (0, 0);
+    let before = subject.usage()?;
+    let requests_before = requests.load(Ordering::Relaxed);
+    let mut resident = 0;
+    let mut anonymous = 0;
     for _ in 0..MEASURED_INTERVALS * SAMPLES_PER_INTERVAL {
         subject.pause(CHECK_INTERVAL / SAMPLES_PER_INTERVAL);
         let usage = subject.usage()?;
         (resident, anonymous) = (resident.max(usage.resident), anonymous.max(usage.anonymous));
     }
-    let (cpu, runs) = (subject.usage()?.cpu - before.cpu, requests.load(Ordering::Relaxed) - requests_before);
+    let cpu = subject.usage()?.cpu - before.cpu;
+    let runs = requests.load(Ordering::Relaxed) - requests_before;
     verify_all_pass(&mut subject)?;
     if runs < CHECKS * (MEASURED_INTERVALS - 1) {
         return Err(io::Error::other(format!("the device got {runs} requests, not {}", CHECKS * MEASURED_INTERVALS)));

@@ -24,7 +24,8 @@ const PACKET_LOSS_PERCENT: &str = "5";
 /// Measures reads of a key in the remote datacenter.
 pub fn measure_remote_reads(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let network = Network::with_hosts(2);
-    let (near, away) = (network.host(0), network.host(1));
+    let near = network.host(0);
+    let away = network.host(1);
     let _weather = LinkEmulator::start_between(near, away, PACKET_LOSS_PERCENT)?;
     run_on_host(near, || measure_reads_between_hosts(near, away, options, kind))
 }

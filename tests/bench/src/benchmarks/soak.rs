@@ -35,7 +35,8 @@ fn encode_soak_request(turn: RequestId, request: &mut Vec<u8>) {
 
 /// Encodes the registration of this client's only instance, with a different port each time.
 fn encode_registration(turn: RequestId, request: &mut Vec<u8>) {
-    let (client, port) = (turn.client, 1024 + turn.turn % 60_000);
+    let client = turn.client;
+    let port = 1024 + turn.turn % 60_000;
     let body = format!(
         r#"{{"Node":"soak-{client:03}","Address":"10.2.0.1","Service":{{"ID":"api","Service":"api","Port":{port}}}}}"#
     );
@@ -68,7 +69,8 @@ fn memory_growth_percent(samples: &[u64]) -> f64 {
         sorted.sort_unstable();
         sorted.get(sorted.len() / 2).copied().unwrap_or_default() as f64
     };
-    let (first, last) = (median(&samples[..fifth]), median(&samples[samples.len() - fifth..]));
+    let first = median(&samples[..fifth]);
+    let last = median(&samples[samples.len() - fifth..]);
     100.0 * (last - first) / first.max(1.0)
 }
 

@@ -111,7 +111,8 @@ impl Renderer {
     }
 
     fn wait_for(&self, server: &ProcessUnderTest, file: &str, text: &str) -> io::Result<()> {
-        let (path, started) = (self.folder.path().join("out").join(file), Instant::now());
+        let path = self.folder.path().join("out").join(file);
+        let started = Instant::now();
         while !fs::read_to_string(&path).is_ok_and(|found| found.contains(text)) {
             if started.elapsed() > RENDER_TIMEOUT {
                 let output = fs::read_to_string(self.folder.path().join("output"))?;

@@ -20,7 +20,8 @@ fn start_client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
 
 #[test]
 fn the_agent_token_is_used_to_deregister_a_service_whose_token_was_deleted() {
-    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let directory = tempfile::tempdir().unwrap();
+    let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let client = start_client(directory.path(), &root, &[]);
     let web = root.create_token_with_policy("web", r#"service "web" { policy = "write" }"#);
     web.for_agent(&client).call_ok(r#"PUT agent/service/register {"Name": "web"}"#);
@@ -42,8 +43,8 @@ fn the_agent_token_is_used_to_deregister_a_service_whose_token_was_deleted() {
 #[test]
 fn a_client_agent_obeys_the_acl_down_policy_while_servers_are_down() {
     for (policy, serves_cached) in [("deny", false), ("extend-cache", true)] {
-        let (directory, (server, root)) =
-            (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+        let directory = tempfile::tempdir().unwrap();
+        let (server, root) = start_default_deny_server(Binary::Lictor, &[]);
         let settings = format!(r#"-hcl=acl {{ down_policy = {policy:?} }} performance {{ rpc_hold_timeout = "1s" }}"#);
         let client = start_client(directory.path(), &root, &[&settings]);
         root.for_agent(&client).set_agent_token("dns", &root);

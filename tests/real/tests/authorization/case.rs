@@ -74,7 +74,8 @@ impl Case {
         let mut random = StdRng::seed_from_u64(seed);
         let family =
             pick(&mut random, &[&[Catalog; 8][..], &[Agent; 4], &[Keys; 3], &[Queries, Mesh, Mesh, Other]].concat());
-        let (policy, default_allow) = (Policy::random(&mut random), random.random_bool(0.25));
+        let policy = Policy::random(&mut random);
+        let default_allow = random.random_bool(0.25);
         let mut case = Case {
             seed,
             random,
@@ -120,12 +121,14 @@ impl Case {
     }
 
     fn random_service(&mut self, name_field: &str) -> Value {
-        let (id, name) = (self.pick(&[SERVICE_IDS, &[""]].concat()), self.pick(SERVICES));
+        let id = self.pick(&[SERVICE_IDS, &[""]].concat());
+        let name = self.pick(SERVICES);
         self.generate_service(name_field, id, name)
     }
 
     fn random_check(&mut self, node: &str) -> Value {
-        let (id, service) = (self.pick(CHECK_IDS), self.pick(&["", "s1", "s2", "s3"]));
+        let id = self.pick(CHECK_IDS);
+        let service = self.pick(&["", "s1", "s2", "s3"]);
         // Always set `ServiceName`. In a transaction, Consul 1.8.7 authorizes a check only by this field, and treats a
         // missing value as "".
         json!({"Node": node, "CheckID": self.pick(&[id, id, ""]), "Name": id, "ServiceID": service,
@@ -162,7 +165,8 @@ impl Case {
             }
             _ => {
                 let node = self.pick(NODES);
-                let (service, check) = (self.pick(&["", "", "s1", "s3"]), self.pick(&["", "c2", "c3", "c4"]));
+                let service = self.pick(&["", "", "s1", "s3"]);
+                let check = self.pick(&["", "c2", "c3", "c4"]);
                 let removal =
                     format!("PUT catalog/deregister {}", json!({"Node": node, "ServiceID": service, "CheckID": check}));
                 let create = format!("PUT session/create {}", json!({"Node": node, "Checks": [], "NodeChecks": []}));
@@ -173,7 +177,8 @@ impl Case {
     }
 
     fn generate_catalog_reads(&mut self) -> Vec<String> {
-        let (node, service) = (self.pick(NODES), self.pick(SERVICES));
+        let node = self.pick(NODES);
+        let service = self.pick(SERVICES);
         let lists = [
             "catalog/nodes",
             "catalog/services",
@@ -211,7 +216,8 @@ impl Case {
     }
 
     fn random_catalog_txn_operation(&mut self) -> Value {
-        let (verb, node) = (self.pick(&["set", "set", "delete", "get", "cas"]), self.pick(NODES));
+        let verb = self.pick(&["set", "set", "delete", "get", "cas"]);
+        let node = self.pick(NODES);
         match self.random.random_range(0..5) {
             0 => json!({"Node": {"Verb": verb, "Node": self.random_node()}}),
             1 | 2 => json!({"Service": {"Verb": verb, "Node": node, "Service": self.random_service("Service")}}),
@@ -229,7 +235,8 @@ impl Case {
         let own =
             json!({"Name": "c3", "TTL": "1h", "Status": "passing", "Notes": self.new_unique_marker("node", "agent")});
         self.state.push(format!("PUT agent/check/register {own}"));
-        let (id, check) = (self.pick(SERVICE_IDS), self.pick(CHECK_IDS));
+        let id = self.pick(SERVICE_IDS);
+        let check = self.pick(CHECK_IDS);
         let mut service = self.random_service("Name");
         if self.random.random_bool(0.5) {
             service["Check"] = json!({"CheckID": check, "TTL": "1h"});
@@ -262,7 +269,8 @@ impl Case {
                 self.state.push(format!("PUT kv/{key}?flags={marker} {marker}"));
             }
         }
-        let (key, prefix) = (self.pick(KEYS), self.pick(KEY_PREFIXES));
+        let key = self.pick(KEYS);
+        let prefix = self.pick(KEY_PREFIXES);
         let verbs = ["set", "cas", "get", "get-tree", "delete", "delete-tree", "check-not-exists"];
         let ops = [key, self.pick(KEYS)].map(|key| json!({"KV": {"Verb": self.pick(&verbs), "Key": key}}));
         vec![

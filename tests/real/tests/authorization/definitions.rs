@@ -61,8 +61,8 @@ fn a_check_never_gets_the_default_token_if_it_was_registered_with_a_service_toke
     root.call_ok("PUT kv/pin 4711");
     let reader = root.create_token_with_policy("reader", r#"key "pin" { policy = "read" }"#);
     root.set_agent_token("default", &reader);
-    let (web, url) =
-        (root.create_token_with_policy("web", WRITE_WEB_RULES), format!("http://{}:8500/v1/kv/pin?raw", agent.address));
+    let web = root.create_token_with_policy("web", WRITE_WEB_RULES);
+    let url = format!("http://{}:8500/v1/kv/pin?raw", agent.address);
     assert_eq!(Api::of(&agent, "").call("GET kv/pin?raw").text(), "4711");
 
     let redirect = format!("http://{}/", start_fixed_response_server("302 Found", &format!("Location: {url}\r\n"), ""));
@@ -135,11 +135,9 @@ fn the_usable_by_setting_restricts_a_plugin_to_the_listed_services() {
 #[test]
 fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
     let directory = tempfile::tempdir().unwrap();
-    let (db, app, metrics) = (
-        start_fixed_response_server("200 OK", "", "rows"),
-        start_fixed_response_server("200 OK", "", "app"),
-        start_fixed_response_server("200 OK", "", "up"),
-    );
+    let db = start_fixed_response_server("200 OK", "", "rows");
+    let app = start_fixed_response_server("200 OK", "", "app");
+    let metrics = start_fixed_response_server("200 OK", "", "up");
     let config = "connect { sidecars = true }\n";
     let (mut agent, root) = start(directory.path(), config);
     let web = root.create_token_with_policy("web", WRITE_WEB_RULES);

@@ -26,7 +26,10 @@ fn markers_in_response(case: &Case, response: &Response) -> BTreeSet<String> {
 #[test]
 fn lictor_allows_nothing_that_consul_denies() {
     let [lictor, consul] = [Binary::Lictor, Binary::Consul].map(AgentPair::start);
-    let (mut differences, mut both_deny, mut both_allow, mut stricter) = (Vec::new(), 0, 0, 0);
+    let mut differences = Vec::new();
+    let mut both_deny = 0;
+    let mut both_allow = 0;
+    let mut stricter = 0;
     let seeds = seeds_to_run(400);
     for case in seeds.clone().map(Case::new) {
         let (_, caller, request) = lictor.set_up_case(&case);
@@ -55,7 +58,8 @@ fn lictor_allows_nothing_that_consul_denies() {
         both_allow += usize::from(ours.status == 200 && theirs.status == 200);
         stricter += usize::from(is_denied(&ours) && theirs.status == 200);
     }
-    let (count, looser) = (seeds.count(), differences.len());
+    let count = seeds.count();
+    let looser = differences.len();
     println!(
         "{count} cases: both allow {both_allow}, both deny {both_deny}, only lictor denies {stricter}, only Consul denies {looser}"
     );

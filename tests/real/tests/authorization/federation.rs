@@ -150,7 +150,8 @@ fn intentions_are_replicated_without_token_replication() {
     let has = |api: &Api, service| api.call_for_status(&format!("GET {}", exact(service))) == 200;
     let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
     let dc2 = start_secondary(&primary, &[&format!("-hcl=acl {{ tokens {{ master = {DC2_MANAGEMENT_TOKEN:?} }} }}")]);
-    let (there, own) = (root.for_agent(&dc2), Api::of(&dc2, DC2_MANAGEMENT_TOKEN));
+    let there = root.for_agent(&dc2);
+    let own = Api::of(&dc2, DC2_MANAGEMENT_TOKEN);
 
     assert_eq!([deny(&root, "db"), deny(&there, "early")], [200, 200]);
     assert!(has(&there, "early") && !has(&root, "early"), "without a replication token, a new intention is local");

@@ -111,7 +111,8 @@ impl MockIdentityProvider {
 }
 
 fn respond(stream: impl Read + Write, exchanges: &Mutex<MockServerState>) -> io::Result<()> {
-    let (mut stream, mut request) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut request = String::new();
     while stream.read_line(&mut request)? > "\r\n".len() {}
     let length = request.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     stream.by_ref().take(length.unwrap_or(0)).read_to_string(&mut request)?;

@@ -21,14 +21,16 @@ fn routes_without_token() -> Vec<(String, String)> {
 /// Starts an agent that serves HTTP, HTTPS and a Unix socket. Also returns the `curl` arguments for each listener. The
 /// last of them is the URL without a path.
 fn start(files: &Files, name: &str, seeds: &[Ipv4Addr], flags: &[&str]) -> (Agent, [Vec<String>; 3]) {
-    let (address, socket) = (unique_address(), files.path(&format!("{name}.sock")));
+    let address = unique_address();
+    let socket = files.path(&format!("{name}.sock"));
     let listeners = format!(
         r#"-hcl=addresses {{ http = "{address} unix://{socket}" }} ports {{ https = 8501 }}
         tls {{ https {{ cert_file = "{}" key_file = "{}" }} }}"#,
         files.path("leaf.pem"),
         files.path("leaf.key")
     );
-    let (node, data_dir) = (format!("-node={name}"), format!("-data-dir={}", files.path(name)));
+    let node = format!("-node={name}");
+    let data_dir = format!("-data-dir={}", files.path(name));
     let joins = Vec::from_iter(seeds.iter().map(|seed| format!("-retry-join={seed}")));
     let common = [node, data_dir, listeners, default_deny_acl_flag(""), root_token_flag()];
     let arguments = Vec::from_iter(common.iter().chain(&joins).map(String::as_str).chain(flags.iter().copied()));

@@ -75,8 +75,9 @@ fn login_picks_up_rotated_signing_keys_and_uses_cached_keys_during_an_issuer_out
 #[test]
 fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (issuer, other, key) =
-        (MockIdentityProvider::start("https"), MockIdentityProvider::start("https"), SigningKey::new("a"));
+    let issuer = MockIdentityProvider::start("https");
+    let other = MockIdentityProvider::start("https");
+    let key = SigningKey::new("a");
     issuer.set_ok_response(
         OIDC_DISCOVERY_PATH,
         &json!({"issuer": issuer.url, "jwks_uri": format!("{}/moved", issuer.url)}),
@@ -101,10 +102,12 @@ fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
 #[test]
 fn a_login_fails_and_the_cause_is_logged_if_the_issuer_misbehaves() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (issuer, plain, key) =
-        (MockIdentityProvider::start("https"), MockIdentityProvider::start("http"), SigningKey::new("a"));
+    let issuer = MockIdentityProvider::start("https");
+    let plain = MockIdentityProvider::start("http");
+    let key = SigningKey::new("a");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (url, plain_keys) = (&issuer.url, format!("{}/keys", plain.url));
+    let url = &issuer.url;
+    let plain_keys = format!("{}/keys", plain.url);
     plain.set_ok_response("/keys", &key.key_set());
     issuer.set_ok_response("/huge", &json!({"keys": key.key_set()["keys"], "padding": "x".repeat(1 << 20)}));
     issuer.set_ok_response("/text", &json!("not a key set"));
@@ -138,7 +141,8 @@ fn a_login_fails_and_the_cause_is_logged_if_the_issuer_misbehaves() {
 #[test]
 fn rsa_signatures_made_by_openssl_are_verified() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (issuer, directory) = (MockIdentityProvider::start("http"), tempfile::tempdir().unwrap());
+    let issuer = MockIdentityProvider::start("http");
+    let directory = tempfile::tempdir().unwrap();
     let openssl = |arguments: &str| {
         expect_success(
             installed_tool_command("openssl")
@@ -177,7 +181,8 @@ fn rsa_signatures_made_by_openssl_are_verified() {
 #[test]
 fn an_unsafe_auth_method_setting_is_rejected_with_the_reason() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (plain, jwt) = (MockIdentityProvider::start("http"), SigningKey::new("a").sign(&json!({})));
+    let plain = MockIdentityProvider::start("http");
+    let jwt = SigningKey::new("a").sign(&json!({}));
     let https = plain.url.replace("http", "https");
     for (kind, config, reason) in [
         ("jwt", json!({"JWKSURL": "file:///keys"}), "JWKSURL must be an http:// or https:// URL"),
@@ -199,7 +204,8 @@ fn an_unsafe_auth_method_setting_is_rejected_with_the_reason() {
 #[test]
 fn a_kubernetes_login_gets_the_permissions_that_are_bound_to_its_service_account() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (cluster, key) = (MockIdentityProvider::start("https"), SigningKey::new("a"));
+    let cluster = MockIdentityProvider::start("https");
+    let key = SigningKey::new("a");
     let [expired, reviewer, pod] = ["expired", "reviewer", "pod"].map(|subject| key.sign(&json!({"sub": subject})));
     let acl = |words: &[&str]| {
         let (succeeded, output) = agent.run_cli(&[&["acl"], words, &["-token", ROOT_TOKEN]].concat());

@@ -31,7 +31,8 @@ pub struct Policy {
 
 impl Policy {
     pub fn random(random: &mut StdRng) -> Policy {
-        let (services, nodes) = ([SERVICES, &["*"]].concat(), [NODES, &["agent"]].concat());
+        let services = [SERVICES, &["*"]].concat();
+        let nodes = [NODES, &["agent"]].concat();
         let kinds = [
             ("service", &services[..], &["", "", "w", "d"][..]),
             ("query", SERVICES, &["", "d"]),

@@ -28,8 +28,8 @@ fn read_all_records(root: &Api) -> BTreeMap<String, StoredRecord> {
         for content in items {
             let (kind, name) =
                 if table == "check" && content["ServiceID"] == "" { ("node", "Node") } else { (kind, name) };
-            let (identity, owner) =
-                (format!("{table} {node:?} {}", content[id]), (kind, json_str_or_empty(&content[name]).to_owned()));
+            let identity = format!("{table} {node:?} {}", content[id]);
+            let owner = (kind, json_str_or_empty(&content[name]).to_owned());
             records.insert(identity, StoredRecord { owner, node: node.map(str::to_owned), content });
         }
     };
@@ -83,8 +83,11 @@ fn describe_forbidden_read(case: &Case, response: &Response) -> Option<String> {
 
 #[test]
 fn a_request_can_read_and_modify_only_the_records_that_its_token_allows() {
-    let (subject, seeds) = (AgentPair::start(Binary::Lictor), seeds_to_run(1_000));
-    let (mut violations, mut writes, mut reads) = (BTreeMap::new(), 0, 0);
+    let subject = AgentPair::start(Binary::Lictor);
+    let seeds = seeds_to_run(1_000);
+    let mut violations = BTreeMap::new();
+    let mut writes = 0;
+    let mut reads = 0;
     for case in seeds.clone().map(Case::new) {
         let (root, caller, request) = subject.set_up_case(&case);
         let before = read_all_records(root);

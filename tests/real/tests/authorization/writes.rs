@@ -24,8 +24,8 @@ fn register_node_with_services(root: &Api) {
 fn creating_or_renaming_a_node_requires_permission_for_every_affected_node_name() {
     let (agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     register_node_with_services(&root);
-    let (anonymous, n2) =
-        (Api::of(&agent, ""), root.create_token_with_policy("n2", r#"node "n2" { policy = "write" }"#));
+    let anonymous = Api::of(&agent, "");
+    let n2 = root.create_token_with_policy("n2", r#"node "n2" { policy = "write" }"#);
     let register = |node: &str, id: &str| {
         format!(
             "PUT catalog/register {}",

@@ -74,8 +74,8 @@ fn an_agent_uses_a_kubeconfig_to_list_pods_and_joins_them() {
     };
     let start = |name: &str| {
         let join = format!("-retry-join={K8S_JOIN_STRING} kubeconfig={:?}", directory.path().join("kubeconfig"));
-        let (node, data_dir) =
-            (format!("-node={name}"), format!("-data-dir={}", directory.path().join(name).display()));
+        let node = format!("-node={name}");
+        let data_dir = format!("-data-dir={}", directory.path().join(name).display());
         Agent::start(Binary::Lictor, &[&node, &data_dir, &join, "-retry-interval=100ms"])
     };
     let trust = format!("certificate-authority: {CA_FILE}");

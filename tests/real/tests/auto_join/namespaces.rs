@@ -18,7 +18,8 @@ fn start_server(host: &Host) -> Agent {
 
 #[test]
 fn an_agent_retries_joining_until_a_server_is_announced_over_mdns() {
-    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(2);
+    let directory = tempfile::tempdir().unwrap();
     let mut responder = Responder::start(network.host(1));
     responder.publish_or_withdraw_instance("Printer", "_ipp._tcp", 631);
     let mut server = start_server(network.host(1));
@@ -42,7 +43,8 @@ fn an_agent_retries_joining_until_a_server_is_announced_over_mdns() {
 
 #[test]
 fn a_server_announces_itself_by_mdns_once_its_interface_gets_an_address() {
-    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(2);
+    let directory = tempfile::tempdir().unwrap();
     let host = network.host(1);
     let ip = |words: &str| assert!(host.command(Path::new("ip")).args(words.split(' ')).status().unwrap().success());
     let mut neighbor = Responder::start(host);
@@ -62,8 +64,10 @@ fn a_server_announces_itself_by_mdns_once_its_interface_gets_an_address() {
 
 #[test]
 fn a_pod_joins_with_its_service_account() {
-    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
-    let (pod, other) = (network.host(0), network.host(1));
+    let network = Network::with_hosts(2);
+    let directory = tempfile::tempdir().unwrap();
+    let pod = network.host(0);
+    let other = network.host(1);
     let mut server = start_server(other);
     let api = ApiServer::start(other.command(&python_path()), directory.path(), other.address, other.address);
     fs::copy(directory.path().join(CA_FILE), directory.path().join("ca.crt")).unwrap();
@@ -76,8 +80,8 @@ fn a_pod_joins_with_its_service_account() {
     command
         .env("KUBERNETES_SERVICE_HOST", other.address.to_string())
         .env("KUBERNETES_SERVICE_PORT", api.port.to_string());
-    let (join, data_dir) =
-        (format!("-retry-join={K8S_JOIN_STRING}"), format!("-data-dir={}/data", directory.path().display()));
+    let join = format!("-retry-join={K8S_JOIN_STRING}");
+    let data_dir = format!("-data-dir={}/data", directory.path().display());
     let mut client = Agent::spawn(command, pod.address, &["-node=finder", &data_dir, &join, "-retry-interval=1s"]);
     client.wait_for_line("Join cluster completed");
     server.wait_for_line("finder");

@@ -89,7 +89,8 @@ fn all_agents_reconnect_after_a_hub_is_rebuilt_from_its_backup() {
 
 #[test]
 fn old_and_new_clients_renew_their_certificates_after_a_restore() {
-    let (mut lab, flags) = (Lab::new(), [VERIFY_TLS_FLAG, r#"-hcl=certificate_lifetime = "1m""#]);
+    let mut lab = Lab::new();
+    let flags = [VERIFY_TLS_FLAG, r#"-hcl=certificate_lifetime = "1m""#];
     let server = lab.bootstrap("server", &flags);
     let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&new_invitation_flag(&lab, &server, "invite")]));
     lab.run(&server, "revoke revoked");

@@ -12,7 +12,8 @@ fn disk_format(lab: &Lab, name: &str) -> u8 {
 #[test]
 fn a_restore_raises_the_disk_format_only_to_that_of_the_snapshot() {
     let mut lab = Lab::new();
-    let (old, new) = (lab.bootstrap("old", &[]), lab.bootstrap("new", &[]));
+    let old = lab.bootstrap("old", &[]);
+    let new = lab.bootstrap("new", &[]);
     lab.run(&old, "snapshot save small.snap");
     // An archive of more than 1 MiB is restored in parts.
     let mut noise = vec![0; 400_000];

@@ -12,7 +12,8 @@ const WRITE_KEYS_RULES: &str = r#"key_prefix "" { policy = "write" }"#;
 
 #[test]
 fn an_import_from_consul_preserves_token_permissions_and_stored_data() {
-    let (lab, (_consul, old)) = (Lab::new(), start_default_deny_server(Binary::Consul, &[]));
+    let lab = Lab::new();
+    let (_consul, old) = start_default_deny_server(Binary::Consul, &[]);
     let policy =
         |name| format!("acl/policy/{}", json_str_or_empty(&old.call_ok(&format!("GET acl/policy/name/{name}"))["ID"]));
     let [deleted, reused, renamed] =
@@ -80,7 +81,8 @@ fn an_import_from_consul_preserves_token_permissions_and_stored_data() {
 
 #[test]
 fn a_rejected_record_is_reported_and_the_others_are_imported() {
-    let (lab, (_consul, old)) = (Lab::new(), start_default_deny_server(Binary::Consul, &[]));
+    let lab = Lab::new();
+    let (_consul, old) = start_default_deny_server(Binary::Consul, &[]);
     old.call_ok(&format!("PUT kv/large {}", "x".repeat(5_000)));
     old.call_ok("PUT kv/small v");
     lab.run(&old, "snapshot save consul.snap");
@@ -112,7 +114,8 @@ fn every_kind_of_config_entry_is_imported_unchanged() {
         {"Kind": "terminating-gateway", "Name": "out", "Services": [{"Name": "legacy", "CAFile": "/ca.pem", "SNI":
             "legacy.example"}]},
     ]);
-    let (lab, (_consul, old)) = (Lab::new(), start_default_deny_server(Binary::Consul, &[]));
+    let lab = Lab::new();
+    let (_consul, old) = start_default_deny_server(Binary::Consul, &[]);
     for entry in entries.as_array().unwrap() {
         old.call_ok(&format!("PUT config {entry}"));
     }

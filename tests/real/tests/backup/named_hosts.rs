@@ -46,7 +46,8 @@ impl Lab {
     pub fn start_binary(&mut self, binary: Binary, name: &'static str, flags: &[&str]) -> Api {
         self.kill(name);
         let address = *self.addresses.entry(name).or_insert_with(unique_address);
-        let (node, data_dir) = (format!("-node={name}"), format!("-data-dir={}", self.path(name)));
+        let node = format!("-node={name}");
+        let data_dir = format!("-data-dir={}", self.path(name));
         let base = [&node, &data_dir, "-retry-interval=1s", "-retry-interval-wan=1s"];
         self.agents.insert(name, Agent::start_at(address, binary, &[&base, flags].concat()));
         self.agent(name).wait_for_line("agent running!");

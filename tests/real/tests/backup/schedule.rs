@@ -82,7 +82,8 @@ fn backups_continue_after_the_raft_index_goes_back() {
 
 #[test]
 fn invalid_backup_settings_are_rejected() {
-    let (lab, offline) = (Lab::new(), Api { address: real::address::unique_address(), secret: String::new() });
+    let lab = Lab::new();
+    let offline = Api { address: real::address::unique_address(), secret: String::new() };
     let config = r#"data_dir = "x" bind_addr = "127.0.0.1" backup { interval = "0s" retain = -1 }"#;
     fs::write(lab.path("agent.hcl"), config).unwrap();
     let error = lab.try_run(&offline, "validate agent.hcl").unwrap_err();

@@ -52,7 +52,9 @@ fn the_backup_of_another_datacenter_needs_force_to_overwrite_data() {
 
 #[test]
 fn snapshots_can_be_saved_and_restored_through_any_kind_of_agent() {
-    let (mut lab, acl, token) = (Lab::new(), default_deny_acl_flag(""), root_token_flag());
+    let mut lab = Lab::new();
+    let acl = default_deny_acl_flag("");
+    let token = root_token_flag();
     let leader = lab.bootstrap("leader", &[&acl, &token]);
     let join = format!("-retry-join={}", leader.address);
     let follower = lab.start("follower", &["-server", &join, &acl, &token]);
@@ -92,7 +94,8 @@ fn an_interrupted_or_damaged_restore_changes_nothing() {
     }
 
     let applied = || server.call_ok("GET agent/self")["Stats"]["raft"]["applied_index"].take();
-    let (before, mut upload) = (applied(), begin_upload(&server, archive.len()));
+    let before = applied();
+    let mut upload = begin_upload(&server, archive.len());
     upload.send(&archive).unwrap();
     eventually("start of the restore", || applied() != before);
     lab.bootstrap("server", &[]);

@@ -65,7 +65,8 @@ fn the_binary_completes_the_line_that_the_shell_passes() {
 #[test]
 fn completion_is_installed_once_and_removed_without_other_changes() {
     let home = tempfile::tempdir().unwrap();
-    let (file, original) = (home.path().join(".bashrc"), b"# Gr\xfc\xdfe\n");
+    let file = home.path().join(".bashrc");
+    let original = b"# Gr\xfc\xdfe\n";
     fs::write(&file, original).unwrap();
     let run =
         |flag| expect_success(Command::new(Binary::Lictor.path()).arg(flag).env("HOME", home.path()).output().unwrap());

@@ -134,7 +134,8 @@ fn a_misspelled_key_in_any_block_is_reported_with_its_location_and_a_suggestion(
     let mut failures = Vec::new();
     for path in SAMPLE_CONFIG_KEYS.split(' ') {
         let (blocks, key) = path.rsplit_once('.').unwrap();
-        let (blocks, wrong) = (blocks.split('.').collect::<Vec<_>>(), format!("{key}q"));
+        let blocks = blocks.split('.').collect::<Vec<_>>();
+        let wrong = format!("{key}q");
         for (file, text) in ["a.hcl", "a.json"].into_iter().zip(nest_in_blocks(&blocks, &wrong)) {
             shell.write(file, &text);
             let hint = format!("{file}:{}: `{wrong}` is not a known setting. Did you mean `{key}`?", blocks.len() + 1);

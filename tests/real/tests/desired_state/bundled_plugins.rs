@@ -20,7 +20,8 @@ fn run_in_fleet(lab: &Lab, plugins: &str, words: &[&str]) -> (bool, String) {
 
 #[test]
 fn each_assignment_has_its_own_grants_for_one_loaded_plugin() {
-    let (lab, plugins) = (Lab::new(), plugin_directory(&["script"]));
+    let lab = Lab::new();
+    let plugins = plugin_directory(&["script"]);
     let hub = lab.start_hub("hub", "");
     let limits = format!(r#"plugin_dir = {plugins:?} fleet {{ plugin_allow {{ directories = ["$LAB/fleet"] }} }}"#);
     let server = lab.start("server", unique_address(), &[], &(site_config(&[&hub], 1) + &limits));
@@ -65,8 +66,10 @@ fn each_assignment_has_its_own_grants_for_one_loaded_plugin() {
 
 #[test]
 fn two_devices_of_the_manual_are_checked_at_one_site_that_permits_their_subnet() {
-    let (lab, plugins) = (Lab::new(), plugin_directory(&["script"]));
-    let (hub, devices) = (lab.start_hub("hub", ""), [(); 2].map(|()| start_web_device(&[])));
+    let lab = Lab::new();
+    let plugins = plugin_directory(&["script"]);
+    let hub = lab.start_hub("hub", "");
+    let devices = [(); 2].map(|()| start_web_device(&[]));
     let subnets = devices.each_ref().map(|device| format!("http://[127.0.0.0/8]:{}", device.address.port()));
     let limits = format!("plugin_dir = {plugins:?} fleet {{ plugin_allow {{ urls = {subnets:?} }} }}");
     let site = lab.start("site", unique_address(), &[], &(site_config(&[&hub], 1) + &limits));
@@ -98,7 +101,8 @@ fn two_devices_of_the_manual_are_checked_at_one_site_that_permits_their_subnet()
 
 #[test]
 fn validation_names_the_line_of_a_mistake_for_any_plugin() {
-    let (lab, plugins) = (Lab::new(), plugin_directory(&["redis", "minijinja"]));
+    let lab = Lab::new();
+    let plugins = plugin_directory(&["redis", "minijinja"]);
     lab.write("fleet/a.j2", "${site}\n{% for %}\n");
     lab.write(
         "fleet/fleet.hcl",
@@ -129,7 +133,8 @@ fn validation_names_the_line_of_a_mistake_for_any_plugin() {
 
 #[test]
 fn a_script_file_is_run_and_tested_in_its_fleet_directory() {
-    let (lab, plugins) = (Lab::new(), plugin_directory(&["script"]));
+    let lab = Lab::new();
+    let plugins = plugin_directory(&["script"]);
     lab.write("fleet/ups.js", "\u{feff}passing(config.text)\r\n");
     lab.write(
         "fleet/tests.hcl",
@@ -150,9 +155,11 @@ fn a_script_file_is_run_and_tested_in_its_fleet_directory() {
 
 #[test]
 fn a_map_reaches_the_renderer_in_its_written_order_and_an_error_names_its_line() {
-    let (lab, plugins) = (Lab::new(), plugin_directory(&["minijinja"]));
+    let lab = Lab::new();
+    let plugins = plugin_directory(&["minijinja"]);
     let hub = lab.start_hub("hub", "");
-    let (config, text) = (r#"config { vars { rules { office = "allow" all = "deny" } } }"#, "{{ rules | join(',') }}");
+    let config = r#"config { vars { rules { office = "allow" all = "deny" } } }"#;
+    let text = "{{ rules | join(',') }}";
     let template = |file: &str, text: &str| {
         format!(r#"template {{ renderer = "minijinja" destination = "$LAB/out/{file}" contents = "{text}" {config} }}"#)
     };

@@ -119,7 +119,8 @@ fn prometheus_scrapes_the_check_metrics_of_all_nodes_of_a_site_from_the_hub() {
 
 #[test]
 fn only_one_hub_server_sends_a_sites_check_metrics_to_prometheus() {
-    let (lab, prometheus) = (Lab::new(), start_prometheus("{}"));
+    let lab = Lab::new();
+    let prometheus = start_prometheus("{}");
     let config = format!("remote_write {{ url = \"http://{}/api/v1/write\" }}", prometheus.address);
     let hub = lab.start_hub("hub", &config);
     let _site = start_site_with_measurements(&lab, &hub, "");
@@ -142,7 +143,8 @@ fn only_one_hub_server_sends_a_sites_check_metrics_to_prometheus() {
 
 #[test]
 fn a_restarted_hub_does_not_send_the_same_check_metrics_to_prometheus_again() {
-    let (lab, prometheus) = (Lab::new(), start_prometheus("{}"));
+    let lab = Lab::new();
+    let prometheus = start_prometheus("{}");
     let config = format!("remote_write {{ url = \"http://{}/api/v1/write\" }}", prometheus.address);
     let hub = lab.start_hub("hub", &config);
     lab.write("reading", "OK | air=-18.5C");
@@ -160,7 +162,9 @@ fn a_restarted_hub_does_not_send_the_same_check_metrics_to_prometheus_again() {
 
 #[test]
 fn no_sample_is_dropped_when_a_site_switches_servers_while_samples_are_queued() {
-    let (lab, prometheus, relay) = (Lab::new(), start_prometheus("{}"), Relay::new());
+    let lab = Lab::new();
+    let prometheus = start_prometheus("{}");
+    let relay = Relay::new();
     let config = |token: &str| {
         let url = format!("http://{}/api/v1/write", prometheus.address);
         format!("{} remote_write {{ url = {url:?} credential_file = \"$LAB/{token}\" }}", relay.hub_config())
@@ -177,7 +181,8 @@ fn no_sample_is_dropped_when_a_site_switches_servers_while_samples_are_queued() 
     let second = lab.start("second", unique_address(), &[], &second_config);
     poll_until(WAIT_TIMEOUT, "the shared value", || scrape(&second, "").contains("} -18.5\n").then_some(()));
 
-    let (address, site_file) = (site.address, lab.path("box.hcl").display().to_string());
+    let address = site.address;
+    let site_file = lab.path("box.hcl").display().to_string();
     site.signal(rustix::process::Signal::TERM);
     site.wait();
     relay.switch_to(second.address);
@@ -203,7 +208,9 @@ fn read_request(stream: &TcpStream) -> Option<(String, Vec<u8>)> {
 
 #[test]
 fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
-    let (lab, (requests_tx, requests), (statuses, statuses_rx)) = (Lab::new(), mpsc::channel(), mpsc::channel());
+    let lab = Lab::new();
+    let (requests_tx, requests) = mpsc::channel();
+    let (statuses, statuses_rx) = mpsc::channel();
     [422, 503, 302, 204, 401, 429, 204, 204].into_iter().for_each(|status| statuses.send(status).unwrap());
     let receiver = start_mock_server(move |mut stream| {
         let (Some(request), Ok(status)) = (read_request(&stream), statuses_rx.try_recv()) else { return };
@@ -268,7 +275,8 @@ fn fleet_validate_reports_which_field_is_invalid_in_a_values_block() {
 
 #[test]
 fn a_redirect_is_followed_and_relabeling_or_removing_a_site_ends_its_series() {
-    let (lab, prometheus) = (Lab::new(), start_prometheus("{}"));
+    let lab = Lab::new();
+    let prometheus = start_prometheus("{}");
     let redirect = format!(
         "HTTP/1.1 307 Moved\r\nlocation: http://{}/api/v1/write\r\ncontent-length: 0\r\n\r\n",
         prometheus.address
@@ -289,7 +297,8 @@ fn a_redirect_is_followed_and_relabeling_or_removing_a_site_ends_its_series() {
 #[test]
 fn a_series_with_the_default_interval_is_always_visible_to_a_rule() {
     // All times are a twentieth of the defaults.
-    let (lab, interval_s) = (Lab::new(), agent_fleet_records::values::ValueRule::default().interval_seconds / 20);
+    let lab = Lab::new();
+    let interval_s = agent_fleet_records::values::ValueRule::default().interval_seconds / 20;
     let rule = "{ alert: Warm, expr: 'lictor_check_air_celsius > -15', for: 45s }";
     let rules = lab.write("rules.yml", &format!("groups: [{{ name: all, interval: 500ms, rules: [{rule}] }}]"));
     let prometheus = start_prometheus_with_lookback(&format!("rule_files: [{rules:?}]"), 15);

@@ -58,8 +58,9 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
         r#"{FLEET_LIMITS_CONFIG} acl {{ enabled = true default_policy = "deny"
           tokens {{ initial_management = "{ROOT_TOKEN}" agent = "{AGENT_TOKEN}" default = "{AGENT_TOKEN}" }} }}"#
     );
-    let (server_config, server_address, client_address) =
-        (site_config(&[&hub], 1) + &common, unique_address(), unique_address());
+    let server_config = site_config(&[&hub], 1) + &common;
+    let server_address = unique_address();
+    let client_address = unique_address();
     let client_config = format!(r#"datacenter = "shop" node_meta {{ role = "till" }} {common}"#);
     let start_server = || lab.start("server", server_address, &[], &server_config);
     let start_client = || lab.start("client", client_address, &[server_address], &client_config);
@@ -78,7 +79,8 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
         &json!({"SecretID": AGENT_TOKEN, "NodeIdentities": nodes, "Policies": [{"Name": "till"}]}),
     );
     server.kill();
-    let (server, client) = (start_server(), start_client());
+    let server = start_server();
+    let client = start_client();
     wait_for_json(&server, "/v1/catalog/service/till", |found| found.as_array().is_some_and(|all| all.len() == 2));
 
     // Apply a second revision, with CHF instead of EUR. The assignment uses the currency in two places:
@@ -135,7 +137,8 @@ fn a_client_agent_keeps_hub_definitions_across_a_restart_while_no_server_is_reac
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let server = lab.start("server", unique_address(), &[], &site_config(&[&hub], 1));
-    let (address, seeds) = (unique_address(), [server.address]);
+    let address = unique_address();
+    let seeds = [server.address];
     let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
     lab.apply(&hub, r#"assignment "all" { service { name = "till" check { ttl = "1h" } } }"#);
     wait_for_json(&client, "/v1/agent/services", |services| services["till"].is_object());
@@ -204,11 +207,13 @@ fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current()
     let hub = lab.start_hub("hub", "");
     let commands = r#"{ good = "echo >> $LAB/good", bad = "echo >> $LAB/bad; false" }"#;
     let limits = format!(r#"fleet {{ template_directories = ["$LAB/out"] commands = {commands} }}"#);
-    let (config, address) = (site_config(&[&hub], 1) + &limits, unique_address());
+    let config = site_config(&[&hub], 1) + &limits;
+    let address = unique_address();
     let site = lab.start("site", address, &[], &config);
     let template =
         |name: &str, more: &str| format!(r#"template {{ contents = "a" destination = "$LAB/out/{name}" {more} }}"#);
-    let (good, bad) = (r#"command = "good""#, r#"command = "bad""#);
+    let good = r#"command = "good""#;
+    let bad = r#"command = "bad""#;
     let steps =
         [Some(bad), None, Some(bad), Some(""), Some(r#"check = "bad""#), Some(r#"check = "bad" backup = true"#)];
     for (revision, step) in (1..).zip(steps) {

@@ -12,10 +12,12 @@ fn assignment_with_kv_value(text: &str) -> String {
 #[test]
 fn an_interrupted_transfer_resumes_instead_of_starting_over() {
     const SIZE: u64 = 5_000_000;
-    let (lab, relay) = (Lab::new(), Relay::new());
+    let lab = Lab::new();
+    let relay = Relay::new();
     let hub = lab.start_hub("hub", &relay.hub_config());
     relay.forward_to(hub.address);
-    let (config, addresses) = (site_config(&[&hub], 3), [(); 3].map(|()| unique_address()));
+    let config = site_config(&[&hub], 3);
+    let addresses = [(); 3].map(|()| unique_address());
     let start = |index: usize| lab.start(&format!("s{index}"), addresses[index], &addresses, &config);
     let servers = [0, 1, 2].map(start);
     let client = lab.start("client", unique_address(), &addresses, r#"datacenter = "shop""#);
@@ -56,10 +58,12 @@ fn an_interrupted_transfer_resumes_instead_of_starting_over() {
 
 #[test]
 fn a_site_downloads_only_the_difference_from_its_current_revision() {
-    let (lab, relay) = (Lab::new(), Relay::new());
+    let lab = Lab::new();
+    let relay = Relay::new();
     let hub = lab.start_hub("hub", &relay.hub_config());
     relay.forward_to(hub.address);
-    let (config, address) = (site_config(&[&hub], 1), unique_address());
+    let config = site_config(&[&hub], 1);
+    let address = unique_address();
     let site = lab.start("site", address, &[], &config);
     let others: String = (0..200).map(|number| format!("key{number} = \"{number}\"\n")).collect();
     let others = format!(r#"assignment "others" {{ keys "others/" {{ values = {{ {others} }} }} }}"#);
@@ -96,7 +100,8 @@ fn a_site_downloads_only_the_difference_from_its_current_revision() {
 #[test]
 fn a_site_with_two_hubs_accepts_revisions_from_only_one_of_them() {
     let lab = Lab::new();
-    let (first, second) = (lab.start_hub("west", ""), lab.start_hub("east", ""));
+    let first = lab.start_hub("west", "");
+    let second = lab.start_hub("east", "");
     lab.apply(&second, &assignment_with_kv_value("east"));
     let config = site_config(&[&first, &second], 1);
     let mut site = lab.start("site", unique_address(), &[], &config);

@@ -59,7 +59,8 @@ fn template_block(node: &str, name: &str, contents: &str) -> String {
 fn a_node_restores_its_original_files_if_a_rollout_was_undone_during_its_downtime() {
     let shop = HubAndSite::new("echo $(ls $LAB/out) $(cat $LAB/out/main) >> $LAB/reloads");
     shop.lab.write("out/main", "local");
-    let (server, till) = (shop.start_server(), shop.start_client());
+    let server = shop.start_server();
+    let till = shop.start_client();
     shop.apply(&[template_block("till", "main", "hub"), template_block("till", "conf.d/extra", "broken")]);
     shop.lab.wait_for_file_content("reloads", "conf.d main hub\n");
     till.kill();
@@ -92,7 +93,8 @@ fn the_reload_command_runs_once_when_a_revision_renames_a_rendered_file() {
 #[test]
 fn a_template_is_rendered_only_with_the_kv_keys_of_its_own_revision() {
     let shop = HubAndSite::new("for file in $LAB/out/*; do echo $(cat $file) >> $LAB/reloads; done");
-    let (_server, till) = (shop.start_server(), shop.start_client());
+    let _server = shop.start_server();
+    let till = shop.start_client();
     let apply = |version: u32| {
         let keys = format!(r#"keys "v{version}/" {{ values = {{ printer = "{version}" }} }}"#);
         let contents = format!("{version}={{{{ range ls `v{version}` }}}}{{{{ .Value }}}}{{{{ end }}}}");

@@ -8,7 +8,8 @@ use super::*;
 
 #[test]
 fn a_check_from_the_hub_can_pin_a_certificate_but_cannot_use_ungranted_tls_files() {
-    let (lab, files) = (Lab::new(), TlsFiles::generate());
+    let lab = Lab::new();
+    let files = TlsFiles::generate();
     let verify = format!("ssl_verify_client on; ssl_client_certificate {};", files.path("ca.pem"));
     let device = files.start_nginx("device", &verify);
     let url = format!("https://{}/", device.address);
@@ -22,7 +23,8 @@ fn a_check_from_the_hub_can_pin_a_certificate_but_cannot_use_ungranted_tls_files
     write_file(&lab.path("fleet/files"), "http.wasm", &fs::read(built_component_path("http-json")).expect("a plugin"));
     let apply = |granted: &str, used: &str| {
         let [certificate, key] = ["pem", "key"].map(|extension| files.path(&format!("{used}.{extension}")));
-        let (allow, pin) = (allow(granted), files.fingerprint("device"));
+        let allow = allow(granted);
+        let pin = files.fingerprint("device");
         let assignment = format!(
             r#"assignment "all" {{
               plugin "http" {{ source = "files/http.wasm" allow {{ {allow} }} limits {{ cpu = "2s" }} }}
@@ -54,7 +56,8 @@ fn assignment_with_placeholders(items: &str) -> String {
 
 #[test]
 fn a_check_from_the_hub_can_take_its_certificate_pin_from_a_site_label() {
-    let (lab, files) = (Lab::new(), TlsFiles::generate());
+    let lab = Lab::new();
+    let files = TlsFiles::generate();
     let device = files.start_nginx("device", "");
     let url = format!("https://{}/", device.address);
     let hub = lab.start_hub("hub", "");

@@ -6,7 +6,8 @@ use super::*;
 
 /// Returns a plugin version that loads, but whose schema rejects the check's config.
 fn broken_component() -> Vec<u8> {
-    let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
+    let from = br#""additionalProperties": false"#;
+    let to = br#""required":       ["missing"]"#;
     let mut component = guest_component("trivial");
     let start = component.windows(from.len()).position(|window| window == from).expect("the schema");
     component[start..start + to.len()].copy_from_slice(to);

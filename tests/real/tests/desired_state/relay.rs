@@ -48,7 +48,8 @@ impl Relay {
         self.hub.set((hub, 8302).into()).expect("the relay has one hub");
         let relay = Arc::clone(self);
         thread::spawn(move || {
-            let (mut packet, mut upstreams) = ([0; 2048], BTreeMap::new());
+            let mut packet = [0; 2048];
+            let mut upstreams = BTreeMap::new();
             while let Ok((size, site)) = relay.socket.recv_from(&mut packet) {
                 if relay.blocks_new_flows.load(Ordering::Relaxed) && !upstreams.contains_key(&site) {
                     continue;
@@ -70,7 +71,8 @@ impl Relay {
     fn open_upstream_socket(self: &Arc<Self>, site: SocketAddr) -> Arc<UdpSocket> {
         let address = self.socket.local_addr().expect("the socket is bound").ip();
         let upstream = Arc::new(UdpSocket::bind((address, 0)).expect("a free port"));
-        let (relay, from_hub) = (Arc::clone(self), Arc::clone(&upstream));
+        let relay = Arc::clone(self);
+        let from_hub = Arc::clone(&upstream);
         let is_stalled = self.stalls_new_flows.load(Ordering::Relaxed);
         thread::spawn(move || {
             let mut packet = [0; 2048];

@@ -31,7 +31,8 @@ impl HubAndRelayedSite {
     }
 
     fn start_without_revision() -> HubAndRelayedSite {
-        let (lab, relay) = (Lab::new(), Relay::new());
+        let lab = Lab::new();
+        let relay = Relay::new();
         let hub = lab.start_hub("hub", &relay.hub_config());
         relay.forward_to(hub.address);
         fs::create_dir(lab.path("out")).expect("the directory is writable");
@@ -66,7 +67,8 @@ impl HubAndRelayedSite {
     fn define_closed_maintenance_window(&self) {
         let since = get_json(&self.hub, "/v1/site/shop")["Since"].take();
         let hour = (since.as_str().expect("a time")[11..13].parse::<u32>().expect("an hour") + 12) % 24;
-        let (start, end) = (format!("-start={hour}:00"), format!("-end={hour}:30"));
+        let start = format!("-start={hour}:00");
+        let end = format!("-end={hour}:30");
         self.hub.run_cli_ok(&["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]);
     }
 

@@ -111,8 +111,9 @@ fn unpack_archive(archive: &PathBuf) -> String {
 
 #[test]
 fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
-    let (lab, (target, received), (alerts, alerted)) =
-        (Lab::new(), start_request_echo_server(500), start_request_echo_server(200));
+    let lab = Lab::new();
+    let (target, received) = start_request_echo_server(500);
+    let (alerts, alerted) = start_request_echo_server(200);
     let fill = |text: &str| {
         let files = [("$HTTP_JSON", "http_json"), ("$WEBHOOK", "webhook")];
         let text = files.iter().fold(text.to_owned(), |text, (name, file)| {
@@ -130,8 +131,8 @@ fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
         .map(|kind| format!("{kind}_prefix \"\" {{ policy = \"write\" }}"))
         .join(" ");
     let config = lab.write("site.hcl", &format!("wan {{ hub_policy = {rules:?} }} {}", fill(SITE_CONFIG)));
-    let (data, join) =
-        (format!("-data-dir={}", lab.path("site").display()), format!("-retry-join-wan=\"{invitation}\""));
+    let data = format!("-data-dir={}", lab.path("site").display());
+    let join = format!("-retry-join-wan=\"{invitation}\"");
     let flags = ["-server", "-bootstrap", "-node=site", "-datacenter=shop", &data, &join, "-config-file", &config];
     let mut site = Agent::start_with_env(Binary::Lictor, &[("HOOK", format!("{FAKE_SECRET_PREFIX}hookenv"))], &flags);
     site.wait_for_leadership();
@@ -162,7 +163,8 @@ fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
         );
         places.insert(route.to_owned(), responses.map(|response| response.text()).concat());
     }
-    let (debug, snapshot) = (lab.path("debug"), lab.path("site.snap"));
+    let debug = lab.path("debug");
+    let snapshot = lab.path("site.snap");
     site.run_cli_ok(&["debug", "-duration=2s", "-interval=1s", "-output", debug.to_str().unwrap()]);
     places.insert("debug archive".to_owned(), unpack_archive(&debug.with_extension("tar.gz")));
     places.insert("doctor".to_owned(), site.run_cli(&["doctor"]).1);

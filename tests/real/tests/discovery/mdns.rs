@@ -44,8 +44,10 @@ impl Drop for Responder {
 
 #[test]
 fn mdns_devices_are_registered_as_services_until_they_leave() {
-    let (network, folder) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
-    let (host, device) = (network.host(0), network.host(1));
+    let network = Network::with_hosts(2);
+    let folder = tempfile::tempdir().unwrap();
+    let host = network.host(0);
+    let device = network.host(1);
     let _printer_port = device.listen(631).unwrap();
     let mut responder = Responder::start(device);
     responder.publish_or_withdraw_instance("Büro 1", "_ipp._tcp", 631);

@@ -33,7 +33,8 @@ fn add_second_link(first: &Host, second: &Host) -> Host {
 
 #[test]
 fn browsing_an_interface_returns_only_the_devices_on_that_interface() {
-    let (network, folder) = (Network::with_hosts(3), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(3);
+    let folder = tempfile::tempdir().unwrap();
     let host = network.host(0);
     let devices = [("eth0", network.host(1).clone()), ("eth1", add_second_link(host, network.host(2)))];
     let mut config = format!(
@@ -71,11 +72,13 @@ fn browsing_an_interface_returns_only_the_devices_on_that_interface() {
 #[test]
 fn a_device_is_discovered_even_if_it_sends_a_malformed_record() {
     let network = Network::with_hosts(2);
-    let (host, device) = (network.host(0), network.host(1));
+    let host = network.host(0);
+    let device = network.host(1);
     let record = |name: &[u8], record_type: u8, data: &[u8]| {
         [name, &[0, record_type, 0, 1, 0, 0, 0, 120, 0, u8::try_from(data.len()).unwrap()], data].concat()
     };
-    let (instance, target) = (b"\x05Lobby\x04_ipp\x04_tcp\x05local\0", b"\x05lobby\x05local\0");
+    let instance = b"\x05Lobby\x04_ipp\x04_tcp\x05local\0";
+    let target = b"\x05lobby\x05local\0";
     let response = [
         vec![0, 0, 0x84, 0, 0, 0, 0, 5, 0, 0, 0, 0],
         record(&instance[6..], 12, instance),

@@ -106,7 +106,8 @@ fn json_array_len(list: &Value) -> usize {
 
 #[test]
 fn a_discovered_device_is_deregistered_only_after_the_grace_period() {
-    let (lab, device) = (Lab::new(), start_fixed_http_server("200 OK", r#"{"ok": 1}"#));
+    let lab = Lab::new();
+    let device = start_fixed_http_server("200 OK", r#"{"ok": 1}"#);
     let checks = r#"
         check { tcp = "${address}:${port}" interval = "1s" }
         check { http = "http://${address}:${port}/" interval = "1s" }
@@ -153,7 +154,8 @@ fn a_discovered_device_is_deregistered_only_after_the_grace_period() {
 
 #[test]
 fn a_failed_discovery_run_is_reported_and_removes_no_services() {
-    let (lab, block) = (Lab::new(), format!(r#"{ALLOW_LOOPBACK_CONFIG} grace_period = "0s""#));
+    let lab = Lab::new();
+    let block = format!(r#"{ALLOW_LOOPBACK_CONFIG} grace_period = "0s""#);
     lab.configure(Some(&block), "");
     lab.set_reported_devices(&json!([["a", "camera", "127.0.0.1", 554]]));
     let agent = lab.start();

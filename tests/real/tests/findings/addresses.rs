@@ -20,7 +20,8 @@ fn start(network: &Network, directory: &tempfile::TempDir, place: usize, more: &
 
 #[test]
 fn an_advertised_address_that_no_member_reaches_is_named() {
-    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(2);
+    let directory = tempfile::tempdir().unwrap();
     let _server = start(&network, &directory, 0, &[]);
     let client = start(&network, &directory, 1, &["-advertise=10.77.0.99"]);
     expect_problem("addresses", "10.77.0.99:8301, which is not an address of this host", || doctor_at(network.host(1)));
@@ -33,7 +34,8 @@ fn an_advertised_address_that_no_member_reaches_is_named() {
 
 #[test]
 fn two_members_with_one_address_are_named() {
-    let (network, directory) = (Network::with_hosts(3), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(3);
+    let directory = tempfile::tempdir().unwrap();
     let _others = [0, 1].map(|place| start(&network, &directory, place, &[]));
     let copy = start(&network, &directory, 2, &["-advertise=10.77.0.2"]);
     expect_problem("addresses", "same address, 10.77.0.2:8301: n1, n2", || doctor_at(network.host(0)));
@@ -61,7 +63,8 @@ fn a_flapping_member_is_named_until_it_leaves() {
 
 #[test]
 fn a_rejected_agent_says_why_it_cannot_join() {
-    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(2);
+    let directory = tempfile::tempdir().unwrap();
     let id = "-node-id=7a1f0c52-3b6d-4e8a-9c01-5d2e3f4a6b7c";
     let _server = start(&network, &directory, 0, &[id]);
     for (flag, cause) in [
@@ -83,7 +86,8 @@ fn a_rejected_agent_says_why_it_cannot_join() {
 
 #[test]
 fn an_agent_that_keeps_joining_with_another_gossip_key_is_named() {
-    let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(2);
+    let directory = tempfile::tempdir().unwrap();
     let _server = start(&network, &directory, 0, &["-encrypt=q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="]);
     let _client = start(&network, &directory, 1, &["-encrypt=AAAAEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="]);
     expect_problem("addresses", "10.77.0.2 is rejected, because it has another gossip key", || {

@@ -8,7 +8,8 @@ use super::*;
 
 #[test]
 fn a_lasting_problem_is_logged_measured_and_remembered_across_a_restart() {
-    let (directory, address) = (tempfile::tempdir().unwrap(), unique_address());
+    let directory = tempfile::tempdir().unwrap();
+    let address = unique_address();
     let template = format!(
         r#"-hcl=template {{ contents = "{{{{ key \"absent\" }}}}" destination = {:?} }}"#,
         directory.path().join("out")

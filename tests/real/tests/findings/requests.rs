@@ -112,7 +112,8 @@ fn a_failing_watch_handler_is_named_until_it_succeeds() {
 
 #[test]
 fn a_client_agent_names_its_deleted_agent_token() {
-    let (folder, address) = (tempfile::tempdir().unwrap(), unique_address());
+    let folder = tempfile::tempdir().unwrap();
+    let address = unique_address();
     let server = start_dev(&[ACL_FLAG]);
     let acl = format!(
         r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ agent_recovery = "{ROOT_TOKEN}" }} }}"#

@@ -7,7 +7,8 @@ use super::*;
 
 #[test]
 fn top_names_the_busiest_caller_and_hides_what_the_token_may_not_read() {
-    let (directory, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
+    let directory = tempfile::tempdir().unwrap();
+    let addresses = [unique_address(), unique_address()];
     let mut server =
         Agent::start_member(directory.path(), "s1", addresses[0], &[], &["-server", "-bootstrap", ACL_FLAG]);
     server.wait_for_leadership();
@@ -36,7 +37,9 @@ fn top_names_the_busiest_caller_and_hides_what_the_token_may_not_read() {
     };
 
     let report = wait_for_watches(1);
-    let (token, caller, key) = (&report["Tokens"][0], &report["Callers"][0], &report["Keys"][0]);
+    let token = &report["Tokens"][0];
+    let caller = &report["Callers"][0];
+    let key = &report["Keys"][0];
     assert!(token["Name"] == *accessor && token["Detail"] == "pricing-app" && token["Watches"] == 1, "{report:#}");
     assert!(caller["Name"] == "c1" && caller["Detail"].as_str().unwrap().starts_with("127."), "{report:#}");
     assert!(key["Detail"] == "pricing/state" && key["Writes"] == 50 && key["BytesIn"] == 5000, "{report:#}");

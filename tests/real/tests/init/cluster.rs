@@ -14,11 +14,14 @@ const PAGE: &str = include_str!("../../../../docs/guide/cluster.md");
 
 #[test]
 fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_init() {
-    let (internet, image) = (SimulatedInternet::with_names(&[("server1.example.com", 2)]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[("server1.example.com", 2)]);
+    let image = disk_image_with_lictor();
     let names = ["server1", "server2", "server3", "client1"].into_iter().zip(2..);
     let machines: BTreeMap<_, _> =
         names.map(|(name, number)| (name, internet.add(Machine::boot(name, Some(&image)), number))).collect();
-    let (server1, server2, client1) = (&machines["server1"], &machines["server2"], &machines["client1"]);
+    let server1 = &machines["server1"];
+    let server2 = &machines["server2"];
+    let client1 = &machines["client1"];
 
     // Each block starts with a comment, such as `# On server1`, that says which machine runs it. Pass the first
     // server's shell variables to each block, as an operator would do by hand.
@@ -80,7 +83,8 @@ fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_ini
 
 #[test]
 fn init_and_doctor_give_the_commands_for_a_dns_token_that_survives_a_restart() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let server = internet.add(Machine::boot("server1", Some(&image)), 2);
     let printed = server.run_ok("lictor init -start");
     let commands = Vec::from_iter(printed.lines().skip_while(|line| !line.contains("builtin/dns")).take(2)).join("\n");

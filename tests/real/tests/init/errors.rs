@@ -21,7 +21,8 @@ fn disk_state_without_journal(machine: &Machine) -> String {
 
 #[track_caller]
 fn assert_fails_without_changing(state: fn(&Machine) -> String, machine: &Machine, command: &str, expected: &str) {
-    let (before, output) = (state(machine), machine.run(command));
+    let before = state(machine);
+    let output = machine.run(command);
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{command}: {error}");
     assert!(error.starts_with("Error initializing this host: ") && error.contains(expected), "{command}: {error}");
@@ -31,14 +32,16 @@ fn assert_fails_without_changing(state: fn(&Machine) -> String, machine: &Machin
 
 #[test]
 fn init_leaves_the_disk_unchanged_if_the_invitation_is_bad_or_the_hub_is_unreachable() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
     let host = internet.add(Machine::boot("shop-1", Some(&image)), 3);
     hub.run_ok(&format!("lictor init -start -datacenter=hub; {SET_TOKEN_ENV_COMMAND}"));
     let invite = |flags: &str| hub.run_ok(&format!("lictor invite {flags}"));
     let fails = |flags: &str, expected: &str| assert_fails_cleanly(&host, &format!("lictor init {flags}"), expected);
 
-    let (expiring_site, expiring_client) = (invite("-site -ttl=1s"), invite("-ttl=1s"));
+    let expiring_site = invite("-site -ttl=1s");
+    let expiring_client = invite("-ttl=1s");
     let (site, client, canceled) = (invite("-site -names=shop-*"), invite(""), invite("-site"));
     hub.run_ok(&format!("lictor invite cancel {canceled}"));
     retry_script_until_success(&hub, "[ $(lictor invite list | wc -l) = 3 ]");
@@ -85,7 +88,8 @@ fn init_leaves_the_disk_unchanged_if_the_invitation_is_bad_or_the_hub_is_unreach
 
 #[test]
 fn init_refuses_to_reconfigure_a_host_or_to_join_an_unsecured_cluster() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [first, manual] =
         [("first", 2), ("manual", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     manual.run_ok("lictor agent -server -bootstrap -config-dir=/etc/lictor.d &>agent.log &");
@@ -113,7 +117,8 @@ fn init_refuses_to_reconfigure_a_host_or_to_join_an_unsecured_cluster() {
 
 #[test]
 fn an_interrupted_init_can_be_rerun_even_though_its_invitation_is_used_up() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
     hub.run_ok(&format!("lictor init -start -datacenter=hub; {SET_TOKEN_ENV_COMMAND}"));
     for (name, number, flags, listing) in [("client1", 3, "", "catalog nodes"), ("shop-1", 4, "-site", "site list")] {
@@ -127,7 +132,8 @@ fn an_interrupted_init_can_be_rerun_even_though_its_invitation_is_used_up() {
 
 #[test]
 fn rerunning_init_keeps_the_configured_release_keys() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, pinned, plain] = [("hub1", 2), ("shop-1", 3), ("shop-2", 4)]
         .map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     let offer = "pass -release-key";
@@ -146,7 +152,8 @@ fn rerunning_init_keeps_the_configured_release_keys() {
 
 #[test]
 fn a_playbook_can_run_twice_but_a_changed_flag_is_not_ignored() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
     let init = "lictor init -start -datacenter=hub -address=10.88.0.2 -address=hub.example.com:443 -bind=10.88.0.2";
     let printed = hub.run_ok(&format!("{init} 2>&1; {init}; {SET_TOKEN_ENV_COMMAND}"));
@@ -166,7 +173,8 @@ fn a_playbook_can_run_twice_but_a_changed_flag_is_not_ignored() {
 
 #[test]
 fn an_invitation_is_logged_by_its_id_and_never_quoted() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, host] = [("hub1", 2), ("hub2", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     hub.run_ok(&format!("lictor init -start; {SET_TOKEN_ENV_COMMAND}"));
     let invitation = hub.run_ok("lictor invite -server");

@@ -21,10 +21,11 @@ fn the_guide_adds_queries_and_removes_a_datacenter() {
     else {
         panic!("the guide has other blocks than this test runs")
     };
-    let (image, internet) = (disk_image_with_lictor(), SimulatedInternet::with_names(&[]));
+    let image = disk_image_with_lictor();
+    let internet = SimulatedInternet::with_names(&[]);
     let lan = internet.add_lan(3);
-    let (dc1, dc2) =
-        (internet.add(Machine::boot("m1", Some(&image)), 2), lan.add(Machine::boot("m2", Some(&image)), 2));
+    let dc1 = internet.add(Machine::boot("m1", Some(&image)), 2);
+    let dc2 = lan.add(Machine::boot("m2", Some(&image)), 2);
     dc1.run_ok("lictor init -start");
 
     dc2.run_ok(&join.replace("INVITATION", &dc1.run_ok(invite)));
@@ -45,10 +46,13 @@ fn the_guide_adds_queries_and_removes_a_datacenter() {
 
 #[test]
 fn three_secure_datacenters_take_one_invite_and_one_init_per_machine() {
-    let (guide, details) = (readme::blocks(GUIDE), readme::blocks(PAGE));
+    let guide = readme::blocks(GUIDE);
+    let details = readme::blocks(PAGE);
     let [invite_datacenter, secondary] = std::array::from_fn(|place| guide[place].text.as_str());
     let [invite_server, member, list, listed] = std::array::from_fn(|place| details[place].text.as_str());
-    let (image, internet, mut number) = (disk_image_with_lictor(), SimulatedInternet::with_names(&[]), 1);
+    let image = disk_image_with_lictor();
+    let internet = SimulatedInternet::with_names(&[]);
+    let mut number = 1;
     let mut set_up = |script: &str, invitation: &str| {
         number += 1;
         let machine = internet.add(Machine::boot(&format!("m{number}"), Some(&image)), number);
@@ -80,7 +84,8 @@ fn three_secure_datacenters_take_one_invite_and_one_init_per_machine() {
 }
 
 fn with_two_datacenters(test: impl FnOnce(&Machine, &Machine)) {
-    let (image, internet) = (disk_image_with_lictor(), SimulatedInternet::with_names(&[]));
+    let image = disk_image_with_lictor();
+    let internet = SimulatedInternet::with_names(&[]);
     let [dc1, dc2] = [2, 3].map(|number| internet.add(Machine::boot(&format!("m{number}"), Some(&image)), number));
     let use_token = "export CONSUL_HTTP_TOKEN_FILE=/etc/lictor.d/management.token";
     dc1.run_ok(&format!("lictor init -start; {use_token}"));

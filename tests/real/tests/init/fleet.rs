@@ -67,10 +67,9 @@ fn assert_has_no_copy_of(machine: &Machine, invitation: &str) {
 #[test]
 fn a_hub_and_sites_with_client_agents_can_be_set_up_from_one_disk_image() {
     let count: u8 = std::env::var("SHOPS").map_or(2, |count| count.parse().unwrap());
-    let (internet, installed) = (
-        SimulatedInternet::with_names(&[("hub.example.com", 2), ("hub.example.com", 3), ("hub.example.com", 4)]),
-        disk_image_with_lictor(),
-    );
+    let internet =
+        SimulatedInternet::with_names(&[("hub.example.com", 2), ("hub.example.com", 3), ("hub.example.com", 4)]);
+    let installed = disk_image_with_lictor();
     let hubs = [2, 3, 4].map(|number| internet.add(Machine::boot(&format!("hub{number}"), Some(&installed)), number));
     let hub = &hubs[0];
     hub.run_ok(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {SET_TOKEN_ENV_COMMAND}"));
@@ -85,7 +84,8 @@ fn a_hub_and_sites_with_client_agents_can_be_set_up_from_one_disk_image() {
     let image = builder.into_image();
 
     let start_shop = |number: u8| {
-        let (name, lan) = (format!("shop-{number}"), internet.add_lan(10 + number));
+        let name = format!("shop-{number}");
+        let lan = internet.add_lan(10 + number);
         let (server, _) = start_server(&lan, &image, &name, 2);
         let till = lan.add(Machine::boot("till-1", Some(&image)), 3);
         till.run_ok(&format!("{JOIN_COMMAND} -role=client -hcl='node_meta {{ role = \"till\" }}'"));
@@ -131,7 +131,8 @@ fn a_hub_and_sites_with_client_agents_can_be_set_up_from_one_disk_image() {
 
 #[test]
 fn a_check_of_a_service_cannot_displace_that_of_the_node_or_of_another_service() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, shop] = [("hub1", 2), ("shop", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     hub.run_ok(&format!("lictor init -start -datacenter=hub; {SET_TOKEN_ENV_COMMAND}"));
     shop.run_ok(&format!("lictor init -start -join={}", hub.run_ok("lictor invite -site")));

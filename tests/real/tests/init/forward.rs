@@ -27,8 +27,10 @@ fn forwarded_ssh_command(port: u16) -> String {
 
 #[test]
 fn openssh_can_log_in_to_a_site_node_behind_nat() {
-    let (internet, image) = (SimulatedInternet::with_names(&[("hub.example.com", 2)]), disk_image_with_lictor());
-    let (hub, lan) = (internet.add(Machine::boot("hub", Some(&image)), 2), internet.add_lan(10));
+    let internet = SimulatedInternet::with_names(&[("hub.example.com", 2)]);
+    let image = disk_image_with_lictor();
+    let hub = internet.add(Machine::boot("hub", Some(&image)), 2);
+    let lan = internet.add_lan(10);
     hub.run_ok(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {SET_TOKEN_ENV_COMMAND}"));
     let join =
         format!("lictor init -start -join={}", hub.run_ok("lictor invite -site -uses=2 -clients=4 -names='shop-*'"));

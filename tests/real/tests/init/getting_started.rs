@@ -15,7 +15,8 @@ const GETTING_STARTED_PAGE: &str = include_str!("../../../../docs/guide/fleet.md
 
 /// Counts the commands of a script, without the lines of its here-documents.
 pub(crate) fn count_commands(script: &str) -> usize {
-    let (mut lines, mut count) = (script.lines(), 0);
+    let mut lines = script.lines();
+    let mut count = 0;
     while let Some(line) = lines.next() {
         if line.contains("<<'END'") {
             lines.find(|line| *line == "END");
@@ -31,7 +32,8 @@ pub(super) fn receive_alerts(listener: TcpListener) -> mpsc::Receiver<String> {
     let (tx, rx) = mpsc::channel();
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let (mut request, mut buffer) = (String::new(), [0; 4096]);
+            let mut request = String::new();
+            let mut buffer = [0; 4096];
             while !request.contains("\"title\"")
                 && let Ok(length @ 1..) = stream.read(&mut buffer)
             {
@@ -48,15 +50,15 @@ pub(super) fn receive_alerts(listener: TcpListener) -> mpsc::Receiver<String> {
 #[test]
 fn the_getting_started_guide_works_as_printed_in_at_most_ten_commands() {
     let internet = SimulatedInternet::with_names(&[("hub.example.com", 2), ("alerts.example.com", 3)]);
-    let (hub, receiver) =
-        (internet.add(Machine::boot("hub1", None), 2), internet.add(Machine::boot("alerts", None), 3));
+    let hub = internet.add(Machine::boot("hub1", None), 2);
+    let receiver = internet.add(Machine::boot("alerts", None), 3);
     let lan = internet.add_lan(4);
     let site = lan.add(Machine::boot("box", None), 2);
     make_release(&hub.home().join("dist"), &["script", "webhook"]);
     std::os::unix::fs::symlink(hub.home().join("dist"), site.home().join("dist")).unwrap();
     let alerts = receive_alerts(receiver.open_socket(|| TcpListener::bind("0.0.0.0:80")).unwrap());
-    let (ssh, is_broken) =
-        (site.open_socket(|| TcpListener::bind("127.0.0.1:22")).unwrap(), Arc::new(AtomicBool::new(false)));
+    let ssh = site.open_socket(|| TcpListener::bind("127.0.0.1:22")).unwrap();
+    let is_broken = Arc::new(AtomicBool::new(false));
     let broken = Arc::clone(&is_broken);
     thread::spawn(move || {
         for mut stream in ssh.incoming().flatten() {
@@ -68,7 +70,8 @@ fn the_getting_started_guide_works_as_printed_in_at_most_ten_commands() {
     let blocks = readme::blocks(GETTING_STARTED_PAGE);
     let scripts = || blocks.iter().filter(|block| block.language == "sh");
     assert!(scripts().map(|block| count_commands(&block.text)).sum::<usize>() <= 10);
-    let (mut invitation, mut output) = (String::new(), String::new());
+    let mut invitation = String::new();
+    let mut output = String::new();
     for block in &blocks {
         if block.language == "text" {
             assert!(readme::contains_lines(&output, &block.text), "expected:\n{}\nprinted:\n{output}", block.text);

@@ -17,7 +17,8 @@ const WRITE_SHARED_SETTINGS: &str = r#"echo '
 
 #[test]
 fn sites_rollouts_alerts_and_backups_continue_without_the_first_server() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [first, second, third, shop, receiver] = [("hub1", 2), ("hub2", 3), ("hub3", 4), ("shop", 5), ("alerts", 6)]
         .map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     let alerts = receive_alerts(receiver.open_socket(|| TcpListener::bind("10.88.0.6:80")).unwrap());

@@ -19,7 +19,8 @@ const DEFINE_PUT: &str = r#"put() { curl -sf -XPUT -H "X-Consul-Token: ${3:-$(ca
 
 #[test]
 fn the_hub_shows_missing_tills_a_warning_and_unknown_health() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, shop, till] =
         [("hub", 2), ("shop", 3), ("till", 4)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     let alerts = receive_alerts(hub.open_socket(|| TcpListener::bind("10.88.0.2:80")).unwrap());
@@ -43,7 +44,8 @@ fn the_hub_shows_missing_tills_a_warning_and_unknown_health() {
 
 #[test]
 fn a_service_that_fails_without_its_token_raises_an_alert() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, shop] = [("hub", 2), ("shop", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     let alerts = receive_alerts(hub.open_socket(|| TcpListener::bind("10.88.0.2:80")).unwrap());
     hub.run_ok(&format!("{WRITE_NOTIFIER}; lictor init -start; {SET_TOKEN_ENV_COMMAND}"));

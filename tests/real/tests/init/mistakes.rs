@@ -5,10 +5,12 @@ use real::machines::{Machine, SimulatedInternet};
 use super::{SET_TOKEN_ENV_COMMAND, disk_image_with_lictor, kill_agent};
 
 fn start_hub_beside<const N: usize>(names: [&str; N]) -> (SimulatedInternet, Machine, [Machine; N]) {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let mut numbers = 2..;
     let mut boot = |name| internet.add(Machine::boot(name, Some(&image)), numbers.next().expect("a number"));
-    let (hub, others) = (boot("hub1"), names.map(boot));
+    let hub = boot("hub1");
+    let others = names.map(boot);
     hub.run_ok(&format!("lictor init -start -datacenter=hub; {SET_TOKEN_ENV_COMMAND}"));
     (internet, hub, others)
 }

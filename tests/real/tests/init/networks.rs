@@ -21,8 +21,10 @@ fn start_hub(hub: &Machine) -> String {
 
 #[test]
 fn a_server_that_reboots_on_its_modem_keeps_its_tills() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
-    let (hub, lan) = (internet.add(Machine::boot("hub", Some(&image)), 2), internet.add_lan(10));
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
+    let hub = internet.add(Machine::boot("hub", Some(&image)), 2);
+    let lan = internet.add_lan(10);
     let [server, till] = [("shop", 2), ("till", 3)].map(|(name, at)| lan.add(Machine::boot(name, Some(&image)), at));
     let invitation = start_hub(&hub);
     server.run_ok(&format!("lictor init -start -join={invitation}; {SET_TOKEN_ENV_COMMAND}"));
@@ -41,8 +43,10 @@ fn a_server_that_reboots_on_its_modem_keeps_its_tills() {
 
 #[test]
 fn a_server_that_was_set_up_on_its_modem_admits_tills_with_its_own_host_name() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
-    let (hub, lan) = (internet.add(Machine::boot("hub", Some(&image)), 2), internet.add_lan(10));
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
+    let hub = internet.add(Machine::boot("hub", Some(&image)), 2);
+    let lan = internet.add_lan(10);
     let [server, first, second] = [2, 3, 4].map(|at| lan.add(Machine::boot("shop", Some(&image)), at));
     start_hub(&hub);
     let invitation = hub.run_ok("lictor invite -site -clients=2");
@@ -58,7 +62,8 @@ fn a_server_that_was_set_up_on_its_modem_admits_tills_with_its_own_host_name() {
 
 #[test]
 fn virtual_machines_do_not_advertise_the_nat_address_that_they_share() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, first, second] =
         [("hub", 2), ("v1", 3), ("v2", 4)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     start_hub(&hub);
@@ -74,7 +79,8 @@ fn virtual_machines_do_not_advertise_the_nat_address_that_they_share() {
 
 #[test]
 fn a_site_with_only_ipv6_joins_with_its_till_and_returns_after_a_reboot() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, server, till, other] = [("hub", 2), ("shop", 3), ("till", 4), ("other", 5)]
         .map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     hub.run_ok("ip address add fd00::2/64 dev eth0 nodad");
@@ -94,7 +100,8 @@ fn a_site_with_only_ipv6_joins_with_its_till_and_returns_after_a_reboot() {
 }
 
 fn relay_to_hub(client: TcpStream, hub: TcpStream) -> io::Result<u64> {
-    let (mut requests, mut responses) = (BufReader::new(client.try_clone()?), hub.try_clone()?);
+    let mut requests = BufReader::new(client.try_clone()?);
+    let mut responses = hub.try_clone()?;
     let head: Vec<_> = (&mut requests).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
     assert!(head.iter().any(|line| line == "Proxy-Authorization: Basic YTpi"), "{head:?}");
     (&client).write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
@@ -104,7 +111,8 @@ fn relay_to_hub(client: TcpStream, hub: TcpStream) -> io::Result<u64> {
 
 #[test]
 fn a_site_keeps_the_proxy_through_which_it_has_joined() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, proxy, shop] =
         [("hub", 2), ("proxy", 3), ("shop", 4)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     proxy.open_socket(|| {
@@ -131,7 +139,8 @@ fn a_site_keeps_the_proxy_through_which_it_has_joined() {
 
 #[test]
 fn sites_outlive_the_first_server_of_a_hub_which_can_rejoin_after_leaving() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [first, second, third, shop] = [("hub1", 2), ("hub2", 3), ("hub3", 4), ("shop", 5)]
         .map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     shop.run_ok(&format!("lictor init -start -join={}", start_hub(&first)));

@@ -14,7 +14,8 @@ fn join_with_invitation(machine: &Machine, hub: &Machine, flags: &str) {
 
 #[test]
 fn an_old_ca_cannot_be_removed_until_an_offline_site_has_reconnected() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, site] = [("hub1", 2), ("shop", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     hub.run_ok(&format!("{START_HUB_COMMAND}; {SET_TOKEN_ENV_COMMAND}"));
     join_with_invitation(&site, &hub, "-site");
@@ -36,7 +37,8 @@ fn an_old_ca_cannot_be_removed_until_an_offline_site_has_reconnected() {
 
 #[test]
 fn a_revoked_server_that_keeps_running_does_not_block_joins_or_cause_doctor_warnings() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let boot = |number: u8| internet.add(Machine::boot(&format!("host{number}"), Some(&image)), number);
     let [stolen, second, third, spare] = [2, 3, 4, 5].map(boot);
     stolen.run_ok(&format!("{START_HUB_COMMAND}; {SET_TOKEN_ENV_COMMAND}; lictor invite -site"));
@@ -54,13 +56,16 @@ fn a_revoked_server_that_keeps_running_does_not_block_joins_or_cause_doctor_warn
 
 #[test]
 fn a_client_rejoins_after_the_hub_is_restored_on_a_new_server_with_the_same_gossip_key() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let boot = |name: &str, number: u8| internet.add(Machine::boot(name, Some(&image)), number);
-    let (lost, client, new) = (boot("hub1", 2), boot("client1", 3), boot("hub2", 4));
+    let lost = boot("hub1", 2);
+    let client = boot("client1", 3);
+    let new = boot("hub2", 4);
     lost.run_ok(&format!("{START_HUB_COMMAND}; {SET_TOKEN_ENV_COMMAND}; lictor kv put key value"));
     join_with_invitation(&client, &lost, "");
-    let (key, token) =
-        (lost.run_ok("grep ^encrypt /etc/lictor.d/init-secrets.hcl"), lost.run_ok("cat $CONSUL_HTTP_TOKEN_FILE"));
+    let key = lost.run_ok("grep ^encrypt /etc/lictor.d/init-secrets.hcl");
+    let token = lost.run_ok("cat $CONSUL_HTTP_TOKEN_FILE");
     lost.run_ok(&format!("lictor snapshot save {:?}", new.home().join("backup.snap")));
     drop(lost);
 
@@ -73,15 +78,17 @@ fn a_client_rejoins_after_the_hub_is_restored_on_a_new_server_with_the_same_goss
 
 #[test]
 fn openssl_accepts_a_renewed_https_certificate_with_the_former_ca() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [hub, host] = [("hub1", 2), ("web", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     hub.run_ok(&format!("{START_HUB_COMMAND} -hcl='auto_encrypt {{ allow_tls = true }}'; {SET_TOKEN_ENV_COMMAND}"));
     let own_chain = "cat /var/lib/lictor/tls/server*.pem | sed -n '/BEGIN CERT/,/END CERT/p'";
     retry_script_until_success(&hub, &format!("{own_chain} | openssl x509 -noout"));
-    let (chain, serial) = (hub.run_ok(own_chain), hub.run_ok(&format!("{own_chain} | openssl x509 -noout -serial")));
+    let chain = hub.run_ok(own_chain);
+    let serial = hub.run_ok(&format!("{own_chain} | openssl x509 -noout -serial"));
     std::fs::write(host.home().join("ca.pem"), &chain[chain.rfind("-----BEGIN").unwrap()..]).unwrap();
-    let (key, token) =
-        (hub.run_ok("grep ^encrypt /etc/lictor.d/init-secrets.hcl"), hub.run_ok("cat $CONSUL_HTTP_TOKEN_FILE"));
+    let key = hub.run_ok("grep ^encrypt /etc/lictor.d/init-secrets.hcl");
+    let token = hub.run_ok("cat $CONSUL_HTTP_TOKEN_FILE");
     host.run_ok(&format!(
         r#"lictor agent -data-dir=data -datacenter=hub -retry-join=10.88.0.2 -hcl='{key} ca_file = "ca.pem"
            verify_outgoing = true verify_server_hostname = true auto_encrypt {{ tls = true }} ports {{ https = 8501 }}

@@ -37,7 +37,8 @@ fn wait_for_file(machine: &Machine, name: &str, text: &str) {
 
 #[test]
 fn a_template_reads_the_catalog_without_a_token_and_never_empties_a_file_in_silence() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [server, client] =
         [("server", 2), ("client", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     server.run_ok(&format!(
@@ -85,7 +86,8 @@ fn a_template_reads_the_catalog_without_a_token_and_never_empties_a_file_in_sile
 
 #[test]
 fn one_flag_gives_dns_a_token_on_every_agent_of_a_federation() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [dc1, dc2, client] =
         [("m1", 2), ("m2", 3), ("m3", 4)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     assert!(!dc1.run_ok("lictor init -start -allow-dns").contains("DNS refuses"));
@@ -110,7 +112,8 @@ fn one_flag_gives_dns_a_token_on_every_agent_of_a_federation() {
 
 #[test]
 fn only_the_local_agent_gets_the_token_files_and_starting_over_keeps_them() {
-    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
+    let internet = SimulatedInternet::with_names(&[]);
+    let image = disk_image_with_lictor();
     let [server, other] =
         [("server", 2), ("other", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     server.run_ok("lictor init -start; lictor kv put a 1; lictor snapshot save backup.snap");

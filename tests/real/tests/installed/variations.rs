@@ -42,7 +42,8 @@ fn three_servers_with_dns_a_check_and_a_template_take_at_most_15_commands() {
     let mut hosts: BTreeMap<_, _> = names
         .map(|(name, number)| (name, boot_with_release(lan.add(Machine::boot(name, None), number), &["script"])))
         .collect();
-    let (install, cluster) = (machine_blocks(INSTALL).remove(0), machine_blocks(CLUSTER));
+    let install = machine_blocks(INSTALL).remove(0);
+    let cluster = machine_blocks(CLUSTER);
     hosts.values().for_each(|host| _ = host.run_ok(&install));
     let run = |block: &str| {
         let variables = hosts["server1"].run_ok("export -p | grep -E ' (SERVER|CLIENT|WEB_)' || true");
@@ -97,8 +98,8 @@ fn a_release_installs_from_a_web_server() {
 #[test]
 fn the_package_installs_and_its_removal_takes_back_the_grants() {
     let internet = SimulatedInternet::with_names(&[]);
-    let (mut host, pages) =
-        (SystemdHost::boot(internet.add(Machine::boot("box", None), 2)), tempfile::tempdir().unwrap());
+    let mut host = SystemdHost::boot(internet.add(Machine::boot("box", None), 2));
+    let pages = tempfile::tempdir().unwrap();
     for kind in ["man", "completions"] {
         expect_success(lictor_command(&["docs", kind]).arg(pages.path().join(kind)).output().unwrap());
     }
@@ -148,7 +149,8 @@ fn a_federation_and_a_fleet_are_set_up_as_printed() {
     let boot =
         |name, number| boot_with_release(internet.add(Machine::boot(name, None), number), &["script", "webhook"]);
     let run_page = |page: &str, first: &SystemdHost, second: &SystemdHost, name_of_second: &str| {
-        let (mut invitation, mut output) = (String::new(), String::new());
+        let mut invitation = String::new();
+        let mut output = String::new();
         for block in blocks(page) {
             if block.language == "text" {
                 assert!(contains_lines(&output, &block.text), "expected:\n{}\nprinted:\n{output}", block.text);
@@ -160,7 +162,8 @@ fn a_federation_and_a_fleet_are_set_up_as_printed() {
         }
     };
 
-    let (mut dc1, mut dc2) = (boot("m1", 2), boot("m2", 3));
+    let mut dc1 = boot("m1", 2);
+    let mut dc2 = boot("m2", 3);
     dc1.run_ok(&machine_blocks(INSTALL)[..2].concat());
     dc2.run_ok(&machine_blocks(INSTALL)[0]);
     let (federation, _) = include_str!("../../../../docs/guide/federation.md").split_once("## Remove it").unwrap();
@@ -169,7 +172,8 @@ fn a_federation_and_a_fleet_are_set_up_as_printed() {
     dc2.wait_for_output("dig @127.0.0.1 -p 8600 +short m1.node.dc1.consul", "10.88.0.2");
     drop((dc1, dc2));
 
-    let (mut hub, mut site) = (boot("hub1", 4), boot("box", 5));
+    let mut hub = boot("hub1", 4);
+    let mut site = boot("box", 5);
     for host in [&hub, &site] {
         host.write("/etc/hosts", "127.0.0.1 localhost hub1 box\n10.88.0.4 hub.example.com alerts.example.com");
     }

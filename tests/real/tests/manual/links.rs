@@ -31,7 +31,8 @@ fn anchors(text: &str) -> BTreeSet<String> {
     for heading in lines_outside_fences(text).filter(|line| line.starts_with('#')) {
         let mut slug = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         slug.retain(|character| character.is_alphanumeric() || "-_".contains(character));
-        let (mut anchor, mut repeats) = (slug.clone(), 0);
+        let mut anchor = slug.clone();
+        let mut repeats = 0;
         while !anchors.insert(anchor) {
             repeats += 1;
             anchor = format!("{slug}-{repeats}");

@@ -19,7 +19,8 @@ fn read_page(page: &str) -> String {
 
 /// All Markdown files of the repository, relative to its root.
 fn markdown_files() -> Vec<String> {
-    let (mut files, mut directories) = (Vec::new(), vec![String::new()]);
+    let mut files = Vec::new();
+    let mut directories = vec![String::new()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(repository_root().join(&directory)).expect("the tree is readable").flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();

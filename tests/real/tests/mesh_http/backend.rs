@@ -37,11 +37,13 @@ impl Backend {
     pub fn start(address: Ipv4Addr, id: &str) -> Backend {
         let listener = TcpListener::bind((address, 0)).expect("a free port");
         let backend = Backend { port: listener.local_addr().expect("it is bound").port(), state: Arc::default() };
-        let (state, id) = (Arc::clone(&backend.state), id.to_owned());
+        let state = Arc::clone(&backend.state);
+        let id = id.to_owned();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 state.connections.fetch_add(1, Ordering::Relaxed);
-                let (state, id) = (Arc::clone(&state), id.clone());
+                let state = Arc::clone(&state);
+                let id = id.clone();
                 thread::spawn(move || {
                     let _ = serve(stream, &id, &state);
                     state.closed_connections.fetch_add(1, Ordering::Relaxed);
@@ -62,7 +64,8 @@ fn serve(mut stream: TcpStream, id: &str, state: &BackendState) -> io::Result<()
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
         let mut echo = read_until_empty_line(&mut reader)?;
-        let (head, line) = (echo.to_ascii_lowercase(), echo.split(" HTTP/").next().unwrap_or_default().to_owned());
+        let head = echo.to_ascii_lowercase();
+        let line = echo.split(" HTTP/").next().unwrap_or_default().to_owned();
         let path = line.split(' ').nth(1).unwrap_or_default();
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
         if path == "/count" {
@@ -88,7 +91,8 @@ fn serve(mut stream: TcpStream, id: &str, state: &BackendState) -> io::Result<()
         if let Some(length) = path.strip_prefix("/bytes/").and_then(|length| length.parse().ok()) {
             return send_bytes(&mut stream, length, state);
         }
-        let (status, length) = (if state.is_failing.load(Ordering::Relaxed) { 500 } else { 200 }, echo.len());
+        let status = if state.is_failing.load(Ordering::Relaxed) { 500 } else { 200 };
+        let length = echo.len();
         let head = format!("HTTP/1.1 {status} Done\r\nX-Instance: {id}\r\nContent-Length: {length}\r\n\r\n");
         stream.write_all((head + &echo).as_bytes())?;
     }

@@ -21,7 +21,8 @@ impl GrpcAndWebSocketServices {
     /// Starts the services, and also returns the gRPC port and the WebSocket port.
     pub(super) fn start(host: &str) -> (GrpcAndWebSocketServices, Vec<u16>) {
         let child = mesh_script_command(&["serve", host]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let (mut services, mut ports) = (GrpcAndWebSocketServices(child.expect("Python is installed")), String::new());
+        let mut services = GrpcAndWebSocketServices(child.expect("Python is installed"));
+        let mut ports = String::new();
         BufReader::new(services.0.stdout.take().expect("a pipe")).read_line(&mut ports).expect("the services start");
         (services, ports.split_whitespace().map(|port| port.parse().expect("a port")).collect())
     }

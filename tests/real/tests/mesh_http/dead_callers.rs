@@ -61,7 +61,8 @@ fn try_request(network: &Network, place: usize, service: u16, path: &str) -> Opt
 
 #[test]
 fn a_connection_slot_is_reclaimed_from_an_unreachable_caller_but_not_a_slow_one() {
-    let (network, data) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
+    let network = Network::with_hosts(2);
+    let data = tempfile::tempdir().unwrap();
     let agents = [0, 1].map(|place| start_agent(&network, place, &data));
     let host = network.host(0);
     let backends = SERVICES.map(|(name, protocol)| {
@@ -115,8 +116,8 @@ fn an_inbound_proxy_sets_a_tcp_keepalive_of_less_than_a_minute() {
 #[test]
 fn a_gateway_drops_a_vanished_visitor_but_not_a_slow_one() {
     let network = Network::with_hosts(2);
-    let (host, flags) =
-        (network.host(0), ["-dev", "-hcl=connect { sidecars = true gateways = true }"].map(String::from));
+    let host = network.host(0);
+    let flags = ["-dev", "-hcl=connect { sidecars = true gateways = true }"].map(String::from);
     let mut agent = Agent::start_on_host(host, &[], &flags);
     agent.wait_for_leadership();
     let start = || {

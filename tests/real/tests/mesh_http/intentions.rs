@@ -163,7 +163,8 @@ fn key_set_and_token() -> (Value, String) {
 #[test]
 fn a_jwt_is_verified_with_the_latest_keys_fetched_from_its_provider() {
     let mesh = Mesh::start();
-    let (_backend, provider) = (mesh.add_instance("api", "api"), Backend::start(mesh.agent.address, "idp"));
+    let _backend = mesh.add_instance("api", "api");
+    let provider = Backend::start(mesh.agent.address, "idp");
     mesh.wait_for_instance("GET /", "api");
     let [(old_keys, old), (new_keys, new)] = [(); 2].map(|()| key_set_and_token());
     let [old, new] = [old, new].map(|token| format!("Authorization: Bearer {token}\r\n"));
@@ -196,7 +197,8 @@ fn start_https_jwks_server(keys: &Value) -> (SocketAddr, String) {
         .expect("ring supports them")
         .with_no_client_auth()
         .with_single_cert(vec![issued.cert.der().clone()], key);
-    let (config, keys) = (Arc::new(config.expect("the key belongs to the certificate")), keys.to_string());
+    let config = Arc::new(config.expect("the key belongs to the certificate"));
+    let keys = keys.to_string();
     let address = real::servers::start_mock_server(move |stream| {
         let connection = ServerConnection::new(Arc::clone(&config)).expect("a valid configuration");
         let mut stream = StreamOwned::new(connection, stream);
@@ -221,10 +223,12 @@ fn require_jwt(mesh: &Mesh, provider: SocketAddr, ca: &str) {
 
 #[test]
 fn an_https_fetch_of_jwt_keys_requires_a_trusted_server_certificate() {
-    let (mut mesh, (keys, token)) = (Mesh::start(), key_set_and_token());
+    let mut mesh = Mesh::start();
+    let (keys, token) = key_set_and_token();
     let [(provider, ca), (_, other_ca)] = [(); 2].map(|()| start_https_jwks_server(&keys));
     require_jwt(&mesh, provider, &other_ca);
-    let (_backend, bearer) = (mesh.add_instance("api", "api"), format!("Authorization: Bearer {token}\r\n"));
+    let _backend = mesh.add_instance("api", "api");
+    let bearer = format!("Authorization: Bearer {token}\r\n");
     mesh.wait_for_response("GET /", &bearer, |response| response.status == 401);
     let logged = mesh.agent.wait_for_line("could not fetch the keys of a JWT provider");
     assert!(logged.contains("certificate"), "{logged}");
@@ -235,7 +239,8 @@ fn an_https_fetch_of_jwt_keys_requires_a_trusted_server_certificate() {
 
 #[test]
 fn a_caller_cannot_forge_identity_headers_in_trailers_or_by_using_underscores_for_hyphens() {
-    let ((mesh, _backend), (keys, token)) = (start_mesh_with_tcp_upstream(), key_set_and_token());
+    let (mesh, _backend) = start_mesh_with_tcp_upstream();
+    let (keys, token) = key_set_and_token();
     let (provider, ca) = start_https_jwks_server(&keys);
     require_jwt(&mesh, provider, &ca);
     let headers = format!("Authorization: Bearer {token}\r\nX_User: forged\r\n");

@@ -43,7 +43,8 @@ fn an_open_connection_survives_both_successful_and_failed_config_reloads() {
 
 #[test]
 fn a_client_agent_enforces_intentions_for_new_callers_while_servers_are_down() {
-    let (folder, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
+    let folder = tempfile::tempdir().unwrap();
+    let addresses = [unique_address(), unique_address()];
     let sidecars = "-hcl=connect { sidecars = true }";
     let start = |name, address, more: &[&str]| Agent::start_member(folder.path(), name, address, &addresses[..1], more);
     let mut server = start("server", addresses[0], &["-server", "-bootstrap-expect=1", sidecars]);

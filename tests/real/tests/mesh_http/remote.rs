@@ -37,7 +37,8 @@ fn requests_fail_over_to_another_datacenter_and_obey_its_intentions() {
 
 #[test]
 fn requests_from_a_peer_obey_l7_intentions_and_fail_once_the_peering_is_deleted() {
-    let (west, east) = (Mesh::start(), Mesh::start());
+    let west = Mesh::start();
+    let east = Mesh::start();
     let token = run(&west, &["peering", "generate-token", "-name=east"]);
     run(&east, &["peering", "establish", "-name=west", "-peering-token", &token]);
     west.write_config_entry(
@@ -89,7 +90,8 @@ fn connections_do_not_keep_waiting_for_a_dead_datacenter() {
     upstream["Config"] = json!({"protocol": "tcp"});
     east.register_caller(&[upstream]);
     let is_served_soon_by = |id: &str| {
-        let (started, response) = (std::time::Instant::now(), east.send_to(9192, "GET /", "", ""));
+        let started = std::time::Instant::now();
+        let response = east.send_to(9192, "GET /", "", "");
         response.is_ok_and(|response| responding_instance_id(&response) == id) && started.elapsed().as_secs() < 1
     };
     poll_until(AGENT_TIMEOUT, "a response from west", || is_served_soon_by("west").then_some(()));

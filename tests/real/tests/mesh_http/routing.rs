@@ -175,7 +175,8 @@ fn requests_beyond_the_limits_of_an_upstream_are_queued_or_rejected() {
     mesh.write_config_entry(&upstream_defaults(&json!({"Limits": {"MaxConnections": 1, "MaxPendingRequests": 1}})));
     let (tx, responses) = std::sync::mpsc::channel();
     thread::scope(|scope| {
-        let (address, tx) = (mesh.agent.address, &tx);
+        let address = mesh.agent.address;
+        let tx = &tx;
         for _ in 0..2 {
             // Each client repeats its request until the new limits apply.
             scope.spawn(move || {

@@ -12,7 +12,8 @@ use crate::backup::named_hosts::Lab;
 fn a_secondary_imports_its_own_data_and_leaves_the_primary_unchanged() {
     let mut lab = Lab::new();
     let [tls1, tls2] = ["dc1", "dc2"].map(|datacenter| tls_flag(&lab, datacenter, "server"));
-    let (acl, token) = (default_deny_acl_flag("enable_token_replication = true"), root_token_flag());
+    let acl = default_deny_acl_flag("enable_token_replication = true");
+    let token = root_token_flag();
     let flags1 = [&SINGLE_SERVER[..], &[&tls1, &acl, &token, "-serf-wan-port=8302"]].concat();
     let primary = lab.start_binary(Binary::Consul, "one", &flags1);
     eventually("ACLs", || primary.call_for_status("PUT acl/token {}") == 200);

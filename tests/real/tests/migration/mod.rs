@@ -20,7 +20,8 @@ fn start_single_consul(lab: &mut Lab) -> Api {
 
 /// Creates a certificate, and returns the flag for mutual TLS with it.
 fn tls_flag(lab: &Lab, datacenter: &str, role: &str) -> String {
-    let (ca, name) = (lab.path("consul-agent-ca.pem"), lab.path(&format!("{datacenter}-{role}-consul-0")));
+    let ca = lab.path("consul-agent-ca.pem");
+    let name = lab.path(&format!("{datacenter}-{role}-consul-0"));
     let unused = Api { address: std::net::Ipv4Addr::LOCALHOST, secret: String::new() };
     if !std::path::Path::new(&ca).exists() {
         lab.run(&unused, "tls ca create");
@@ -104,7 +105,8 @@ fn a_former_consul_server_does_not_interrupt_a_cluster_that_is_in_use() {
 
 #[test]
 fn neither_a_foreign_snapshot_nor_a_second_import_adds_wrong_services() {
-    let (mut lab, mut other) = (Lab::new(), Lab::new());
+    let mut lab = Lab::new();
+    let mut other = Lab::new();
     lab.run(&start_single_consul(&mut other), "snapshot save other.snap");
     let api = start_single_consul(&mut lab);
     lab.run(&api, "services register -name=web");
@@ -125,7 +127,8 @@ fn neither_a_foreign_snapshot_nor_a_second_import_adds_wrong_services() {
 #[test]
 fn a_restored_backup_ends_the_wait_for_an_import() {
     let mut lab = Lab::new();
-    let (api, other) = (start_single_consul(&mut lab), lab.bootstrap("s2", &[]));
+    let api = start_single_consul(&mut lab);
+    let other = lab.bootstrap("s2", &[]);
     other.call_ok("PUT kv/k v");
     lab.run(&other, "snapshot save backup.snap");
     lab.stop("s1");

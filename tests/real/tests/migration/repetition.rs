@@ -46,7 +46,8 @@ fn observe(api: &Api, token: &Api) -> Value {
 #[test]
 fn only_a_forced_import_undoes_later_changes() {
     let lab = Lab::new();
-    let (secret, (lictor, api)) = (save_snapshots(&lab), start_default_deny_server(Binary::Lictor, &[]));
+    let secret = save_snapshots(&lab);
+    let (lictor, api) = start_default_deny_server(Binary::Lictor, &[]);
     let token = Api::of(&lictor, &secret);
     lab.run(&api, "import-consul consul.snap");
     change_data(&api, &token);
@@ -127,7 +128,8 @@ fn a_resumed_import_does_not_revive_a_deleted_key() {
 #[test]
 fn an_interrupted_import_resumes_without_overwriting_newer_values() {
     let lab = Lab::new();
-    let (secret, (lictor, api)) = (save_snapshots(&lab), start_default_deny_server(Binary::Lictor, &[]));
+    let secret = save_snapshots(&lab);
+    let (lictor, api) = start_default_deny_server(Binary::Lictor, &[]);
     let without_keys = api.create_token_with_policy(
         "importer",
         r#"acl = "write" operator = "write" node_prefix "" { policy = "write" } service_prefix "" { policy = "write" }"#,

@@ -166,7 +166,8 @@ impl Drop for Template {
 #[test]
 fn a_secured_cluster_is_migrated_without_a_wrong_answer_and_returns_to_consul() {
     let mut cluster = Cluster::of_consul();
-    let (root, before) = (cluster.apis["s1"].clone(), cluster.observe("s1"));
+    let root = cluster.apis["s1"].clone();
+    let before = cluster.observe("s1");
     let counts = ["nodes", "services", "checks", "keys", "dns"].map(|part| before[part].as_array().unwrap().len());
     assert_eq!(counts, [5, 4, 10, 2, 2], "{before}");
     let templates = ["s1", "c1"].map(|name| Template::start(&cluster, name));

@@ -107,7 +107,8 @@ fn an_alert_is_raised_when_a_fully_rolled_out_revision_fails_on_a_new_node() {
 
 #[test]
 fn an_offline_site_is_listed_as_behind_after_a_relevant_label_change() {
-    let (hub, address) = (Hub::start("rollouts"), unique_address());
+    let hub = Hub::start("rollouts");
+    let address = unique_address();
     let shop = hub.start_site_server(address);
     hub.apply_fleet_config(
         r#"assignment "large" { sites = { size = "large" } keys "config/" { values = { tills = "9" } } }"#,

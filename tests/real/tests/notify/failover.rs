@@ -21,7 +21,8 @@ fn wait_for_leader_index(servers: &[Agent]) -> usize {
 
 #[test]
 fn failure_and_recovery_are_delivered_in_order_despite_outages_and_flapping() {
-    let (receiver, directory) = (Receiver::start(), tempfile::tempdir().unwrap());
+    let receiver = Receiver::start();
+    let directory = tempfile::tempdir().unwrap();
     let url = format!("http://{}/hook", receiver.address);
     let block = |name: &str, filter: &str| {
         format!(
@@ -81,7 +82,8 @@ fn failure_and_recovery_are_delivered_in_order_despite_outages_and_flapping() {
 
 #[test]
 fn a_leader_without_the_block_delivers_through_a_server_that_reaches_the_receiver() {
-    let (receivers, directory) = ([(); 2].map(|()| Receiver::start()), tempfile::tempdir().unwrap());
+    let receivers = [(); 2].map(|()| Receiver::start());
+    let directory = tempfile::tempdir().unwrap();
     let [first, second] = [0, 1].map(|number| {
         let url = format!("http://{}/hook", receivers[number].address);
         let blocks = plugin_block("webhook", &format!("urls = [{url:?}]"))

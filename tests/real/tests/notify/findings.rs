@@ -12,7 +12,8 @@ use super::{Server, plugin_block};
 
 #[test]
 fn findings_reach_only_the_notifiers_that_ask_for_them_and_leave_a_site_healthy() {
-    let (receiver, directory) = (Receiver::start(), tempfile::tempdir().unwrap());
+    let receiver = Receiver::start();
+    let directory = tempfile::tempdir().unwrap();
     let url = format!("http://{}/", receiver.address);
     let notifiers = [
         ("own", r#""findings""#),

@@ -62,7 +62,8 @@ fn a_failing_notifier_is_reported_without_its_secrets() {
     let base = format!("http://{}", receiver.address);
     let plugin = plugin_block("webhook", &format!(r#"urls = ["{base}/ok", "{base}/missing"]"#));
     let block = |name: &str, path: &str| notify_block(name, "webhook", format!("url = \"{base}{path}\""));
-    let (rejected, denied) = (block("rejected", &format!("/missing/{SECRET}")), block("denied", &format!("/{SECRET}")));
+    let rejected = block("rejected", &format!("/missing/{SECRET}"));
+    let denied = block("denied", &format!("/{SECRET}"));
     let mut server = Server::start(&[plugin.clone(), block("ok", "/ok"), rejected, denied].concat(), &[]);
     let agent = &server.agent;
     set_check_status(agent, "critical", "");
@@ -145,7 +146,8 @@ fn acls_filter_the_alert_list_but_do_not_block_notifications() {
     let node = json!({"Node": "device", "Address": "192.0.2.1", "Service": {"Service": "pump"}, "Check": check});
     call("PUT", "/v1/catalog/register", ROOT_TOKEN, node);
     receiver.wait_for("/hook", 1);
-    let (node, service) = (r#"node "device" { policy = "read" }"#, r#"service "pump" { policy = "read" }"#);
+    let node = r#"node "device" { policy = "read" }"#;
+    let service = r#"service "pump" { policy = "read" }"#;
     for (name, rules, listed) in [("node", &[node][..], 0), ("service", &[service], 0), ("both", &[node, service], 1)] {
         let rules = format!("operator = \"read\"\n{}", rules.join("\n"));
         call("PUT", "/v1/acl/policy", ROOT_TOKEN, json!({"Name": name, "Rules": rules}));

@@ -90,8 +90,10 @@ fn an_alertmanager_alert_is_resolved_even_if_the_agent_clock_is_ahead() {
 
 #[test]
 fn open_alerts_are_resent_to_a_restarted_alertmanager_but_not_to_a_chat_webhook() {
-    let (mut peer, chat) = (start_alertmanager(), Receiver::start());
-    let (url, chat_url) = (format!("http://{}/api/v2/alerts", peer.address), format!("http://{}/chat", chat.address));
+    let mut peer = start_alertmanager();
+    let chat = Receiver::start();
+    let url = format!("http://{}/api/v2/alerts", peer.address);
+    let chat_url = format!("http://{}/chat", chat.address);
     let settings = format!(r#"url = {url:?} format = "alertmanager" repeat_seconds = 1 labels = {{ team = "edge" }}"#);
     let config = [
         plugin_block("webhook", &format!("urls = [{url:?}, {chat_url:?}]")),

@@ -35,12 +35,14 @@ impl Receiver {
     /// Starts the server. For a path that starts with `/missing`, the server sends a 404 response that quotes the path.
     /// It accepts every other path.
     pub fn start() -> Receiver {
-        let (is_offline, accepted) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Vec<ReceivedRequest>>>::default());
+        let is_offline = Arc::<AtomicBool>::default();
+        let accepted = Arc::<Mutex<Vec<ReceivedRequest>>>::default();
         let shared = (Arc::clone(&is_offline), Arc::clone(&accepted));
         let address = servers::start_mock_server(move |mut stream| {
             let Some(posted) = read(&stream).filter(|_| !shared.0.load(Ordering::SeqCst)) else { return };
             let status = if posted.path.starts_with("/missing") { "404 Not Found" } else { "200 OK" };
-            let (path, length) = (posted.path.clone(), posted.path.len());
+            let path = posted.path.clone();
+            let length = posted.path.len();
             shared.1.lock().expect("no thread has panicked").push(posted);
             // Ignore a write error, because the agent may have been killed.
             let _ = write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{path}");

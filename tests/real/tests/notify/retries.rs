@@ -51,7 +51,8 @@ fn a_rejected_message_is_reported_as_dropped_and_does_not_block_later_messages()
     assert_eq!(request(server.agent.address, "PUT", "/v1/catalog/deregister", br#"{"Node": "device"}"#).status, 200);
     assert_eq!(next()["event"], "recovery");
     set_check_status(&server.agent, "critical", "<html>");
-    let (rejected, accepted) = (next(), next());
+    let rejected = next();
+    let accepted = next();
     assert_eq!((&rejected["id"], &rejected["checks"][0]["output"]), (&accepted["id"], &"<html>".into()));
     assert!(accepted["checks"][0]["output"].as_str().unwrap().contains("omitted"), "{accepted}");
     poll_until(TIMEOUT, "empty queue without an error", || {

@@ -16,8 +16,9 @@ fn install_bundled_plugin(site: &Site) -> String {
 #[test]
 fn a_bundled_plugin_runs_until_a_published_version_passes_its_trial_runs() {
     let site = Site::new();
-    let (bundled, broken, published) =
-        (install_bundled_plugin(&site), site.write_broken_version(), site.write_working_version(2));
+    let bundled = install_bundled_plugin(&site);
+    let broken = site.write_broken_version();
+    let published = site.write_working_version(2);
     let config = [PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
     let mut server = site.start_server(&config);
     let status = wait_until_running(&server, &bundled);
@@ -47,7 +48,8 @@ fn an_agent_runs_the_bundled_plugin_until_it_can_download_the_published_one() {
     let site = Site::new();
     // The `published` version is broken, and would fail a trial run. It still replaces the bundled plugin. The agent
     // runs the bundled plugin only as a fallback, and does not test new versions against a fallback.
-    let (bundled, published) = (install_bundled_plugin(&site), site.write_broken_version());
+    let bundled = install_bundled_plugin(&site);
+    let published = site.write_broken_version();
     let server = site.start_server(&[]);
     site.push(&published);
     server.kill();
@@ -98,7 +100,8 @@ fn the_plugin_run_command_finds_a_bundled_plugin_by_name() {
 
 #[test]
 fn a_source_build_finds_the_plugins_in_the_home_directory() {
-    let (home, plugin) = (tempfile::tempdir().unwrap(), real::plugins::precompiled_component_path("script"));
+    let home = tempfile::tempdir().unwrap();
+    let plugin = real::plugins::precompiled_component_path("script");
     let directory = home.path().join(".local/share/lictor/plugins");
     std::fs::create_dir_all(&directory).unwrap();
     std::fs::copy(&plugin, directory.join(plugin.file_name().unwrap())).unwrap();

@@ -8,7 +8,8 @@ use super::*;
 
 fn build(site: &Site, name: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let (source, out) = (root.join("tests/cases/commands").join(name), site.path("uptime.wasm"));
+    let source = root.join("tests/cases/commands").join(name);
+    let out = site.path("uptime.wasm");
     let mut rustc = Command::new("rustc");
     rustc.args(["--target=wasm32-wasip2", "-O", "-Cstrip=debuginfo", "-o"]).arg(&out);
     if name.ends_with(".c") {
@@ -74,7 +75,8 @@ fn build_plain(site: &Site, name: &str) -> String {
         }
     };
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cases/commands").join(name);
-    let (mut shell, out) = (installed_tool_command("bash"), site.path("program.wasm"));
+    let mut shell = installed_tool_command("bash");
+    let out = site.path("program.wasm");
     shell.env("TOOLS", tools_dir()).env("SOURCE", source).env("OUT", &out).current_dir(&site.directory);
     expect_success(shell.args(["-euc", command]).output().expect("bash runs"));
     out.display().to_string()
@@ -83,7 +85,8 @@ fn build_plain(site: &Site, name: &str) -> String {
 /// The file is compressed, and the agents have the default limits of small devices.
 fn assert_all_exit_codes(source: &str) {
     let site = Site::new();
-    let (file, data) = (build_plain(&site, source), write_file(site.directory.path(), "data", b"fine"));
+    let file = build_plain(&site, source);
+    let data = write_file(site.directory.path(), "data", b"fine");
     expect_success(Command::new("gzip").arg(&file).output().expect("gzip runs"));
     let check = |code| {
         format!(
@@ -125,7 +128,8 @@ const QUERIES: &str = r#"config = { queries = { web = { service = "web" }, mode 
 fn assert_renders_in_an_agent(site: &Site, program: &str) {
     let compiled = site.path("program.cwasm").display().to_string();
     site.run(&["plugin", "compile", "-target", ARCH, "-out", &compiled, program]);
-    let (destination, old) = (site.path("backends.conf"), "old");
+    let destination = site.path("backends.conf");
+    let old = "old";
     std::fs::write(&destination, old).expect("a writable directory");
     let _server = site.start_server(&[]);
     let mut client = site.start_edge_client(&[&format!(

@@ -16,7 +16,8 @@ fn write_crashing_plugin(site: &Site) -> String {
     file.truncate(file.len() - 32);
     let word = |at: usize| usize::from_le_bytes(*file[at..].first_chunk().expect("an ELF field"));
     let code = (word(40)..file.len()).step_by(64).find(|section| word(section + 8) & 4 != 0).expect("a code section");
-    let (start, length) = (word(code + 24), word(code + 32));
+    let start = word(code + 24);
+    let length = word(code + 32);
     file[start..start + length].fill(0);
     write_file(site.directory.path(), "crashing.cwasm", &file)
 }
@@ -93,13 +94,14 @@ fn plugin_checks_pass_under_a_low_virtual_memory_limit() {
 #[test]
 fn a_precompiled_plugin_is_loaded_only_if_its_file_name_ends_in_cwasm() {
     let site = Site::new();
-    let (native, misnamed) =
-        (site.path("trivial.cwasm").display().to_string(), site.path("x.wasm").display().to_string());
+    let native = site.path("trivial.cwasm").display().to_string();
+    let misnamed = site.path("x.wasm").display().to_string();
     site.run(&["plugin", "compile", &site.write_working_version(1), "-target=portable", "-out", &native]);
     fs::copy(&native, &misnamed).expect("a writable directory");
     site.run(&["plugin", "run", &native]);
 
-    let (run, push) = (["plugin", "run", &misnamed], ["plugin", "push", &misnamed, "-name=x", "-key", &site.key]);
+    let run = ["plugin", "run", &misnamed];
+    let push = ["plugin", "push", &misnamed, "-name=x", "-key", &site.key];
     for words in [&run[..], &push] {
         let output = Command::new(Binary::Lictor.path()).args(words).output().expect("the binary runs");
         assert!(String::from_utf8_lossy(&output.stderr).contains("does not end in .cwasm"), "{output:?}");

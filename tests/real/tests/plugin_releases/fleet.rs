@@ -12,8 +12,10 @@ use super::*;
 fn a_server_and_an_edge_agent_run_a_pushed_plugin_but_reject_a_broken_version() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
-    let (mut server, mut edge) = (site.start_server(&config), site.start_edge_client(&config));
-    let (good, broken) = (site.write_working_version(1), site.write_broken_version());
+    let mut server = site.start_server(&config);
+    let mut edge = site.start_edge_client(&config);
+    let good = site.write_working_version(1);
+    let broken = site.write_broken_version();
 
     site.run(&["plugin", "push", &good, "-key", &site.key]);
 
@@ -65,7 +67,8 @@ fn the_hub_shows_the_next_cause_of_a_missing_plugin_with_its_remedy() {
             problem["Detail"].as_str()?.contains(text).then_some(())
         })
     };
-    let (good, (foreign_key, _)) = (site.write_working_version(1), site.keygen("foreign.key"));
+    let good = site.write_working_version(1);
+    let (foreign_key, _) = site.keygen("foreign.key");
 
     site.run(&["plugin", "push", &good]);
     wait_for_problem("run `lictor plugin push -variants-only -key KEY FILE` with the full binary");
@@ -77,11 +80,10 @@ fn the_hub_shows_the_next_cause_of_a_missing_plugin_with_its_remedy() {
 #[test]
 fn an_edge_agent_runs_a_plugin_only_once_it_is_precompiled_and_signed_by_a_trusted_key() {
     let site = Site::new();
-    let (_server, edge) = (
-        site.start_server(&[]),
-        site.start_edge_client(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]),
-    );
-    let (good, (foreign_key, _)) = (site.write_working_version(1), site.keygen("foreign.key"));
+    let _server = site.start_server(&[]);
+    let edge = site.start_edge_client(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
+    let good = site.write_working_version(1);
+    let (foreign_key, _) = site.keygen("foreign.key");
 
     assert!(site.run(&["plugin", "push", &good]).contains("If the cluster has edge agents, push again with -key"));
     wait_for_plugin_status(&edge, "/SourceError", &format!("has no precompiled variant for {ARCH}: run `lictor"));
@@ -108,11 +110,10 @@ fn an_edge_agent_runs_a_plugin_only_once_it_is_precompiled_and_signed_by_a_trust
 #[test]
 fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() {
     let site = Site::new();
-    let (server, edge) = (
-        site.start_server(&[]),
-        site.start_edge_client(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]),
-    );
-    let (good, (new_key, new_trust)) = (site.write_working_version(1), site.keygen("new.key"));
+    let server = site.start_server(&[]);
+    let edge = site.start_edge_client(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
+    let good = site.write_working_version(1);
+    let (new_key, new_trust) = site.keygen("new.key");
     site.push(&good);
     wait_until_running(&edge, &good);
     edge.kill();
@@ -160,7 +161,8 @@ fn an_old_plugin_version_keeps_its_precompiled_code_after_a_rollback() {
 fn a_signed_precompiled_plugin_runs_on_a_server_and_an_edge_agent_after_a_push() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
-    let (server, edge) = (site.start_server(&config), site.start_edge_client(&config));
+    let server = site.start_server(&config);
+    let edge = site.start_edge_client(&config);
     let file = site.path("trivial.cwasm").display().to_string();
     site.run(&["plugin", "compile", &site.write_working_version(1), "-target=portable", "-out", &file]);
     site.run(&["plugin", "sign", &file, "-key", &site.key]);
@@ -184,9 +186,11 @@ fn write_release_for_other_wasmtime(site: &Site, file: &str, offset: i32) -> Eng
 fn a_variant_for_this_engine_replaces_converted_code_at_once_which_stays_saved_for_a_rollback() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK];
-    let (server, edge) = (site.start_server(&[]), site.start_edge_client(&config));
+    let server = site.start_server(&[]);
+    let edge = site.start_edge_client(&config);
     let file = write_file(site.directory.path(), "old.wasm", include_bytes!("../../../cases/data/devices-0.7.wasm"));
-    let (previous, mut code) = (&include_bytes!("../../../cases/data/devices-0.9.cwasm")[..], Vec::new());
+    let previous = &include_bytes!("../../../cases/data/devices-0.9.cwasm")[..];
+    let mut code = Vec::new();
     flate2::read::DeflateEncoder::new(previous, flate2::Compression::fast()).read_to_end(&mut code).unwrap();
     site.run(&["plugin", "sign", &file, "-key", &site.key, "-release", "-target=portable"]);
     variants::replace_variants_with(&file, &site.key, |ours| EngineVersion { revision: 1, ..ours }, "portable", &code);
@@ -194,7 +198,8 @@ fn a_variant_for_this_engine_replaces_converted_code_at_once_which_stays_saved_f
     site.run(&["plugin", "push", &file, "-name=trivial"]);
     wait_for_plugin_status(&edge, "/Serving/Code", "portable/48.1");
     let reports = || {
-        let (validate, doctor) = (["validate", &site.write_config("edge", &config)], ["doctor"]);
+        let validate = ["validate", &site.write_config("edge", &config)];
+        let doctor = ["doctor"];
         [edge.run_cli(&validate).1, edge.run_cli(&doctor).1].map(|output| output.contains("precompiled by"))
     };
     assert_eq!(reports(), [true; 2]);
@@ -215,7 +220,8 @@ fn a_file_with_outdated_code_is_reported_by_the_name_of_its_block() {
     let site = Site::new();
     let file = write_file(site.directory.path(), "old.cwasm", include_bytes!("../../../cases/data/devices-0.9.cwasm"));
     let block = format!("plugin \"trivial\" {{ path = {file:?} }}");
-    let (_server, mut edge) = (site.start_server(&[]), site.start_edge_client(&[&block]));
+    let _server = site.start_server(&[]);
+    let mut edge = site.start_edge_client(&[&block]);
     wait_for_plugin_status(&edge, "/Serving/Code", "precompiled");
 
     let is_warning = |line: &String| line.contains("precompiled by lictor 0.10") && line.contains("trivial");
@@ -231,8 +237,9 @@ fn a_file_with_outdated_code_is_reported_by_the_name_of_its_block() {
 fn an_agent_prefetches_plugin_code_for_the_next_wasmtime_version() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
-    let (_server, mut edge, good) =
-        (site.start_server(&config), site.start_edge_client(&config), site.write_working_version(1));
+    let _server = site.start_server(&config);
+    let mut edge = site.start_edge_client(&config);
+    let good = site.write_working_version(1);
     site.push(&good);
     let before = wait_until_running(&edge, &good);
 
@@ -261,8 +268,9 @@ fn an_agent_prefetches_plugin_code_for_the_next_wasmtime_version() {
 fn the_validate_command_warns_about_an_unloadable_plugin() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
-    let (_server, edge, good) =
-        (site.start_server(&config), site.start_edge_client(&config), site.write_working_version(1));
+    let _server = site.start_server(&config);
+    let edge = site.start_edge_client(&config);
+    let good = site.write_working_version(1);
     let validate = |lines: &[&str]| edge.run_cli(&["validate", &site.write_config("edge", lines)]).1;
     write_release_for_other_wasmtime(&site, &good, -1);
     site.run(&["plugin", "push", &good]);

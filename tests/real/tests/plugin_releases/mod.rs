@@ -48,7 +48,8 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let (server, edge) = (unique_address(), unique_address());
+        let server = unique_address();
+        let edge = unique_address();
         let mut site = Site { directory, key: String::new(), trust: String::new(), server, edge };
         (site.key, site.trust) = site.keygen("release.key");
         site
@@ -76,7 +77,8 @@ impl Site {
 
     /// Writes a version of the plugin `trivial` that loads, but whose schema rejects the check's config.
     fn write_broken_version(&self) -> String {
-        let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
+        let from = br#""additionalProperties": false"#;
+        let to = br#""required":       ["missing"]"#;
         let mut component = guest_component("trivial");
         let start = component.windows(from.len()).position(|window| window == from).expect("the schema");
         component[start..start + to.len()].copy_from_slice(to);
@@ -107,7 +109,8 @@ impl Site {
     }
 
     fn start_edge_client(&self, lines: &[&str]) -> Agent {
-        let (config, join) = (self.write_config("edge", lines), format!("-retry-join={}", self.server));
+        let config = self.write_config("edge", lines);
+        let join = format!("-retry-join={}", self.server);
         let mut agent =
             Agent::start_at(self.edge, Binary::Lictor, &[&join, "-retry-interval=1s", "-config-file", &config]);
         agent.wait_for_line("agent running!");

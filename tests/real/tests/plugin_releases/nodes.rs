@@ -41,7 +41,8 @@ fn a_new_leader_reports_the_plugin_status_of_every_node() {
     let site = Site::new();
     let config =
         format!("-config-file={}", write_config_file(site.directory.path(), "plugin.hcl", PUBLISHED_PLUGIN_BLOCK));
-    let (names, addresses) = (["s1", "s2", "s3"], [unique_address(), unique_address(), unique_address()]);
+    let names = ["s1", "s2", "s3"];
+    let addresses = [unique_address(), unique_address(), unique_address()];
     let start = |place: usize| {
         let arguments = ["-server", "-bootstrap-expect=3", &config];
         Agent::start_member(site.directory.path(), names[place], addresses[place], &addresses, &arguments)

@@ -19,7 +19,8 @@ fn install(site: &Site, file: impl AsRef<Path>) {
 
 /// Starts a server that runs `good` from a path and has rejected `broken`. Returns the server, `good` and `broken`.
 fn start_with_rejected_version(site: &Site) -> (Agent, String, String) {
-    let (good, broken) = (site.write_working_version(1), site.write_broken_version());
+    let good = site.write_working_version(1);
+    let broken = site.write_broken_version();
     install(site, &good);
     let mut server = site.start_server(&[&local_plugin_block(site, ""), SERVICE_WITH_PLUGIN_CHECK]);
     wait_until_running(&server, &good);
@@ -51,8 +52,9 @@ fn a_rejected_plugin_version_is_not_tested_again_until_the_operator_retries_it()
 #[test]
 fn an_untested_plugin_version_gets_its_trial_runs_after_a_restart() {
     let site = Site::new();
-    let (good, broken, block) =
-        (site.write_working_version(1), site.write_broken_version(), local_plugin_block(&site, ""));
+    let good = site.write_working_version(1);
+    let broken = site.write_broken_version();
+    let block = local_plugin_block(&site, "");
     install(&site, &good);
     let server = site.start_server(&[&block, SERVICE_WITH_PLUGIN_CHECK]);
     wait_until_running(&server, &good);
@@ -106,7 +108,8 @@ fn a_rejected_plugin_version_does_not_run_even_if_the_last_good_version_is_damag
 #[test]
 fn a_damaged_copy_of_a_published_version_is_downloaded_again() {
     let site = Site::new();
-    let (good, broken) = (site.write_working_version(1), site.write_broken_version());
+    let good = site.write_working_version(1);
+    let broken = site.write_broken_version();
     let mut server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
     site.run(&["plugin", "push", &good]);
     wait_until_running(&server, &good);
@@ -127,8 +130,9 @@ fn a_damaged_copy_of_a_published_version_is_downloaded_again() {
 fn a_restarted_agent_does_not_run_a_plugin_that_was_removed_during_its_downtime() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
-    let (_server, edge, good) =
-        (site.start_server(&[]), site.start_edge_client(&config), site.write_working_version(1));
+    let _server = site.start_server(&[]);
+    let edge = site.start_edge_client(&config);
+    let good = site.write_working_version(1);
     site.push(&good);
     wait_until_running(&edge, &good);
     edge.kill();

@@ -48,8 +48,8 @@ struct Agents {
 
 impl Agents {
     fn start() -> Agents {
-        let (directory, token) =
-            (tempfile::tempdir().expect("a temporary directory"), "7c0f6a52-3d1e-4b7a-9c55-0e8d2f41a6b3");
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let token = "7c0f6a52-3d1e-4b7a-9c55-0e8d2f41a6b3";
         let tokens = format!(r#"tokens {{ initial_management = "{token}" default = "{token}" }}"#);
         let acl = format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}"#);
         let limits = format!(r#"-hcl=limits {{ memory = "{LIMIT_MIB}MiB" http_max_conns_per_client = 200 }}"#);
@@ -93,7 +93,8 @@ fn begin_read(address: Ipv4Addr, path: &str) -> Connection {
 
 /// Returns how many readers got their response. The others must be told to retry, or be disconnected.
 fn read_slowly(address: Ipv4Addr, path: &str) -> usize {
-    let (gate, (begun, heads)) = (RwLock::new(()), mpsc::channel());
+    let gate = RwLock::new(());
+    let (begun, heads) = mpsc::channel();
     let read = |number: usize| {
         // With a parameter of its own, each reader misses the caches.
         let mut reader = begin_read(address, &format!("{path}dc=dc1&reader={number}"));

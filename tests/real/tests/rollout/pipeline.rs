@@ -187,7 +187,9 @@ fn expect_str(value: &Value) -> &str {
 #[test]
 fn three_bad_revisions_are_undone_at_every_site_and_the_history_records_each_cause() {
     let mut scene = PipelineFleet::start(std::env::var("SITES").map_or(4, |count| count.parse().unwrap()));
-    let (stored, started, passed) = ("pipeline revision-stored", "pipeline rollout-started", "hub stage-passed");
+    let stored = "pipeline revision-stored";
+    let started = "pipeline rollout-started";
+    let passed = "hub stage-passed";
 
     assert_eq!(scene.roll_out("good", "-wait=1s"), "complete");
     let events = scene.wait_for_event(1, "rollout-complete");

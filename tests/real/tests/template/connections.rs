@@ -30,7 +30,8 @@ fn start_and_verify_template_process(agent: &Agent, folder: &Path, count: usize)
 #[test]
 fn a_template_can_watch_many_keys_without_exceeding_the_connection_limit() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, address) = (directory.path(), unique_address());
+    let folder = directory.path();
+    let address = unique_address();
     let start = || {
         let mut agent = Agent::start_member(folder, "n1", address, &[], &["-server", "-bootstrap", "-profile=edge"]);
         agent.wait_for_leadership();

@@ -51,7 +51,8 @@ fn doctor_finding(agent: &Agent) -> String {
 
 #[test]
 fn a_template_reports_an_error_while_vault_is_sealed() {
-    let (directory, is_sealed) = (tempfile::tempdir().unwrap(), Arc::new(AtomicBool::new(false)));
+    let directory = tempfile::tempdir().unwrap();
+    let is_sealed = Arc::new(AtomicBool::new(false));
     let sealed = Arc::clone(&is_sealed);
     let vault = MockVault::start(move |_, _| match sealed.load(Ordering::SeqCst) {
         true => (503, json!({"errors": ["Vault is sealed, t0ken"]})),

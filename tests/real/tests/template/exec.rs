@@ -56,7 +56,8 @@ fn change_input(folder: &Path, text: &str) {
 fn the_exec_child_keeps_running_after_a_reload_signal_and_receives_forwarded_signals() {
     for command in ["./program", "./program -flag=1"] {
         let directory = tempfile::tempdir().unwrap();
-        let (folder, log) = (directory.path(), directory.path().join("log"));
+        let folder = directory.path();
+        let log = directory.path().join("log");
         let mut running = start_exec_mode(folder, &["-exec", command, "-exec-reload-signal=SIGHUP"]);
         change_input(folder, "2");
         wait_for_file_content(&log, "started\nHUP\n");
@@ -122,7 +123,8 @@ fn a_failed_command_does_not_prevent_the_commands_of_other_templates_from_runnin
 fn a_stop_signal_during_a_reload_is_not_lost() {
     for signal in [Signal::INT, Signal::TERM] {
         let directory = tempfile::tempdir().unwrap();
-        let (folder, log) = (directory.path(), directory.path().join("log"));
+        let folder = directory.path();
+        let log = directory.path().join("log");
         // The child survives its kill signal, so that the reload has to wait for the child.
         let words = ["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"];
         let mut running = start_exec_mode(folder, &words);
@@ -141,7 +143,8 @@ fn a_stop_signal_during_a_reload_is_not_lost() {
 #[test]
 fn stopping_a_wrapper_script_also_ends_its_children() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, log) = (directory.path(), directory.path().join("log"));
+    let folder = directory.path();
+    let log = directory.path().join("log");
     let wrapper = "#!/bin/sh\ntrap 'echo wrapper >>log' ALRM\n./program &\nwhile :; do sleep 0.05; done\n";
     write_executable_script(folder, "wrapper", wrapper);
     let mut running = start_exec_mode(folder, &["-exec=./wrapper", "-exec-kill-timeout=5s"]);
@@ -171,7 +174,8 @@ fn background_processes_are_stopped_when_the_exec_child_exits() {
 #[test]
 fn a_failed_reload_keeps_the_child_running() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, log) = (directory.path(), directory.path().join("log"));
+    let folder = directory.path();
+    let log = directory.path().join("log");
     write_config_file(folder, "c.hcl", "");
     let mut running = start_exec_mode(folder, &["-exec=./program", "-config=c.hcl"]);
     write_config_file(folder, "c.hcl", "exec {{");
@@ -196,7 +200,8 @@ fn a_failed_reload_keeps_the_child_running() {
 #[test]
 fn sigterm_during_a_child_restart_prevents_the_start_of_a_new_child() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, log) = (directory.path(), directory.path().join("log"));
+    let folder = directory.path();
+    let log = directory.path().join("log");
     let mut running =
         start_exec_mode(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"]);
     change_input(folder, "2");

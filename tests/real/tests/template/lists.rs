@@ -28,7 +28,8 @@ fn assert_only_hidden_lists_are_denied(binary: Binary) {
     );
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
-    let (keys, nodes) = (r#"key_prefix "app/" { policy = "read" }"#, r#"node_prefix "" { policy = "read" }"#);
+    let keys = r#"key_prefix "app/" { policy = "read" }"#;
+    let nodes = r#"node_prefix "" { policy = "read" }"#;
     let services = r#"service_prefix "" { policy = "read" }"#;
     let one_node = format!(r#"{services} node "n" {{ policy = "read" }}"#);
     let except = r#"key_prefix "" { policy = "read" } key_prefix "users/secret/" { policy = "deny" }"#;

@@ -13,8 +13,8 @@ struct Vault {
 impl Vault {
     /// Starts a server with TLS on a loopback address.
     fn start() -> Vault {
-        let (address, directory) =
-            (format!("{}:8200", unique_address()), tempfile::tempdir().expect("a temporary directory"));
+        let address = format!("{}:8200", unique_address());
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let vault = Vault { url: format!("https://{address}"), directory, _server: None };
         let mut server = vault.command(&format!(
             "server -dev-tls -dev-tls-cert-dir=. -dev-root-token-id=root -dev-listen-address={address}"

@@ -7,11 +7,13 @@ use super::*;
 #[test]
 fn a_template_keeps_listing_a_healthy_service_across_an_agent_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, address) = (directory.path(), unique_address());
+    let folder = directory.path();
+    let address = unique_address();
     let service = std::net::TcpListener::bind((address, 0)).unwrap();
     write_config_file(folder, "t", r#"{{ range service "web" }}up{{ else }}gone{{ end }}{{ keyOrDefault "k" "" }};"#);
     let start = |interval: &str| {
-        let (shown, target) = (folder.display(), service.local_addr().unwrap());
+        let shown = folder.display();
+        let target = service.local_addr().unwrap();
         let config = format!(
             r#"service {{ name = "web" check {{ tcp = "{target}" interval = "{interval}" }} }}
             template {{ source = "{shown}/t" destination = "{shown}/out" command = "cat {shown}/out >>{shown}/log" }}"#
@@ -39,7 +41,8 @@ fn a_template_keeps_listing_a_healthy_service_across_an_agent_restart() {
 #[test]
 fn a_reload_writes_a_deleted_destination_again() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, shown) = (directory.path(), directory.path().display());
+    let folder = directory.path();
+    let shown = directory.path().display();
     let config = format!(r#"template {{ contents = "x" destination = "{shown}/out" command = "echo >>{shown}/log" }}"#);
     let config = format!("-config-file={}", write_config_file(folder, "agent.hcl", &config));
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
@@ -79,12 +82,15 @@ fn a_metric_reports_a_failed_template_command_until_a_retry_succeeds() {
 #[test]
 fn a_template_keeps_listing_a_healthy_service_when_its_client_agent_leaves_and_rejoins() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, seed, address) = (directory.path(), unique_address(), unique_address());
+    let folder = directory.path();
+    let seed = unique_address();
+    let address = unique_address();
     let mut server = Agent::start_member(folder, "s1", seed, &[], &["-server", "-bootstrap"]);
     server.wait_for_leadership();
     let service = std::net::TcpListener::bind((address, 0)).unwrap();
     write_config_file(folder, "t", r#"{{ range service "web" }}up{{ else }}gone{{ end }}{{ keyOrDefault "k" "" }};"#);
-    let (shown, target) = (folder.display(), service.local_addr().unwrap());
+    let shown = folder.display();
+    let target = service.local_addr().unwrap();
     let config = format!(
         r#"service {{ name = "web" check {{ tcp = "{target}" interval = "1000h" }} }}
         template {{ source = "{shown}/t" destination = "{shown}/out" command = "cat {shown}/out >>{shown}/log" }}"#
@@ -123,7 +129,8 @@ fn a_file_appears_when_its_directory_does_but_rejected_content_is_not_tried_agai
 #[test]
 fn a_reload_writes_a_deleted_file_of_for_each_again_and_a_change_leaves_the_others_alone() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, shown) = (directory.path(), directory.path().display());
+    let folder = directory.path();
+    let shown = directory.path().display();
     let config = format!(
         r#"template {{ for_each = "ls \"a\"" contents = "{{{{ .Value }}}}" destination = "{shown}/out/{{{{ .Key }}}}" }}"#
     );
@@ -164,7 +171,8 @@ fn a_failed_command_runs_again_after_a_restart_unless_it_was_interrupted() {
 #[test]
 fn a_file_follows_local_data_after_a_restart_while_another_datacenter_is_down() {
     let directory = tempfile::tempdir().unwrap();
-    let (folder, address) = (directory.path(), unique_address());
+    let folder = directory.path();
+    let address = unique_address();
     let template = r#"{{ keyOrDefault \"k\" \"-\" }} {{ range service \"web@far\" }}{{ .Port }}{{ end }}"#;
     let config = format!(r#"template {{ contents = "{template}" destination = "{}/out" }}"#, folder.display());
     let config = format!("-config-file={}", write_config_file(folder, "agent.hcl", &config));

@@ -36,7 +36,8 @@ impl MockVault {
                     (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
                 let header = |name| head.iter().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
                 let Some((method, rest)) = head.first().and_then(|line| line.split_once(" /v1/")) else { continue };
-                let (path, mut body) = (rest.trim_end_matches(" HTTP/1.1"), String::new());
+                let path = rest.trim_end_matches(" HTTP/1.1");
+                let mut body = String::new();
                 let _ = reader.take(header("content-length: ").parse().unwrap_or(0)).read_to_string(&mut body);
                 let mut requests = requests.lock().expect("no thread panicked");
                 let start = format!("{method} {path} ");

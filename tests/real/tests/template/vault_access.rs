@@ -105,7 +105,8 @@ fn a_wrapped_token_from_vault_agent_is_unwrapped_only_if_unwrap_token_is_set() {
 
 /// Reads the header of a request, and returns its first line.
 fn read_request_line(stream: impl Read) -> io::Result<String> {
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
     while stream.read_line(&mut head)? > "\r\n".len() {}
     Ok(head.lines().next().unwrap_or_default().to_owned())
 }

@@ -66,7 +66,8 @@ fn read_output_files(folder: &Path) -> BTreeMap<String, String> {
 
 #[test]
 fn a_restart_with_a_valid_certificate_rewrites_no_files_and_runs_no_commands() {
-    let (online, offline) = (vault_with_recent_certificates(), unreachable_vault());
+    let online = vault_with_recent_certificates();
+    let offline = unreachable_vault();
     for body in [
         SPLIT_INTO_FILES_TEMPLATE,
         r#"{{ .Cert }}{{ if .Key }}{{ .Key | writeToFile (printf "%s.pem" "key") "" "" "0600" }}{{ end }}"#,
@@ -88,7 +89,8 @@ fn a_restart_with_a_valid_certificate_rewrites_no_files_and_runs_no_commands() {
 
 #[test]
 fn unusable_certificate_files_stay_unchanged_until_vault_issues_a_new_certificate() {
-    let (online, offline) = (vault_with_recent_certificates(), unreachable_vault());
+    let online = vault_with_recent_certificates();
+    let offline = unreachable_vault();
     let other_key = KeyPair::generate().unwrap().serialize_pem();
     for (name, file, text) in
         [("web", "key", ""), ("web", "key", &*other_key), ("web", "ca", ""), ("web", "out", ""), ("db", "unused", "")]

@@ -25,7 +25,8 @@ fn wait_for_clock_ticks(folder: &Path, count: u32) {
 
 /// Returns Vault's data for a certificate that is valid from the start of one year to the start of another.
 fn certificate_data(from_year: i32, until_year: i32) -> Value {
-    let (key, mut params) = (KeyPair::generate().expect("a key"), CertificateParams::default());
+    let key = KeyPair::generate().expect("a key");
+    let mut params = CertificateParams::default();
     (params.not_before, params.not_after) = (date_time_ymd(from_year, 1, 1), date_time_ymd(until_year, 1, 1));
     params.is_ca = IsCa::ExplicitNoCa;
     let certificate = params.self_signed(&key).expect("a certificate").pem();
@@ -68,7 +69,8 @@ fn a_secret_with_a_past_or_missing_expiry_is_not_fetched_every_second() {
     let _running = RunningCommand::start(command);
     wait_for_clock_ticks(directory.path(), 6);
     assert_eq!(["PUT pki t0ken {}", "GET settings t0ken"].map(|request| vault.request_count(request)), [1, 1]);
-    let (overdue, ticks) = (vault.request_count("GET overdue t0ken"), vault.request_count("GET ticks t0ken"));
+    let overdue = vault.request_count("GET overdue t0ken");
+    let ticks = vault.request_count("GET ticks t0ken");
     assert!(overdue > 1 && overdue + 2 <= ticks, "{overdue} reads of the overdue secret, and {ticks} ticks");
 }
 
@@ -92,7 +94,8 @@ fn an_existing_certificate_is_reused_only_if_it_is_valid_according_to_the_vault_
         ("Fri, 01 Jan 2100 12:00:00 GMT", current_certificate_data(), false),
     ] {
         let vault = MockVault::start(move |_, _| (200, json!({"date": date, "data": certificate_data(2001, 2200)})));
-        let (directory, old) = (tempfile::tempdir().unwrap(), certificate_and_key_pem(&old));
+        let directory = tempfile::tempdir().unwrap();
+        let old = certificate_and_key_pem(&old);
         let file = write_config_file(directory.path(), "out", &old);
         let done = vault.lictor_template_command(directory.path(), CERTIFICATE_TEMPLATE, &["-once"]).output().unwrap();
         assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));

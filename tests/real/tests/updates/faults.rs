@@ -111,7 +111,8 @@ fn nodes_download_a_release_ahead_of_the_window_without_stale_or_duplicate_files
     let stale = |node: &Node| node.releases_dir().join("files").join("a".repeat(64));
     nodes.iter().for_each(|node| fs::write(stale(node), "stale").unwrap());
     let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 12) % 24;
-    let (start, end) = (format!("-start={hour:02}:00"), format!("-end={hour:02}:30"));
+    let start = format!("-start={hour:02}:00");
+    let end = format!("-end={hour:02}:30");
     hub.agent.run_cli_ok(&["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]);
     hub.publish("second", release().add_config_fragment(r#"node_meta { a = "b" }"#));
     assert_eq!(hub.apply("second", &["-detach"]).0, Some(0));
@@ -131,7 +132,8 @@ fn nodes_download_a_release_ahead_of_the_window_without_stale_or_duplicate_files
 #[test]
 fn a_node_refuses_a_release_until_it_can_load_the_plugins_in_use() {
     let (hub, mut node) = start_hub_and_site();
-    let (original, file) = (real::plugins::precompiled_component_path("ping"), hub.root.path().join("own.cwasm"));
+    let original = real::plugins::precompiled_component_path("ping");
+    let file = hub.root.path().join("own.cwasm");
     fs::copy(&original, &file).unwrap();
     node.arguments.push(format!(r#"-hcl=plugin "own" {{ path = {file:?} }}"#));
     let mut node = node.restart();
@@ -155,7 +157,8 @@ fn a_node_refuses_a_release_until_it_can_load_the_plugins_in_use() {
 #[test]
 fn a_plan_warns_about_a_plugin_without_a_variant_for_the_engine_of_its_release() {
     let (hub, _node) = start_hub_and_site();
-    let (fleet, key) = (hub.root.path().join("fleet"), hub.root.path().join("key").display().to_string());
+    let fleet = hub.root.path().join("fleet");
+    let key = hub.root.path().join("key").display().to_string();
     let file = real::guests::write_file(&fleet, "own.wasm", &real::guests::guest_component("trivial"));
     hub.publish("next", hub.publisher.release().script(&lictor_wrapper_script()));
     fs::write(fleet.join("a.hcl"), r#"assignment "all" { release = "next" plugin "own" { source = "own.wasm" } }"#)

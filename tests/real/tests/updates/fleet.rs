@@ -10,7 +10,8 @@ const SINGLE_CANARY_FLAGS: [&str; 3] = ["-stages=name=shop-0", "-wait=1s", "-tim
 /// Starts `count` sites. Every fifth site has three servers, and every third site has a client agent.
 fn start_sites(hub: &Hub, count: usize) -> Vec<Vec<Node>> {
     let start = |number: usize| {
-        let (servers, tills) = (if number % 5 == 1 { 3 } else { 1 }, usize::from(number % 3 == 1));
+        let servers = if number % 5 == 1 { 3 } else { 1 };
+        let tills = usize::from(number % 3 == 1);
         hub.start_site(&format!("shop-{number}"), servers, tills, true)
     };
     let sites = (0..count).map(start).collect();
@@ -30,7 +31,8 @@ fn executable_for_other_cpu() -> Vec<u8> {
 
 #[test]
 fn a_bad_release_is_undone_in_the_first_stage_of_its_rollout() {
-    let (hub, count) = (Hub::start(), site_count());
+    let hub = Hub::start();
+    let count = site_count();
     let mut sites = start_sites(&hub, count);
     let foreign = hub.root.path().join("foreign");
     fs::write(&foreign, executable_for_other_cpu()).unwrap();
@@ -79,7 +81,8 @@ fn a_bad_release_is_undone_in_the_first_stage_of_its_rollout() {
 
 #[test]
 fn one_command_updates_every_node_and_restarts_the_servers_of_a_site_one_at_a_time() {
-    let (hub, count) = (Hub::start(), site_count());
+    let hub = Hub::start();
+    let count = site_count();
     let mut sites = start_sites(&hub, count);
     assert!(sites[1][3].agent.run_cli(&["kv", "put", "kept", "yes"]).0);
     let second_build = std::env::var_os("SECOND_BUILD").map(PathBuf::from);
@@ -90,7 +93,8 @@ fn one_command_updates_every_node_and_restarts_the_servers_of_a_site_one_at_a_ti
     hub.publish("next", release.add_config_fragment(r#"node_meta { updated = "yes" }"#));
 
     let timeout = format!("-timeout={}s", 40 * count);
-    let (is_done, servers) = (AtomicBool::new(false), [0, 1, 2].map(|number| sites[1][number].agent.address));
+    let is_done = AtomicBool::new(false);
+    let servers = [0, 1, 2].map(|number| sites[1][number].agent.address);
     let (most_down, (code, output)) = std::thread::scope(|scope| {
         let watcher = scope.spawn(|| {
             let mut most_down = 0;

@@ -131,7 +131,8 @@ impl Node {
 
     /// Kills the node's main process as a power cut would, and starts it again.
     fn restart(self) -> Node {
-        let (address, Node { name, directory, arguments, agent }) = (self.agent.address, self);
+        let address = self.agent.address;
+        let Node { name, directory, arguments, agent } = self;
         agent.kill();
         poll_until(WAIT_TIMEOUT, "the end of the agent", || Connection::open(address).is_err().then_some(()));
         Node::start(name, directory, address, arguments)

@@ -24,7 +24,8 @@ fn assign_raw_release(hub: &Hub, text: &str) {
 #[test]
 fn a_node_installs_only_newer_releases_signed_with_a_currently_trusted_key() {
     let (hub, mut node) = start_hub_and_site();
-    let (successor, fragment) = (Publisher::generate(), |name: &str| format!("node_meta {{ release = {name:?} }}"));
+    let successor = Publisher::generate();
+    let fragment = |name: &str| format!("node_meta {{ release = {name:?} }}");
     let text_of = |directory: PathBuf| fs::read_to_string(directory.join("release.json")).unwrap();
     let old = text_of(hub.publish("old", hub.publisher.release().add_config_fragment(&fragment("old"))));
     let foreign = text_of(hub.publish("foreign", successor.release().add_config_fragment(&fragment("foreign"))));
@@ -115,7 +116,8 @@ fn the_supervisor_forwards_signals() {
 #[test]
 fn a_node_postpones_its_restart_if_the_maintenance_window_closes_during_an_update() {
     let (hub, mut node) = start_hub_and_site();
-    let (waiting, gate) = (hub.root.path().join("waiting"), hub.root.path().join("gate"));
+    let waiting = hub.root.path().join("waiting");
+    let gate = hub.root.path().join("gate");
     let script = format!(
         "#!/bin/sh\ntouch {waiting:?}\nuntil [ -e {gate:?} ]; do sleep 0.1; done\nexec {:?} \"$@\"\n",
         Binary::Lictor.path()
@@ -153,7 +155,8 @@ fn a_node_postpones_its_restart_if_the_maintenance_window_closes_during_an_updat
 fn a_pending_release_still_waits_for_the_maintenance_window_after_an_emergency_rollout() {
     let (hub, mut node) = start_hub_and_site();
     let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 12) % 24;
-    let (start, end) = (format!("-start={hour:02}:00"), format!("-end={hour:02}:30"));
+    let start = format!("-start={hour:02}:00");
+    let end = format!("-end={hour:02}:30");
     assert!(hub.agent.run_cli(&["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]).0);
     hub.publish("next", hub.publisher.release().add_config_fragment(r#"node_meta { release = "next" }"#));
     assert_eq!(hub.apply("next", &["-detach"]).0, Some(0));

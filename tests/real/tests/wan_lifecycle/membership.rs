@@ -13,7 +13,8 @@ fn datacenters_that_joined_once_reach_each_other_after_a_restart_without_their_i
     wait_for_text(&east, "operator/datacenters", &west.address.to_string());
     drop((hub, east, west));
 
-    let (east, _west) = (hosts[1].start(&[]), hosts[2].start(&[]));
+    let east = hosts[1].start(&[]);
+    let _west = hosts[2].start(&[]);
 
     wait_until_reachable(&east, "west");
     wait_for_status(&east, "hub", "unreachable");
@@ -23,7 +24,8 @@ fn datacenters_that_joined_once_reach_each_other_after_a_restart_without_their_i
 fn a_removal_reaches_a_member_that_was_offline() {
     let hosts = ["hub", "east", "west"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    let east = hosts[1].join(&hub);
+    let west = hosts[2].join(&hub);
     wait_for_status(&west, "east", "direct");
     west.kill();
 
@@ -39,7 +41,8 @@ fn a_removal_reaches_a_member_that_was_offline() {
 fn a_member_that_removes_its_inviter_gets_no_requests_from_it_through_a_relay() {
     let hosts = ["hub", "east", "west"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    let east = hosts[1].join(&hub);
+    let west = hosts[2].join(&hub);
     wait_for_status(&west, "east", "direct");
 
     assert!(east.run_cli_ok(&["operator", "datacenter", "remove", "hub"]).contains("remain members: west"));
@@ -53,7 +56,8 @@ fn a_member_that_removes_its_inviter_gets_no_requests_from_it_through_a_relay() 
 fn sites_and_federated_datacenters_are_never_confused() {
     let hosts = ["hub", "east", "shop", "shop"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (east, _site) = (hosts[1].join(&hub), hosts[2].start(&["-retry-join-wan", &hub.invite(&["-site"])]));
+    let east = hosts[1].join(&hub);
+    let _site = hosts[2].start(&["-retry-join-wan", &hub.invite(&["-site"])]);
     wait_until_reachable(&hub, "shop");
 
     assert_fails(&hosts[3].start(&[]), &["join", "-wan", &east.invite(&["-wan"])], "a site of datacenter hub");
@@ -118,7 +122,8 @@ fn keyring_says_that_it_changes_one_datacenter() {
 fn a_federation_is_upgraded_one_datacenter_at_a_time() {
     for order in [[0, 1, 2], [1, 2, 0]] {
         let mut hosts = ["hub", "east", "west"].map(|name| Host { binary: Binary::Peer, ..Host::new(name) });
-        let (mut agents, mut flags) = (Vec::<Agent>::new(), Vec::new());
+        let mut agents = Vec::<Agent>::new();
+        let mut flags = Vec::new();
         for host in &hosts {
             let join =
                 agents.first().map(|hub| format!("retry_join_wan = [{:?}]", hub.invite(&["-wan"]))).unwrap_or_default();

@@ -114,7 +114,8 @@ fn stop(agent: Agent) {
 fn a_removed_datacenter_cannot_rejoin_until_it_is_invited_again() {
     let hosts = ["hub", "east", "west"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (mut east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    let mut east = hosts[1].join(&hub);
+    let west = hosts[2].join(&hub);
     wait_until_reachable(&west, "east");
     assert_eq!(dns_response_code(&hub, "box.node.east.consul"), "NOERROR");
     let assert_unknown = |agent: &Agent| {
@@ -141,7 +142,8 @@ fn a_removed_datacenter_cannot_rejoin_until_it_is_invited_again() {
 fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed() {
     let hosts = ["hub", "east", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (_first, second) = (hosts[1].join(&hub), hosts[2].start(&[]));
+    let _first = hosts[1].join(&hub);
+    let second = hosts[2].start(&[]);
     let join = ["join", "-wan", &hub.invite(&["-wan"])];
     assert_fails(&second, &join, "lictor operator datacenter remove east");
     let is_served_by = |host: &Host| get(&hub, "catalog/nodes?dc=east").contains(&format!("\"{}\"", host.address));
@@ -191,7 +193,8 @@ fn the_wan_rejects_a_duplicate_datacenter_with_a_trusted_certificate() {
 fn converting_a_datacenter_to_a_site_removes_it_from_the_wan_pool() {
     let hosts = ["hub", "east", "west", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    let east = hosts[1].join(&hub);
+    let west = hosts[2].join(&hub);
     wait_until_reachable(&east, "west");
     wait_until_reachable(&west, "east");
     hub.run_cli_ok(&["site", "convert", "east"]);
@@ -220,7 +223,8 @@ fn converting_a_datacenter_to_a_site_removes_it_from_the_wan_pool() {
 fn force_leave_of_a_wan_server_takes_effect_in_all_datacenters() {
     let hosts = ["hub", "east", "west"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    let east = hosts[1].join(&hub);
+    let west = hosts[2].join(&hub);
     east.kill();
     assert_fails(&hub, &["force-leave", "-wan", "box"], "No node found");
     hub.run_cli_ok(&["force-leave", "-wan", "box.east"]);
@@ -250,7 +254,8 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
     const TOKEN: &str = "0b1f6a52-7d0e-4a57-9d3c-5c1e8f2a4b66";
     let hosts = ["hub", "east", "west", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    let east = hosts[1].join(&hub);
+    let west = hosts[2].join(&hub);
     wait_until_reachable(&east, "west");
     let query = format!(r#"{{"Name": "q", "Token": "{TOKEN}", "Service": {{"Service": "web"}}}}"#);
     request(west.address, "POST", "/v1/query", query.as_bytes());

@@ -18,7 +18,8 @@ fn start_client(host: &Host, server: &Agent) -> Agent {
 fn a_failover_query_skips_a_dead_datacenter_and_never_reports_it_as_empty() {
     let hosts = ["hub", "east", "west", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
-    let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
+    let east = hosts[1].join(&hub);
+    let west = hosts[2].join(&hub);
     let client = start_client(&hosts[3], &east);
     put(&west, "catalog/register", r#"{"Node": "n", "Address": "192.0.2.1", "Service": {"Service": "db"}}"#);
     let query = r#"{"Template": {"Type": "name_prefix_match"},
@@ -58,7 +59,8 @@ fn a_write_to_a_dead_site_fails_long_before_the_idle_timeout() {
     wait_until_reachable(&hub, "shop");
     shop.kill();
 
-    let (killed, write) = (Instant::now(), ["kv", "put", "-datacenter=shop", "a", "1"]);
+    let killed = Instant::now();
+    let write = ["kv", "put", "-datacenter=shop", "a", "1"];
     assert_fails(&hub, &write, "rpc error making call: datacenter shop is offline");
     assert_fails(&hub, &write, "failed to get conn: datacenter shop is offline");
     assert!(killed.elapsed() < Duration::from_secs(40));

@@ -107,7 +107,8 @@ impl AgentProcess {
                     return put(ProcessState::Failed(format!("does not start on what a crash left: {error}")));
                 }
             };
-            let (broken, pool) = (agent.wait_for_raft_failure(), agent.gossip().clone());
+            let broken = agent.wait_for_raft_failure();
+            let pool = agent.gossip().clone();
             let desk =
                 agent.server().map(|server| DnsResponder::new(server.store.clone(), "dc1", env, server.access.clone()));
             put(ProcessState::Runs(Box::new((agent, desk))));

@@ -23,7 +23,8 @@ impl World {
         // stays cut off until the new leader has accepted writes.
         let leader = (0..self.hosts.len()).find(|place| self.scene.considers_itself_leader(*place));
         if let Some(leader) = leader.filter(|_| self.plan.bugs.stale_leader_reads) {
-            let (ip, ips) = (self.hosts[leader].ip, self.ips());
+            let ip = self.hosts[leader].ip;
+            let ips = self.ips();
             self.ground.net.set_partitions(&ips, |from, to| from == ip || to == ip);
             self.run_for(Duration::from_secs(8));
         }
@@ -56,8 +57,10 @@ impl World {
     }
 
     fn inject_fault(&mut self) {
-        let (place, what) = (self.pick_fault_target(), self.random.below(24));
-        let (ip, ips) = (self.hosts[place].ip, self.ips());
+        let place = self.pick_fault_target();
+        let what = self.random.below(24);
+        let ip = self.hosts[place].ip;
+        let ips = self.ips();
         self.ground.trace.note(format_args!("chaos {what} {}", self.hosts[place].name));
         let power_fails = self.random.chance_per_mille(400);
         match what {

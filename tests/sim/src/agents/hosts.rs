@@ -195,7 +195,8 @@ impl Host {
 
     /// Runs the process for one simulation step.
     pub fn step(&mut self, clock: &Clock) {
-        let (now, rate) = (clock.elapsed_us(), self.rate);
+        let now = clock.elapsed_us();
+        let rate = self.rate;
         let Some(life) = &mut self.life else { return };
         if now < self.stopped_until {
             return;

@@ -183,7 +183,8 @@ impl World {
     }
 
     fn check_newest_state(&self, expected: &Expectations) -> Result<(), String> {
-        let (state, Fixtures { renewed_session, expiring_token, .. }) = (self.newest_state(), &expected.fixtures);
+        let state = self.newest_state();
+        let Fixtures { renewed_session, expiring_token, .. } = &expected.fixtures;
         require(self.scene.checkers().broken.is_empty(), || "the run ends at a client's violation".into())?;
         require(state.sessions.contains_key(renewed_session), || "session: it ended while it was renewed".into())?;
         require(state.document(Collection::AclToken, expiring_token).value.is_some(), || {

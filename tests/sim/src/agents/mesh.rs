@@ -218,8 +218,8 @@ impl World {
             let network = HostNetwork { net: self.ground.net.clone(), host: ip.into() };
             let service = run_api_instance(version, self.scene.clone(), network, port);
             self.hosts[SERVICE_HOST_INDEX].life.as_ref().ok_or("the agent is down")?.spawn(service);
-            let (connect, meta) =
-                (sidecar_definition(&json!({"LocalServiceAddress": ip})), json!({"version": version}));
+            let connect = sidecar_definition(&json!({"LocalServiceAddress": ip}));
+            let meta = json!({"version": version});
             let service = json!({"Name": "api", "ID": version, "Port": port, "Meta": meta, "Connect": connect});
             self.put(SERVICE_HOST_INDEX, SERVICE_REGISTER_PATH, &service)?;
         }
@@ -238,7 +238,8 @@ impl World {
         path: &str,
         body: &Value,
     ) -> Option<Response> {
-        let (mut client, path) = (self.scene.client_for_address("operator", address), path.to_owned());
+        let mut client = self.scene.client_for_address("operator", address);
+        let path = path.to_owned();
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let sent =
             self.people.spawn(async move { request_with_timeout(&mut client, method, &path, body, limit).await });

@@ -132,7 +132,8 @@ pub fn run(seed: u64, plan: Plan) -> Report {
 
 impl World {
     fn new(seed: u64, plan: Plan) -> Self {
-        let (clock, random) = (Clock::default(), SimRandom::new(seed));
+        let clock = Clock::default();
+        let random = SimRandom::new(seed);
         let trace = Trace::with_clock(&clock);
         let net = Net::new(&clock, &random, &trace);
         net.boot(CLIENT_IP);
@@ -239,7 +240,8 @@ impl World {
 
     fn spawn_clients(&self) -> JoinSet<()> {
         let _inside = self.people.enter();
-        let (mut clients, scene) = (JoinSet::new(), || self.scene.clone());
+        let mut clients = JoinSet::new();
+        let scene = || self.scene.clone();
         (0..4).for_each(|number| drop(clients.spawn(clients::run_kv_client(scene(), number))));
         (0..2).for_each(|number| drop(clients.spawn(clients::run_durability_writer(scene(), number))));
         (0..3).for_each(|number| drop(clients.spawn(clients::run_watcher(scene(), number))));

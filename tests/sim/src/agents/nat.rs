@@ -137,7 +137,8 @@ impl Nats {
         datagram: &[u8],
         now_us: u64,
     ) -> Option<(SocketAddr, SocketAddr)> {
-        let (length, receiver) = (datagram.len(), self.host_ip_behind_nat(to.ip()));
+        let length = datagram.len();
+        let receiver = self.host_ip_behind_nat(to.ip());
         for (host, other) in [(from.ip(), receiver), (receiver, from.ip())] {
             let firewall = self.firewalls.get_mut(&host).filter(|_| is_remote(host, other));
             if firewall.is_some_and(|firewall| !firewall.admit_datagram(datagram, now_us)) {

@@ -350,7 +350,8 @@ impl Net {
             there_and_back + self.link_delay_us(from, to.ip(), 0) + self.link_delay_us(to.ip(), from, 0);
         let mut inner = self.inner();
         let port = FIRST_EPHEMERAL_PORT + u16::try_from(inner.next_sequence_number() % 40_000).expect("below 40,000");
-        let (since, from) = (self.clock.elapsed_us(), SocketAddr::new(from, port));
+        let since = self.clock.elapsed_us();
+        let from = SocketAddr::new(from, port);
         inner.schedule_event(since + there_and_back, Event::Dial(Dial { from, to, since, answer }));
         answered
     }
@@ -361,7 +362,8 @@ impl Net {
         }
         let now = self.clock.elapsed_us();
         let mut inner = self.inner();
-        let (from, to) = (dial.from.ip(), dial.to.ip());
+        let from = dial.from.ip();
+        let to = dial.to.ip();
         let lives = inner.boot_number(from).zip(inner.boot_number(to)).filter(|_| !inner.nats.is_behind_nat(to, from));
         let Some((of_caller, of_called)) = lives.filter(|_| !inner.is_cut(from, to) && !inner.is_cut(to, from)) else {
             if now - dial.since < DIAL_TIMEOUT_US {
@@ -398,7 +400,8 @@ impl Net {
 
     /// Queues a segment on the slow link between two hosts, if there is one, and returns the additional delay.
     pub(super) fn link_delay_us(&self, from: IpAddr, to: IpAddr, bytes: usize) -> u64 {
-        let (now, mut inner) = (self.clock.elapsed_us(), self.inner());
+        let now = self.clock.elapsed_us();
+        let mut inner = self.inner();
         inner.slow_links.between(from, to).map_or(0, |link| link.send_segment(now, bytes, &self.random))
     }
 
@@ -411,7 +414,8 @@ impl Net {
         let effects = {
             let mut inner = self.inner();
             let Some(open) = inner.connections.get(&connection) else { return };
-            let (sender, receiver) = (&open.ends[1 - to], &open.ends[to]);
+            let sender = &open.ends[1 - to];
+            let receiver = &open.ends[to];
             let is_up = inner.boot_number(receiver.host);
             // A host can change its IP address while it runs. It cannot send from its old address, so the segment then
             // stalls.

@@ -57,7 +57,8 @@ impl World {
         let leader = (0..3).find(|place| self.scene.considers_itself_leader(*place)).ok_or("there is no leader")?;
         let follower = (leader + 1) % 3;
         self.hosts[follower].disks.set_outage(Some(Outage::ReadOnly));
-        let (mut writer, mut reader) = (self.scene.client("writer", leader), self.scene.client("reader", follower));
+        let mut writer = self.scene.client("writer", leader);
+        let mut reader = self.scene.client("reader", follower);
         self.people
             .spawn(async move { request_with_timeout(&mut writer, "PUT", "/v1/kv/k", "1", REQUEST_TIMEOUT).await });
         let forwards = |world: &World| {
@@ -88,7 +89,8 @@ impl World {
     fn inject_next_outage(&mut self) {
         let pause = Duration::from_millis(self.random.below(1_500));
         self.run_for(pause);
-        let (place, what) = (self.pick_fault_target(), self.random.below(8));
+        let place = self.pick_fault_target();
+        let what = self.random.below(8);
         self.note(&format!("outage {what} {}", self.hosts[place].name));
         let disks = self.hosts[place].disks.clone();
         match what {

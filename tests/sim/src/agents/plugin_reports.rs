@@ -93,7 +93,8 @@ impl World {
         let expected: BTreeMap<_, _> = (0..SERVERS).map(entry).collect();
         let listed = Arc::new(Mutex::new(BTreeMap::new()));
         let (life, api) = self.server_api(place).ok_or("plugin reports: the queried server is down")?;
-        let (latest, goal) = (Arc::clone(&listed), expected.clone());
+        let latest = Arc::clone(&listed);
+        let goal = expected.clone();
         life.spawn(async move {
             while *latest.lock().expect("no task panicked") != goal {
                 tokio::time::sleep(Duration::from_secs(1)).await;

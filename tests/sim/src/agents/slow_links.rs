@@ -70,7 +70,8 @@ impl Direction {
 
     /// Queues a segment of a stream. Returns its delay in microseconds, including retransmissions.
     pub(super) fn send_segment(&mut self, now: u64, bytes: usize, random: &SimRandom) -> u64 {
-        let (mut waited, mut timeout) = (0, self.conditions.round_trip_ms * 1_000 + RETRANSMIT_MARGIN_US);
+        let mut waited = 0;
+        let mut timeout = self.conditions.round_trip_ms * 1_000 + RETRANSMIT_MARGIN_US;
         while random.chance_per_mille(self.conditions.lost) {
             self.enqueue(now, bytes);
             (waited, timeout) = (waited + timeout, 2 * timeout);

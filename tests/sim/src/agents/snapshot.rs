@@ -58,7 +58,8 @@ impl World {
         path: String,
         body: Bytes,
     ) -> Result<Bytes, String> {
-        let (scene, what) = (self.scene.clone(), path.clone());
+        let scene = self.scene.clone();
+        let what = path.clone();
         let asked = self.people.spawn(async move {
             loop {
                 let (_, mut client) = scene.random_client("operator");

@@ -60,7 +60,8 @@ pub struct HostNetwork {
 impl HostNetwork {
     /// Depends on the time, so that a late datagram for an earlier socket finds no new one.
     fn free_udp_port(&self) -> u16 {
-        let (inner, first) = (self.net.inner(), 50_000 + (self.net.clock.elapsed_us() / 1_000 % 10_007) as u16);
+        let inner = self.net.inner();
+        let first = 50_000 + (self.net.clock.elapsed_us() / 1_000 % 10_007) as u16;
         let is_free =
             |port: &u16| inner.sockets.get(&(self.host.ip(), *port).into()).is_none_or(mpsc::Sender::is_closed);
         (first..=u16::MAX).find(is_free).expect("a host has few sockets")
@@ -107,7 +108,8 @@ impl Network for HostNetwork {
                 address.set_port(self.free_udp_port());
             }
             let letters = self.bind_udp(address)?;
-            let (net, host) = (self.net.clone(), self.host.clone());
+            let net = self.net.clone();
+            let host = self.host.clone();
             Ok(Box::new(SimSocket { net, host, address, letters: Mutex::new(letters) }) as Box<dyn DatagramSocket>)
         })
     }

@@ -115,14 +115,16 @@ impl SimStream {
     /// Sends a segment. An empty segment closes this direction.
     fn send(&self, piece: Bytes) {
         let link_delay = self.route().map_or(0, |(from, to)| self.net.link_delay_us(from, to, piece.len()));
-        let (due, route) = (self.net.segment_arrival_time() + link_delay, self.route());
+        let due = self.net.segment_arrival_time() + link_delay;
+        let route = self.route();
         let mut inner = self.net.inner();
         let is_black_holed =
             route.zip(inner.mtu_black_hole).is_some_and(|((from, to), host)| from == host || to == host);
         let due = if is_black_holed && piece.len() > BLACK_HOLE_SEGMENT_BYTES_MAX { u64::MAX } else { due };
         let to = 1 - self.side;
         let Some(open) = inner.connections.get_mut(&self.connection) else { return };
-        let (hosts, length) = (open.ends.each_ref().map(|end| end.host), piece.len());
+        let hosts = open.ends.each_ref().map(|end| end.host);
+        let length = piece.len();
         let way = &mut open.ways[to];
         way.last_due = due.max(way.last_due);
         let due = way.last_due;
@@ -168,7 +170,8 @@ impl AsyncRead for SimStream {
 impl AsyncWrite for SimStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let size = {
-            let (route, mut inner) = (self.route(), self.net.inner());
+            let route = self.route();
+            let mut inner = self.net.inner();
             let (window, segment) = match route.and_then(|(from, to)| inner.slow_links.between(from, to)) {
                 Some(link) => (link.window_bytes(), slow_links::SEGMENT_BYTES),
                 None => (WINDOW_BYTES, SEGMENT_BYTES),

@@ -244,7 +244,8 @@ impl Workload {
     }
 
     async fn register_random_instance(&self) {
-        let (node, id) = (self.pick(&["n0", "n1", "n2"]), self.pick(&["a", "b"]));
+        let node = self.pick(&["n0", "n1", "n2"]);
+        let id = self.pick(&["a", "b"]);
         let service = match self.scene.random_below(3) {
             0 => {
                 json!({"ID": id, "Service": "proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "api"}})
@@ -275,7 +276,8 @@ impl Workload {
     async fn watch(self, watcher: usize) {
         let (query, mode) = WATCHERS[watcher];
         let (token, path) = QUERIES[query];
-        let (mut client, mut index) = (self.scene.client("watcher", SERVER_COUNT).with_token(token), 1);
+        let mut client = self.scene.client("watcher", SERVER_COUNT).with_token(token);
+        let mut index = 1;
         loop {
             match request_with_timeout(
                 &mut client,

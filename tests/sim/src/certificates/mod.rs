@@ -196,7 +196,8 @@ impl World {
 impl World {
     /// Sends a request without retries, because retrying a rotation request would rotate the CA again.
     fn request_without_retry(&mut self, node: Node, request: &str) -> Result<Value, String> {
-        let (api, request) = (Api::new(&self.ground), request.to_owned());
+        let api = Api::new(&self.ground);
+        let request = request.to_owned();
         self.complete(async move { Ok(api.send_ok(node, &request, "").await?.json()) })
     }
 
@@ -209,7 +210,8 @@ impl World {
         is_expected: impl Fn(&Value) -> bool + Send + Sync + 'static,
     ) -> Result<(), String> {
         self.ground.trace.note(format_args!("waiting for {request} at {}", node.name));
-        let (api, request) = (Api::new(&self.ground), request.to_owned());
+        let api = Api::new(&self.ground);
+        let request = request.to_owned();
         self.complete(async move {
             let attempt = || async {
                 let found = api.send_ok(node, &request, "").await?.json();

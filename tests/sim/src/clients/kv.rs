@@ -69,7 +69,8 @@ impl KvClient {
     }
 
     async fn put(&mut self) -> Option<()> {
-        let (key, value) = (self.random_key(), self.next_value());
+        let key = self.random_key();
+        let value = self.next_value();
         let written = self.write(&key, "", &value).await?;
         self.scene.oracle.record_violation(ensure_true(written, || format!("kv: a put of {key} was refused")));
         Some(())
@@ -77,7 +78,8 @@ impl KvClient {
 
     /// Performs a check-and-set with either the current index or a deliberately wrong index.
     async fn cas(&mut self) -> Option<()> {
-        let (key, value) = (self.random_key(), self.next_value());
+        let key = self.random_key();
+        let value = self.next_value();
         let Some(index) = self.read_modify_index(&key).await else { return Some(()) };
         let right = self.scene.random.chance_per_mille(600);
         let index = if right { index } else { index + 1_000_000 };

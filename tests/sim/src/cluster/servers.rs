@@ -146,8 +146,9 @@ impl Servers {
             host.standing = ServerStatus::Booting;
             (host.disks.clone(), host.timing)
         };
-        let (gone, store, ids) =
-            (Arc::new(CrashSignal::default()), Arc::new(Store::new(State::default())), self.random.clone());
+        let gone = Arc::new(CrashSignal::default());
+        let store = Arc::new(Store::new(State::default()));
+        let ids = self.random.clone();
         let config = Config {
             server: Self::server(id),
             bootstrap: false,

@@ -34,11 +34,13 @@ impl World {
     /// Starts a download from the primary, and in half of the runs failover queries for `time`. The other half tests
     /// idle connections.
     pub(super) fn start_readers(&self, time: Duration) -> JoinSet<Result<(), String>> {
-        let (api, mut readers) = (self.api().with_timeout(READER_TIMEOUT), JoinSet::new());
+        let api = self.api().with_timeout(READER_TIMEOUT);
+        let mut readers = JoinSet::new();
         let servers: Vec<Server> = self.hosts.iter().map(|host| host.node).collect();
         let _entered = self.users.enter();
         for _ in 0..self.random.pick(&[0, 20]) {
-            let (api, [from, to]) = (api.clone(), [(); 2].map(|()| self.random.pick(&servers)));
+            let api = api.clone();
+            let [from, to] = [(); 2].map(|()| self.random.pick(&servers));
             let delay = Duration::from_millis(self.random.below(time.as_secs() * 1000 + 10_000));
             readers.spawn(async move {
                 sleep(delay).await;
@@ -105,9 +107,11 @@ impl World {
         let pairs: Vec<_> = pairs.filter(|(from, to)| self.are_connected(from.datacenter, *to)).collect();
         let api = self.api();
         self.complete(async move {
-            let (deadline, mut checks) = (Instant::now() + limit, JoinSet::new());
+            let deadline = Instant::now() + limit;
+            let mut checks = JoinSet::new();
             for (from, to) in pairs {
-                let (api, request) = (api.clone(), format!("PUT kv/reached?dc=dc{to}"));
+                let api = api.clone();
+                let request = format!("PUT kv/reached?dc=dc{to}");
                 checks
                     .spawn(async move { retry("route", deadline, || api.send_ok(from, &request, "")).await.map(drop) });
             }
@@ -119,7 +123,9 @@ impl World {
     fn check_replicas(&mut self, limit: Duration, outage: Duration) -> Result<(), String> {
         for datacenter in self.plan.datacenters().skip(1) {
             let Some(&server) = self.working_servers(datacenter).first() else { continue };
-            let (api, version, is_connected) = (self.api(), self.version, self.are_connected(datacenter, PRIMARY));
+            let api = self.api();
+            let version = self.version;
+            let is_connected = self.are_connected(datacenter, PRIMARY);
             // A new leader needs some seconds before it starts to count.
             let lag_min = outage.saturating_sub(Duration::from_secs(15));
             self.complete(async move {

@@ -22,7 +22,8 @@ impl World {
         | Replacement(datacenter)
         | OfflineReplacement(datacenter)) = fault;
         self.run_for(Duration::from_secs(3 + self.random.below(30)))?;
-        let (server, readers) = (self.random.pick(&self.servers(datacenter)), self.start_readers(time));
+        let server = self.random.pick(&self.servers(datacenter));
+        let readers = self.start_readers(time);
         self.run_for(Duration::from_millis(self.random.below(200)))?;
         self.ground.trace.note(format_args!("{fault:?} for {time:?} at {}", server.name()));
         self.fault = Some((fault, server));
@@ -83,8 +84,8 @@ impl World {
     pub(super) fn apply_partitions(&self) {
         let addresses: Vec<IpAddr> = self.hosts.iter().map(|host| host.node.ip()).collect();
         let server = |ip: IpAddr| self.hosts.iter().find(|host| host.node.ip() == ip).expect("a known address").node;
-        let (network, is_partial) =
-            (self.plan.connectivity, matches!(self.plan.connectivity, Connectivity::Through(_)));
+        let network = self.plan.connectivity;
+        let is_partial = matches!(self.plan.connectivity, Connectivity::Through(_));
         self.ground.net.set_partitions(&addresses, |from, to| match [from, to].map(|ip| server(ip).datacenter) {
             [one, other] if one == other => self.is_without_leader(server(from)) || self.is_without_leader(server(to)),
             [one, other] => self.is_cut_by_fault(one, other) || is_partial && !network.connects(one, other),

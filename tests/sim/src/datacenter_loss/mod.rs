@@ -106,7 +106,8 @@ impl World {
     }
 
     fn start_datacenter(&mut self, datacenter: Datacenter) -> Result<Server, String> {
-        let (first, mut config) = (Server { datacenter, number: 0 }, json!({ "bootstrap_expect": 1 }));
+        let first = Server { datacenter, number: 0 };
+        let mut config = json!({ "bootstrap_expect": 1 });
         if datacenter == PRIMARY {
             return self.start(first, config).map(|()| first);
         }

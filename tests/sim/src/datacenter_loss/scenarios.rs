@@ -25,7 +25,8 @@ impl World {
 
     /// The number of connections of `dc1` to `dc2`, and their bytes with IP and UDP headers.
     fn connections_of_secondaries(&mut self) -> Result<(usize, u64), String> {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for server in self.servers(1) {
             let links = self.request(server, "", "GET operator/links", "")?.json();
             for link in links.as_array().into_iter().flatten().filter(|link| link["Datacenter"] == "dc2") {
@@ -52,7 +53,8 @@ pub fn idle_pair(
         let (_, before) = world.connections_of_secondaries()?;
         world.run_for(1_200 * SECOND)?;
         let (count, after) = world.connections_of_secondaries()?;
-        let (from, monthly) = (world.servers(1)[0], (after - before) * 3 * 24 * 30 / 1_000_000);
+        let from = world.servers(1)[0];
+        let monthly = (after - before) * 3 * 24 * 30 / 1_000_000;
         check_equal(from, "connections", &count, &connections)?;
         check_equal(from, &format!("{monthly} MB a month within {megabytes:?}"), &megabytes.contains(&monthly), &true)?;
 
@@ -67,7 +69,8 @@ pub fn failover_query_in_short_outage() -> Report {
     simulate(0, plan(&[1, 1], Connectivity::Full), |world| {
         world.set_up()?;
         world.set_fault(Some(Fault::Isolation(1)));
-        let (api, from) = (Api::new(&world.ground).with_timeout(20 * SECOND), world.servers(PRIMARY)[0]);
+        let api = Api::new(&world.ground).with_timeout(20 * SECOND);
+        let from = world.servers(PRIMARY)[0];
         let query = world.users.spawn(async move { api.list(from, "query/in-dc1/execute", "/Nodes").await });
         world.run_for(5 * SECOND)?;
         world.set_fault(None);
@@ -83,7 +86,8 @@ pub fn reconnection(outage: Duration, limit: Duration) -> Report {
         world.set_fault(Some(Fault::Isolation(1)));
         world.run_for(outage)?;
         world.set_fault(None);
-        let (api, from) = (Api::new(&world.ground), world.servers(PRIMARY)[0]);
+        let api = Api::new(&world.ground);
+        let from = world.servers(PRIMARY)[0];
         world.complete(async move {
             let request = || api.send_ok(from, "GET catalog/nodes?dc=dc1", "");
             crate::federation::api::retry("route", Instant::now() + limit, request).await.map(drop)

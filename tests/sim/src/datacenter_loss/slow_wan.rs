@@ -203,7 +203,8 @@ impl World {
         let labels = name.split('.').flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes()));
         let question = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0].into_iter().chain(labels).chain([0, 0, 1, 0, 1]).collect();
         let life = self.hosts.iter().find(|host| host.node == node).and_then(|host| host.life.as_ref());
-        let (life, (tx, rx)) = (life.expect("the host runs"), oneshot::channel());
+        let life = life.expect("the host runs");
+        let (tx, rx) = oneshot::channel();
         let answering = life.with_agent(|agent| agent.dns().answer(question)).expect("the agent runs");
         life.spawn(async move { drop(tx.send(answering.await)) });
         let answer = self.complete(async { rx.await.ok().flatten().ok_or_else(|| "no DNS answer".to_owned()) })?;
@@ -219,7 +220,8 @@ impl World {
     /// A blocking query that moves to another path must not start its wait time again. Only the outage may delay it.
     fn block_during_short_outage(&mut self) -> Result<(), String> {
         let index = self.request(REMOTE, "", "GET kv/app/version", "")?.index.unwrap_or_default();
-        let (wait, mut readers) = (Duration::from_secs(32), JoinSet::new());
+        let wait = Duration::from_secs(32);
+        let mut readers = JoinSet::new();
         for server in self.servers(1) {
             let api = Api::new(&self.ground).with_timeout(wait + wait / 16 + OUTAGE);
             let query = format!("GET kv/app/version?dc=dc0&index={index}&wait={}s", wait.as_secs());
@@ -233,7 +235,8 @@ impl World {
 
     /// Returns the errors of the reads that were sent during an outage.
     fn read_during_short_outage(&mut self) -> Result<Vec<String>, String> {
-        let (servers, mut readers) = (self.servers(1), JoinSet::new());
+        let servers = self.servers(1);
+        let mut readers = JoinSet::new();
         for &server in servers.iter().cycle().take(15) {
             let api = Api::new(&self.ground).with_timeout(TIME_BETWEEN_OUTAGES);
             let delay = Duration::from_millis(self.random.below(self.random.pick(&[1_500, 6_000])));
@@ -252,11 +255,13 @@ impl World {
     }
 
     fn survive_short_outage(&mut self) -> Result<(), String> {
-        let (servers, net) = (self.servers(1), self.ground.net.clone());
+        let servers = self.servers(1);
+        let net = self.ground.net.clone();
         let bytes = || servers.iter().map(|server| net.uplink_bytes(server.ip())).sum::<usize>();
         let before = bytes();
         let failures = self.read_during_short_outage()?;
-        let (used, mut opened) = (bytes() - before, 0);
+        let used = bytes() - before;
+        let mut opened = 0;
         for &server in &servers {
             let wan = self.request(server, "", "GET operator/links", "")?.json();
             let ages =

@@ -161,7 +161,8 @@ impl RecoveryChecks {
     /// datacenter.
     async fn check_acknowledged_writes(&self) -> Result<(), String> {
         for datacenter in Datacenter::FEDERATED {
-            let (node, prefix) = (datacenter.first_server(), format!("ledger/{}/", datacenter.name()));
+            let node = datacenter.first_server();
+            let prefix = format!("ledger/{}/", datacenter.name());
             let keys: BTreeSet<_> =
                 self.api.list(node, "kv/ledger/?keys", "").await?.iter().map(json_to_plain_string).collect();
             check_equal(node, "misrouted write", &keys.iter().find(|key| !key.starts_with(&prefix)), &None)?;

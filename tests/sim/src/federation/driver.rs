@@ -25,7 +25,8 @@ pub(crate) const STEP_MS: u64 = 10;
 /// Creates an empty network, the run's random number generator, and the runtime for the simulated users.
 pub(crate) fn create_environment(seed: u64) -> (SharedEnvironment, SimRandom, Runtime) {
     agent_raft::runtime::set_random_seed(seed);
-    let (clock, random) = (Clock::default(), SimRandom::new(seed));
+    let clock = Clock::default();
+    let random = SimRandom::new(seed);
     let trace = Trace::with_clock(&clock);
     let net = Net::new(&clock, &SimRandom::new(random.u64()), &trace);
     net.boot(CLIENT_IP);

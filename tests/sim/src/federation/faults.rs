@@ -142,7 +142,8 @@ impl Federation {
     }
 
     fn rebuild_datacenter_offline(&mut self, datacenter: Datacenter) -> Result<(), String> {
-        let (server, mut old_index) = (datacenter.first_server(), 0);
+        let server = datacenter.first_server();
+        let mut old_index = 0;
         self.back_up_and_restore(datacenter, |world| {
             old_index = world.raft_index(server);
             world.partition(Some(FaultScope::Datacenter(datacenter)));

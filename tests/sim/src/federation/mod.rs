@@ -86,8 +86,8 @@ impl Federation {
         self.complete(
             RecoveryChecks { api: self.api.clone(), plan: self.plan.clone(), workload: self.workload.clone() }.run(),
         )?;
-        let (seconds, writes) =
-            ((self.ground.clock.elapsed_us() - started_us) / 1_000_000, self.workload.ledger().acknowledged.len());
+        let seconds = (self.ground.clock.elapsed_us() - started_us) / 1_000_000;
+        let writes = self.workload.ledger().acknowledged.len();
         self.ground.trace.note(format_args!("recovered after {seconds} s with {writes} ledger writes"));
         Ok(())
     }

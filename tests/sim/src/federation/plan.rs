@@ -140,7 +140,8 @@ impl Plan {
         let nodes = sizes.flat_map(|(datacenter, (servers, clients))| {
             (0..servers + clients).map(move |number| Node { datacenter, is_server: number < servers, number })
         });
-        let (nodes, random) = (nodes.collect::<Vec<_>>(), SimRandom::new(!seed));
+        let nodes = nodes.collect::<Vec<_>>();
+        let random = SimRandom::new(!seed);
         Plan {
             certificate_lifetime: Duration::from_secs(if seed % 2 == 1 { 60 } else { 72 * 3600 }),
             faults: (0..FAULTS_PER_RUN).map(|_| random_fault(&random, &nodes)).collect(),
@@ -152,7 +153,8 @@ impl Plan {
 
 fn random_fault(random: &SimRandom, nodes: &[Node]) -> Fault {
     let node = random.pick(nodes);
-    let (one, datacenter) = (FaultScope::Node(node), FaultScope::Datacenter(node.datacenter));
+    let one = FaultScope::Node(node);
+    let datacenter = FaultScope::Datacenter(node.datacenter);
     let scope = random.pick(&[one, one, datacenter, datacenter, FaultScope::All]);
     // Pick an upper limit of 15 or 90 seconds, then a duration up to that limit. With the higher limit, a fault can
     // outlast the QUIC idle timeout and the WAN failure detection time.

@@ -34,7 +34,8 @@ pub(crate) struct UplinkConditions {
 impl UplinkConditions {
     /// Draws from the whole range. Seed 0 has the worst of everything.
     pub fn from_seed(seed: u64) -> Self {
-        let (random, worst) = (SimRandom::new(!seed), LinkConditions::WORST_UPLINK);
+        let random = SimRandom::new(!seed);
+        let worst = LinkConditions::WORST_UPLINK;
         let (link, flush_us) = match seed {
             0 => (worst, FLUSH_US_MAX),
             _ => (worst.draw_up_to(&random), random.below(2 * FLUSH_US_MAX).min(FLUSH_US_MAX)),
@@ -55,15 +56,17 @@ pub(crate) trait ProgressChecks: SimulationDriver {
     /// Sends a request once, and requires that it succeeds.
     fn succeeds(&mut self, node: impl HostId, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         self.ground().trace.note(format_args!("{}: {request:.60}", node.name()));
-        let (api, request, body) =
-            (Api::new(self.ground()).with_timeout(STEP_TIMEOUT), request.to_owned(), body.into());
+        let api = Api::new(self.ground()).with_timeout(STEP_TIMEOUT);
+        let request = request.to_owned();
+        let body = body.into();
         self.complete(async move { api.send_ok(node, &request, body).await })
     }
 
     /// Repeats a request until it succeeds.
     fn eventually_succeeds(&mut self, node: impl HostId, request: &str) -> Result<Response, String> {
         self.ground().trace.note(format_args!("{}: waiting for {request}", node.name()));
-        let (api, request) = (Api::new(self.ground()).with_timeout(STEP_TIMEOUT), request.to_owned());
+        let api = Api::new(self.ground()).with_timeout(STEP_TIMEOUT);
+        let request = request.to_owned();
         self.complete(async move {
             retry("progress", Instant::now() + STEP_TIMEOUT, || api.send_ok(node, &request, "")).await
         })

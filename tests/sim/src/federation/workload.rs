@@ -58,10 +58,15 @@ impl Workload {
 
     async fn write(self) {
         let Workload { api, random, .. } = &self;
-        let (node, target) = (random.pick(&self.nodes), random.pick(&Datacenter::FEDERATED));
-        let (dc, value, key) = (target.name(), random.below(1 << 40), random.below(REPLICATED_KEY_COUNT));
+        let node = random.pick(&self.nodes);
+        let target = random.pick(&Datacenter::FEDERATED);
+        let dc = target.name();
+        let value = random.below(1 << 40);
+        let key = random.below(REPLICATED_KEY_COUNT);
         let reader = READER_TOKEN_NUMBERS.start + random.below(READER_TOKEN_NUMBERS.end - READER_TOKEN_NUMBERS.start);
-        let (secret, accessor, service) = (uuid(reader), uuid(reader << 8), format!("service{}", key % 3));
+        let secret = uuid(reader);
+        let accessor = uuid(reader << 8);
+        let service = format!("service{}", key % 3);
         let (request, body) = match random.below(12) {
             0..2 => {
                 let key = format!("ledger/{dc}/{value}");

@@ -91,8 +91,9 @@ impl Fleet {
     }
 
     pub(super) fn start_outage(&mut self, outage: Outage, site: usize) -> Result<(), String> {
-        let (view, hub, servers) =
-            (self.read_site(site)?, self.hub_servers(), self.nodes(|node| node.site() == Some(site)));
+        let view = self.read_site(site)?;
+        let hub = self.hub_servers();
+        let servers = self.nodes(|node| node.site() == Some(site));
         let holder = hub.iter().position(|node| view["HubServer"] == node.name()).unwrap_or(0);
         self.ground.trace.note(format_args!("outage starts; {} is at {}", site_name(site), view["HubServer"]));
         match outage {
@@ -150,7 +151,8 @@ impl Fleet {
     }
 
     pub(super) fn apply_partitions(&self) {
-        let (ActiveFault { offline, isolated, unplugged, .. }, hub) = (&self.fault, self.hub_servers());
+        let ActiveFault { offline, isolated, unplugged, .. } = &self.fault;
+        let hub = self.hub_servers();
         let is_cut = |host: IpAddr, other: IpAddr| {
             offline.iter().chain(isolated).chain(unplugged).any(|node| node.ip() == host)
                 && hub.iter().any(|node| node.ip() == other)

@@ -86,9 +86,12 @@ async fn measure_flood(
     bystander: Device,
     load: FloodLoad,
 ) -> Result<(Duration, Duration), String> {
-    let (started, mut clients, mut slowest) = (Instant::now(), JoinSet::new(), Duration::ZERO);
+    let started = Instant::now();
+    let mut clients = JoinSet::new();
+    let mut slowest = Duration::ZERO;
     for _ in 0..load.clients {
-        let (api, device) = (api.clone(), flooding.clone());
+        let api = api.clone();
+        let device = flooding.clone();
         clients.spawn(async move {
             for _ in 0..load.requests_each {
                 read_kv_value_from_hub(&api, &device).await?;

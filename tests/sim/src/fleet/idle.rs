@@ -48,7 +48,8 @@ impl Fleet {
         self.check_site_is_listed_as_offline(offline.site)?;
         self.check_idle_traffic_and_writes(&online)?;
         self.check_site_is_listed_as_offline(offline.site)?;
-        let (name, expected) = (site_name(offline.site), cut_ms..cut_ms + OFFLINE_DETECTION_TIMEOUT.as_secs() * 1_000);
+        let name = site_name(offline.site);
+        let expected = cut_ms..cut_ms + OFFLINE_DETECTION_TIMEOUT.as_secs() * 1_000;
         for node in self.hub_servers() {
             let stored = self.read_state(node, |state| state.site(&name)?.content.known.offline_since_ms);
             if !stored.is_some_and(|since_ms| expected.contains(&since_ms)) {
@@ -78,7 +79,8 @@ impl Fleet {
     fn check_idle_traffic_and_writes(&mut self, online: &[Device]) -> Result<(), String> {
         let net = self.ground.net.clone();
         let bytes = |device: &Device| device.servers.iter().map(|node| net.uplink_bytes(node.ip())).sum::<usize>();
-        let (nodes, bytes_before) = (self.nodes(|_| true), online.iter().map(bytes).collect::<Vec<_>>());
+        let nodes = self.nodes(|_| true);
+        let bytes_before = online.iter().map(bytes).collect::<Vec<_>>();
         let indexes: Vec<_> = nodes.iter().map(|node| self.read_state(*node, |state| state.index)).collect();
         self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
         self.run_for(IDLE_PERIOD)?;

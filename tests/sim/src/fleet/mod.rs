@@ -70,7 +70,8 @@ pub fn run(seed: u64, plan: Plan) -> Report {
 
 fn simulate(seed: u64, plan: Plan, story: impl FnOnce(&mut Fleet) -> Result<(), String>) -> Report {
     let (ground, random, users) = driver::create_environment(seed);
-    let (api, (hosts, model, invitation, fault)) = (Api::new(&ground), Default::default());
+    let api = Api::new(&ground);
+    let (hosts, model, invitation, fault) = Default::default();
     let mut fleet =
         Fleet { plan, ground, random, hosts, users, api, model, invitation, fault, step_ms_max: STEP_MS_MAX };
     let broken = story(&mut fleet).err().into_iter().collect();
@@ -118,7 +119,8 @@ impl Fleet {
     }
 
     fn check_recovery(&mut self, limit: Duration) -> Result<(), String> {
-        let (started_us, devices) = (self.ground.clock.elapsed_us(), self.model.lock().admitted_devices());
+        let started_us = self.ground.clock.elapsed_us();
+        let devices = self.model.lock().admitted_devices();
         let writes: usize = devices.iter().map(|device| device.acknowledged.len()).sum();
         self.ground.trace.note(format_args!("checking"));
         self.complete(RecoveryChecks { api: self.api.clone(), hub: self.hub_servers(), devices }.run(limit))?;

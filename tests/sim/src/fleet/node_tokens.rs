@@ -127,7 +127,8 @@ impl Fleet {
         };
         let manifest =
             Revision::new(0, vec![Assignment { name: "all".into(), items, ..Assignment::default() }]).manifest();
-        let (reference, base) = (BlobRef::of(&manifest), send("GET fleet/rollout", Value::Null)?["Stable"].take());
+        let reference = BlobRef::of(&manifest);
+        let base = send("GET fleet/rollout", Value::Null)?["Stable"].take();
         blobs.push(manifest);
         send("PUT fleet/blobs", blobs.iter().map(|blob| STANDARD.encode(blob)).collect())?;
         let header = send("PUT fleet/revision", json!({ "Manifest": reference, "Base": base }))?;
@@ -135,7 +136,8 @@ impl Fleet {
     }
 
     fn wait_for_service(&mut self, name: &str) -> Result<(), String> {
-        let (api, path) = (self.api.with_token(SITE_TOKEN), format!("catalog/service/{name}"));
+        let api = self.api.with_token(SITE_TOKEN);
+        let path = format!("catalog/service/{name}");
         self.complete(async move {
             let is_registered = || async {
                 let instances = api.list(SERVER, &path, "").await?;

@@ -38,7 +38,9 @@ impl Fleet {
         request: &str,
         body: impl Into<Bytes>,
     ) -> Result<Response, String> {
-        let (api, hub, random) = (self.api.clone(), self.hub_servers(), self.random.clone());
+        let api = self.api.clone();
+        let hub = self.hub_servers();
+        let random = self.random.clone();
         let (request, body): (_, Bytes) = (request.to_owned(), body.into());
         self.complete(async move {
             let attempt = || api.send_ok(random.pick(&hub), &request, body.clone());
@@ -88,7 +90,8 @@ impl Fleet {
                 let action = if view["Device"].is_null() { "approve" } else { "replace" };
                 let request =
                     format!("PUT sites/{action}/{name}?fingerprint={}", json_to_plain_string(&pending["Fingerprint"]));
-                let (api, server) = (self.api.clone(), self.random.pick(&self.hub_servers()));
+                let api = self.api.clone();
+                let server = self.random.pick(&self.hub_servers());
                 self.model.lock().devices[device.id].standing = AdmissionStatus::Admitted;
                 // Send the request only once, because it is not idempotent. If it fails, the loop reads the site's
                 // entry again.
@@ -124,7 +127,8 @@ impl Fleet {
     /// Marks the selected devices as revoked in the model, and sets the deadline by which the hub must stop serving
     /// them. Only admitted devices are affected. Returns whether any device was marked.
     fn mark_devices_revoked(&self, episode: Episode, is_selected: impl Fn(&Device) -> bool) -> bool {
-        let (deadline_us, mut found) = (self.ground.clock.deadline_us(revocation_grace_period(episode)), false);
+        let deadline_us = self.ground.clock.deadline_us(revocation_grace_period(episode));
+        let mut found = false;
         for device in &mut self.model.lock().devices {
             if device.standing == AdmissionStatus::Admitted && is_selected(device) {
                 self.ground.trace.note(format_args!("device {} is revoked", device.id));

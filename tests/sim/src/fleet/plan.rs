@@ -155,8 +155,9 @@ impl Plan {
             blocks_udp: random.chance_per_mille(200),
             clock: random.pick(&[SiteClock::Correct, random_clock(&random)]),
         });
-        let (hub_is_cluster, hub_has_acls, hub_has_names) =
-            (seed % 3 == 1, seed % 2 == 1, random.chance_per_mille(500));
+        let hub_is_cluster = seed % 3 == 1;
+        let hub_has_acls = seed % 2 == 1;
+        let hub_has_names = random.chance_per_mille(500);
         let mut plan = Plan { hub_is_cluster, hub_has_acls, hub_has_names, sites, ..Plan::default() };
         let mut vacant = BTreeSet::from([sites.len() - 1]);
         plan.episodes = (0..EPISODE_COUNT).map(|_| plan.random_episode(&random, &mut vacant)).collect();

@@ -96,12 +96,15 @@ impl Fleet {
         }
         self.flap_check_status(&devices[1], WARM_UP_TIME)?;
         self.wait_for_site_values(0, &[("/Report/ServiceCount", json!(SERVICE_COUNT))])?;
-        let (net, hub) = (self.ground.net.clone(), self.hub_servers()[0]);
+        let net = self.ground.net.clone();
+        let hub = self.hub_servers()[0];
         let bytes = || devices.each_ref().map(|device| net.uplink_bytes(device.servers[0].ip()));
         let saved = |state: &State| {
             [0, 1].map(|site| SavedReport::decode(&*state.report_document(&site_name(site))?).map(|saved| saved.streak))
         };
-        let (before, saved_before, started_us) = (bytes(), self.read_state(hub, saved), self.ground.clock.elapsed_us());
+        let before = bytes();
+        let saved_before = self.read_state(hub, saved);
+        let started_us = self.ground.clock.elapsed_us();
         self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
         self.flap_check_status(&devices[1], MEASUREMENT_PERIOD)?;
         let months = (self.ground.clock.elapsed_us() - started_us) as f64 / 1e6 / (30 * SECONDS_PER_DAY) as f64;

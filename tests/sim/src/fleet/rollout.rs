@@ -213,8 +213,9 @@ impl Fleet {
     }
 
     fn run_until_rollout_ends(&mut self, plan: &RolloutPlan, ledger: &mut RolloutLedger) -> Result<(), String> {
-        let (deadline_us, mut armed, mut due) =
-            (self.ground.clock.deadline_us(ROLLOUT_DURATION_MAX), plan.cuts.clone(), Vec::new());
+        let deadline_us = self.ground.clock.deadline_us(ROLLOUT_DURATION_MAX);
+        let mut armed = plan.cuts.clone();
+        let mut due = Vec::new();
         loop {
             ledger.observe_fleet(self)?;
             let now_us = self.ground.clock.elapsed_us();

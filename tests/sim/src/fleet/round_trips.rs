@@ -116,7 +116,8 @@ impl Fleet {
     fn slow_down(&mut self, delay: Delay, agents: &[Node], servers: usize) {
         self.step_ms_max = STEP_MS;
         let ips = |nodes: &[Node]| -> Vec<_> { nodes.iter().map(|node| node.ip()).collect() };
-        let (net, hub) = (&self.ground.net, ips(agents));
+        let net = &self.ground.net;
+        let hub = ips(agents);
         let flush = FlushLatency { flush_us_min: DELAY_MS * 1000, flush_us_max: DELAY_MS * 1000 + 1 };
         match delay {
             Delay::Lan => (1..hub.len()).for_each(|place| net.set_link(&hub[..place], &[hub[place]], LINK)),

@@ -93,7 +93,8 @@ impl Fleet {
     }
 
     fn new_device(&self, site: usize, standing: AdmissionStatus) -> Device {
-        let (mut model, conditions) = (self.model.lock(), self.plan.sites[site]);
+        let mut model = self.model.lock();
+        let conditions = self.plan.sites[site];
         let id = model.devices.len();
         self.ground.trace.note(format_args!("device {id}: {conditions:?}"));
         let servers =

@@ -65,7 +65,8 @@ pub fn run(seed: u64, cut_from: CutFrom) -> Report {
 }
 
 async fn list_failures(api: Api, client: Node, request: &'static str) -> Vec<String> {
-    let (start, mut failures) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut failures = Vec::new();
     while start.elapsed() < TIME_BEFORE_THE_FAULT + FAULT_TIME {
         let sent = start.elapsed();
         if let Err(error) = api.send_ok(client, request, "").await {

@@ -32,7 +32,8 @@ pub fn run(seed: u64) -> Report {
     let mut plan = Plan { hub_is_cluster: seed % 3 == 1, ..Plan::default() };
     plan.sites[0].blocks_udp = seed % 5 == 4;
     simulate(seed, plan, |fleet| {
-        let (conditions, site) = (UplinkConditions::from_seed(seed), site_name(0));
+        let conditions = UplinkConditions::from_seed(seed);
+        let site = site_name(0);
         let hub: Vec<IpAddr> = (0..3).map(|number| Node::Hub { subnet: 0, number }.ip()).collect();
         conditions.connect(&fleet.ground, &hub, &[SITE.ip()]);
         fleet.install_hub_and_one_site()?;

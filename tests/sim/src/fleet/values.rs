@@ -95,7 +95,8 @@ impl Fleet {
 
     /// Waits until each running hub server has current check values from exactly `nodes` nodes of `site`.
     fn wait_for_nodes_with_values(&mut self, site: usize, nodes: usize) -> Result<(), String> {
-        let (end_us, label) = (self.ground.clock.deadline_us(TIMEOUT), format!("site=\"{}\"", site_name(site)));
+        let end_us = self.ground.clock.deadline_us(TIMEOUT);
+        let label = format!("site=\"{}\"", site_name(site));
         let servers: Vec<Node> =
             self.hub_servers().into_iter().filter(|node| self.host(*node).life.is_some()).collect();
         for server in servers {

@@ -28,7 +28,8 @@ pub(super) struct Workload {
 
 /// Returns requests that this site must not make, because no site policy allows them.
 fn forbidden_requests(site: usize) -> Vec<String> {
-    let (sibling, depot) = (site_name(if site == 1 { 2 } else { 1 }), site_name(DEPOT_SITE));
+    let sibling = site_name(if site == 1 { 2 } else { 1 });
+    let depot = site_name(DEPOT_SITE);
     let mut requests = vec![
         format!("PUT kv/sites/{sibling}/forbidden?dc=hub"),
         format!("GET kv/sites/{sibling}/open?dc=hub&stale"),
@@ -71,9 +72,11 @@ impl Workload {
     }
 
     async fn send_random_request(self) {
-        let ((hub, device), unique, started_us) =
-            (self.pick_hub_server_and_device(), self.random.below(1 << 40), self.clock.elapsed_us());
-        let (server, name) = (self.random.pick(&device.servers), site_name(device.site));
+        let (hub, device) = self.pick_hub_server_and_device();
+        let unique = self.random.below(1 << 40);
+        let started_us = self.clock.elapsed_us();
+        let server = self.random.pick(&device.servers);
+        let name = site_name(device.site);
         let request = match self.random.below(12) {
             0 if self.hub_has_acls => {
                 return self.expect_forbidden(hub, "", &format!("PUT kv/forbidden?dc={name}")).await;
@@ -109,7 +112,8 @@ impl Workload {
     /// write.
     async fn write_to_site(&self, hub: Node, site: usize, key: String) {
         let operations = json!([{ "KV": { "Verb": "get", "Key": "device" } }, { "KV": { "Verb": "set", "Key": key } }]);
-        let (request, started_us) = (format!("PUT txn?dc={}", site_name(site)), self.clock.elapsed_us());
+        let request = format!("PUT txn?dc={}", site_name(site));
+        let started_us = self.clock.elapsed_us();
         let Ok(response) = self.api.send_ok(hub, &request, operations.to_string()).await else { return };
         let mut model = self.model.lock();
         match device_id(&response.json()["Results"][0]["KV"]).filter(|id| model.devices[*id].site == site) {

@@ -76,7 +76,8 @@ impl NetworkConditions {
     /// Simulates TCP retransmissions, and returns the total time spent waiting for them. An attempt succeeds if none of
     /// its `packets` packets is lost. The wait after a failed attempt starts at `first` and doubles each time.
     fn total_retransmit_delay(&mut self, first: Duration, packets: i32) -> Duration {
-        let (mut waited, mut wait) = (Duration::ZERO, first);
+        let mut waited = Duration::ZERO;
+        let mut wait = first;
         while self.loss > 0.0
             && waited < TCP_RETRANSMIT_LIMIT
             && self.rng.random::<f64>() >= (1.0 - self.loss).powi(packets)
@@ -94,7 +95,8 @@ impl NetworkConditions {
 
     /// Returns the latency of a message to this member.
     pub fn latency(&mut self, to: usize) -> Duration {
-        let (min, max) = (self.latency_min.as_nanos() as u64, self.latency_max.as_nanos() as u64);
+        let min = self.latency_min.as_nanos() as u64;
+        let max = self.latency_max.as_nanos() as u64;
         let lag = if self.late.contains(&to) { self.lag } else { Duration::ZERO };
         lag + Duration::from_nanos(self.rng.random_range(min..=max))
     }

@@ -44,7 +44,8 @@ mod tests {
     #[test]
     fn concurrent_requests_may_return_indexes_out_of_order() {
         let mut order = IndexOrderChecker::default();
-        let (first, second) = (order.min_response_index("q"), order.min_response_index("q"));
+        let first = order.min_response_index("q");
+        let second = order.min_response_index("q");
 
         assert!(order.check_response_index("q", first, Some(9)).is_ok());
         assert!(order.check_response_index("q", second, Some(8)).is_ok());

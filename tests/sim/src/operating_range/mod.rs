@@ -65,7 +65,8 @@ impl Plan {
 
     /// Draws conditions from the whole range. Every fourth seed has the worst.
     pub fn from_seed(seed: u64) -> Plan {
-        let (random, worst) = (SimRandom::new(seed), Plan::WORST);
+        let random = SimRandom::new(seed);
+        let worst = Plan::WORST;
         if seed.is_multiple_of(4) {
             return worst;
         }
@@ -122,7 +123,8 @@ pub fn run_renewals_beside_bulk_data(seed: u64) -> Report {
             let api = Api::new(&world.ground).with_timeout(LONG);
             let bulk = world.users.spawn(async move { api.send_ok(CLIENT, request, vec![7; bytes]).await });
             for node in [CLIENT, follower].into_iter().cycle().take_while(|_| !bulk.is_finished()) {
-                let (api, renewal) = (Api::new(&world.ground).with_timeout(Duration::from_secs(5)), renewal.clone());
+                let api = Api::new(&world.ground).with_timeout(Duration::from_secs(5));
+                let renewal = renewal.clone();
                 world.complete(async move { api.send_ok(node, &renewal, "").await })?;
             }
             world.complete(async { bulk.await.expect("users do not panic") })?;
@@ -170,7 +172,8 @@ pub fn run_readers_beyond_the_memory(seed: u64) -> Report {
     World::simulate(seed, Plan { uplink, ..Plan::WORST }, |world| {
         let leader = world.leader()?;
         ["list/a", "list/b", "list/c"].into_iter().try_for_each(|key| world.write(leader, key, 280_000))?;
-        let (session, expected) = (world.take_lock()?, world.call(leader, "GET kv/list/?recurse", "")?.body);
+        let session = world.take_lock()?;
+        let expected = world.call(leader, "GET kv/list/?recurse", "")?.body;
         let start_reader = |world: &World| {
             let api = Api::new(&world.ground).with_timeout(LONG);
             world.users.spawn(async move { api.send(CLIENT, "GET kv/list/?recurse", "").await })
@@ -206,7 +209,8 @@ pub fn run_readers_beyond_the_memory(seed: u64) -> Report {
 /// have recovered. Call outside a runtime.
 pub fn run_beyond_the_range(seed: u64) -> Report {
     World::simulate(seed, Plan::GOOD, |world| {
-        let (leader, api) = (world.leader()?, Api::new(&world.ground).with_timeout(LONG));
+        let leader = world.leader()?;
+        let api = Api::new(&world.ground).with_timeout(LONG);
         world.link_servers(LinkConditions { kbit_per_second: 64, lost: 50, ..GOOD_LINK });
         let write =
             world.users.spawn(async move { api.send_ok(leader, "PUT kv/stuck", vec![7; LARGEST_VALUE_BYTES]).await });
@@ -341,7 +345,8 @@ impl World {
     /// Asks any server for a transfer. The new leader must keep its term.
     fn transfer_leadership(&mut self) -> Result<(), String> {
         self.run_for(Duration::from_secs(15))?;
-        let (former, asked) = (self.leader()?, Node(self.random.below(3) as u8));
+        let former = self.leader()?;
+        let asked = Node(self.random.below(3) as u8);
         self.call(asked, "POST operator/raft/transfer-leader", "")?;
         self.call(asked, "PUT kv/after-transfer", "")?;
         let leader = self.leader()?;
@@ -386,7 +391,8 @@ impl World {
     }
 
     fn expect_text(&mut self, node: Node, request: &str, text: &str) -> Result<(), String> {
-        let (api, sent) = (Api::new(&self.ground).with_timeout(LONG), request.to_owned());
+        let api = Api::new(&self.ground).with_timeout(LONG);
+        let sent = request.to_owned();
         let response = self.complete(async move { api.send(node, &sent, "").await })?;
         let body = String::from_utf8_lossy(&response.body);
         if body.contains(text) { Ok(()) } else { Err(format!("{node:?}: {request}: expected {text} in {body}")) }

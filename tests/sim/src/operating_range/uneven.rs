@@ -62,7 +62,8 @@ impl Decline {
     pub fn from_seed(seed: u64) -> Decline {
         use Sickness::{Delay, DelayToOneServer, Loss, MtuBlackHole, Narrow, SlowDisk, Stalls};
         let all = [Stalls, Delay, MtuBlackHole, Narrow, Loss, SlowDisk, DelayToOneServer];
-        let (random, is_drawn) = (SimRandom::new(seed), seed >= all.len() as u64);
+        let random = SimRandom::new(seed);
+        let is_drawn = seed >= all.len() as u64;
         let differs = |per_mille| is_drawn && random.chance_per_mille(per_mille);
         Decline {
             sickness: all[(seed % all.len() as u64) as usize],
@@ -137,9 +138,11 @@ impl World {
     }
 
     fn stall_repeatedly(&mut self, sick: Node, stall: Duration, time: Duration) -> Result<(), String> {
-        let (host, end_us) = (usize::from(sick.0), self.ground.clock.deadline_us(time));
+        let host = usize::from(sick.0);
+        let end_us = self.ground.clock.deadline_us(time);
         while self.ground.clock.elapsed_us() < end_us {
-            let (paused, since_us) = (self.hosts[host].life.take().expect("it runs"), self.ground.clock.elapsed_us());
+            let paused = self.hosts[host].life.take().expect("it runs");
+            let since_us = self.ground.clock.elapsed_us();
             self.run_for(stall)?;
             paused.advance_clock(Duration::from_micros(self.ground.clock.elapsed_us() - since_us));
             self.hosts[host].life = Some(paused);
@@ -164,8 +167,8 @@ struct WriteHistory {
 
 impl Writer {
     fn start(world: &World, node: Node) -> Writer {
-        let (api, history) =
-            (Api::new(&world.ground).with_timeout(WRITER_TIMEOUT), Arc::<Mutex<WriteHistory>>::default());
+        let api = Api::new(&world.ground).with_timeout(WRITER_TIMEOUT);
+        let history = Arc::<Mutex<WriteHistory>>::default();
         let shared = Arc::clone(&history);
         world.users.spawn(async move {
             let mut succeeded = Instant::now();
@@ -188,12 +191,14 @@ impl Writer {
     }
 
     fn check(&self, phase: &str, bound: Duration) -> Result<(), String> {
-        let (node, gap) = (self.node, self.longest_gap());
+        let node = self.node;
+        let gap = self.longest_gap();
         if gap <= bound { Ok(()) } else { Err(format!("{phase}: no write at {node:?} succeeded for {gap:?}")) }
     }
 
     fn check_quick(&self) -> Result<(), String> {
-        let (node, gap) = (self.node, self.history.lock().expect("users do not panic").latest_gap);
+        let node = self.node;
+        let gap = self.history.lock().expect("users do not panic").latest_gap;
         if gap < Duration::from_secs(2) {
             Ok(())
         } else {

@@ -46,7 +46,8 @@ impl World<'_> {
     }
 
     pub(super) fn start_agent(&mut self, index: usize) -> Result<(), String> {
-        let (now, node) = (self.now(), &self.nodes[index]);
+        let now = self.now();
+        let node = &self.nodes[index];
         let level = self.binary_version_of_node(index, &node.launch.selection)
             + u32::from(self.has_bug(InjectedBug::RaisedLevel));
         let keys = [0].into_iter().chain(self.has_bug(InjectedBug::KeyOnHub).then_some(HOSTILE_HUB_KEY_ID));
@@ -75,7 +76,8 @@ impl World<'_> {
     }
 
     fn schedule_agent_failure(&mut self, index: usize) {
-        let (at, node) = (self.now() + self.random_duration(5 * SECOND), &mut self.nodes[index]);
+        let at = self.now() + self.random_duration(5 * SECOND);
+        let node = &mut self.nodes[index];
         let is_confirmed =
             node.disk.confirmed == node.launch.selection || node.effective_release_record().trial.is_none();
         let shows = match node.flaw {
@@ -106,7 +108,8 @@ impl World<'_> {
             return Ok(());
         }
         if self.has_new_revision(index) {
-            let (applied, releases) = (self.applied.clone(), self.hub.signed_releases(&self.applied.releases));
+            let applied = self.applied.clone();
+            let releases = self.hub.signed_releases(&self.applied.releases);
             let assignment = ReleaseAssignment {
                 revision: applied.id,
                 timeout: self.plan.timeout,
@@ -224,7 +227,9 @@ impl World<'_> {
             (self.nodes[server].name.clone(), self.is_up(server) || self.has_bug(InjectedBug::StaleVoters))
         };
         let voters: Vec<(String, bool)> = (0..self.plan.servers).map(voter).collect();
-        let (now, has_leader, node) = (self.now(), self.reaches_leader(index), &mut self.nodes[index]);
+        let now = self.now();
+        let has_leader = self.reaches_leader(index);
+        let node = &mut self.nodes[index];
         let ProcessState::Running(agent) = &mut node.process else { return };
         agent.decision = if has_leader {
             agent.turns.decide_restart(&self.state, &node.name, &voters, now)

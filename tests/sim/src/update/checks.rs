@@ -35,7 +35,8 @@ impl World<'_> {
     /// Each is the release in `assigned`, or else the node's confirmed release. The agent release is omitted if the
     /// installed package is at least as new.
     fn expected_releases(&self, index: usize, assigned: &ReleaseIdsByPart) -> ReleaseIdsByPart {
-        let (node, confirmed) = (&self.nodes[index], release_ids(&self.nodes[index].disk.confirmed));
+        let node = &self.nodes[index];
+        let confirmed = release_ids(&self.nodes[index].disk.confirmed);
         let is_newer = |id: &Digest| self.hub.releases[id].version > node.installed;
         PerReleasePart {
             agent: assigned.agent.or(confirmed.agent).filter(is_newer),
@@ -44,7 +45,8 @@ impl World<'_> {
     }
 
     pub(super) fn check_agent_launch(&self, index: usize, launch: &LaunchParameters) -> Result<(), String> {
-        let (node, selection) = (&self.nodes[index], &launch.selection);
+        let node = &self.nodes[index];
+        let selection = &launch.selection;
         let is_forged = selection.releases().any(|release| self.hub.releases[&release.id].is_forged);
         self.require(!is_forged, "authenticity", index, "starts a forged release")?;
         self.require(
@@ -60,7 +62,8 @@ impl World<'_> {
     pub(super) fn check_record(&mut self, index: usize, record: &ReleaseRecord) -> Result<(), String> {
         let is_proven = self.agent(index).is_some_and(|agent| agent.has_reached_hub);
         for part in ReleasePart::ALL {
-            let (node, new) = (&self.nodes[index], record.confirmed.get(part));
+            let node = &self.nodes[index];
+            let new = record.confirmed.get(part);
             if new == node.disk.confirmed.get(part) {
                 continue;
             }
@@ -110,10 +113,12 @@ impl World<'_> {
     /// The second rule does not apply in an emergency. An emergency means that an unconfirmed release has failed to
     /// reach the hub for too long.
     pub(super) fn check_restart(&mut self, index: usize) -> Result<(), String> {
-        let (now, node) = (self.now(), &self.nodes[index]);
+        let now = self.now();
+        let node = &self.nodes[index];
         let Some(agent) = self.agent(index) else { return Ok(()) };
         let is_emergency = node.launch.mode == LaunchMode::Trial && now >= agent.last_contact + self.plan.timeout;
-        let (revision, is_server) = (agent.status.revision, node.is_server);
+        let revision = agent.status.revision;
+        let is_server = node.is_server;
         if node.disk.trial.as_ref().is_some_and(|trial| trial.selection != node.launch.selection) {
             self.require(now >= self.window_opens, "window", index, "begins a trial while the window is closed")?;
             let count = if node.trials.0 == revision { node.trials.1 + 1 } else { 1 };
@@ -155,7 +160,8 @@ impl World<'_> {
     pub(super) fn check_all_nodes_succeeded(&self) -> Result<(), String> {
         (0..self.nodes.len()).try_for_each(|index| {
             let status = self.agent(index).map(|agent| &agent.status).filter(|it| it.revision == self.hub.target.id);
-            let (assigned, confirmed) = (&self.hub.target.releases, &self.nodes[index].disk.confirmed);
+            let assigned = &self.hub.target.releases;
+            let confirmed = &self.nodes[index].disk.confirmed;
             let is_withdrawn =
                 ReleasePart::ALL.iter().any(|part| assigned.get(*part).is_none() && confirmed.get(*part).is_some());
             let is_expected =

@@ -119,7 +119,8 @@ impl Hub {
     /// `ReleaseForgery::RotatedKey` needs an earlier key rotation. An impossible forgery is replaced by
     /// `ReleaseForgery::WrongKey`.
     pub fn forge_release(&mut self, part: ReleasePart, forgery: ReleaseForgery, confirmed: u64) -> ReleaseIdsByPart {
-        let (mut manifest, mut keys) = (self.manifest(&[part]), vec![self.key]);
+        let mut manifest = self.manifest(&[part]);
+        let mut keys = vec![self.key];
         match forgery {
             ReleaseForgery::Altered => {}
             ReleaseForgery::Unsigned => keys.clear(),
@@ -169,7 +170,8 @@ impl Hub {
 
     fn add_release(&mut self, text: String, describe: impl FnOnce(Release) -> Release) -> ReleaseIdsByPart {
         let SignedRelease { id, manifest, .. } = SignedRelease::parse(&text).expect("a valid release");
-        let (sequence, version) = (manifest.sequence, self.next_package_version() + 5);
+        let sequence = manifest.sequence;
+        let version = self.next_package_version() + 5;
         let release = Release { text, sequence, version, flaw: None, is_forged: false, next_key: None };
         self.releases.insert(id, describe(release));
         let assigned = |part| manifest.has(part).then_some(id).or(*self.stable.releases.get(part));

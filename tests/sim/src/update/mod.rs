@@ -93,7 +93,8 @@ pub fn run(seed: u64, plan: &Plan) -> Report {
 impl World<'_> {
     fn play_episode(&mut self, episode: &Episode) -> Result<(), String> {
         self.trace.note(format_args!("{episode:?}"));
-        let (now, before) = (self.now(), self.hub.stable.releases.clone());
+        let now = self.now();
+        let before = self.hub.stable.releases.clone();
         self.faults = episode.faults.iter().map(|(delay, fault)| (now + *delay, *fault)).collect();
         match episode.change {
             ReleaseChange::Release { parts, flaw, rotates_key, ending } => {
@@ -163,7 +164,9 @@ impl World<'_> {
     /// one. The operator then publishes the same releases as a new revision, and the wait starts over. This happens at
     /// most once.
     fn wait_for(&mut self, check: impl Fn(&Self) -> Result<(), String>) -> Result<(), String> {
-        let (started, mut pause, mut may_repeat) = (self.now(), 5 * SECOND, true);
+        let started = self.now();
+        let mut pause = 5 * SECOND;
+        let mut may_repeat = true;
         loop {
             self.run_for(pause)?;
             pause = (pause + pause / 4).min(10 * MINUTE);

@@ -191,7 +191,8 @@ impl Plan {
     /// Derives a plan from a seed.
     pub fn from_seed(seed: u64) -> Plan {
         let random = SimRandom::new(!seed);
-        let (servers, clients) = (random.pick(&[1, 3, 3, 5]), random.pick(&[0, 1, 2]));
+        let servers = random.pick(&[1, 3, 3, 5]);
+        let clients = random.pick(&[0, 1, 2]);
         let episode = |_| {
             let faults = (0..random.pick(&[0, 1, 2, 5])).map(|_| {
                 (
@@ -240,8 +241,8 @@ fn random_change(random: &SimRandom) -> ReleaseChange {
 }
 
 fn random_fault(random: &SimRandom, nodes: usize) -> Fault {
-    let (node, length) =
-        (random.below(nodes as u64) as usize, random_duration_up_to(random, &[20 * SECOND, 5 * MINUTE, HOUR]));
+    let node = random.below(nodes as u64) as usize;
+    let length = random_duration_up_to(random, &[20 * SECOND, 5 * MINUTE, HOUR]);
     match random.below(12) {
         0..=2 => Fault::PowerCut(node, length),
         3..=5 => Fault::PowerCutInAction(node, random.below(6)),

@@ -13,7 +13,8 @@ const SIMULTANEOUS_EVENTS_MAX: u32 = 100;
 
 impl World<'_> {
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), String> {
-        let (end, mut simultaneous) = (self.now() + time, 0);
+        let end = self.now() + time;
+        let mut simultaneous = 0;
         loop {
             self.propagate_revision()?;
             let now = self.now();

@@ -101,7 +101,8 @@ impl Node {
 
 impl World<'_> {
     pub(super) fn advance_node(&mut self, index: usize) -> Result<(), String> {
-        let (now, node) = (self.now(), &mut self.nodes[index]);
+        let now = self.now();
+        let node = &mut self.nodes[index];
         if node.proof_deadline.take_if(|at| *at <= now).is_some() {
             return match Supervisor::hub_contact_timeout(&node.effective_release_record()) {
                 Some(_) => self.record_exit(index, &AgentExit::Failed("did not reach the hub".to_owned())),
@@ -140,7 +141,8 @@ impl World<'_> {
     /// Records an unplanned stop of a node's agent, such as a crash or a power cut. The `process` argument is the
     /// node's new state, and `due` is the time at which that state ends.
     pub(super) fn record_unplanned_stop(&mut self, index: usize, process: ProcessState, due: Instant) {
-        let (now, node) = (self.now(), &mut self.nodes[index]);
+        let now = self.now();
+        let node = &mut self.nodes[index];
         node.set_process_state(process, due);
         (node.is_in_planned_restart, node.proof_deadline) = (false, None);
         if node.is_server {
@@ -159,7 +161,8 @@ impl World<'_> {
             launch = self.nodes[index].supervisor.next_launch(&mut record);
         }
         self.check_agent_launch(index, &launch)?;
-        let (now, start_time) = (self.now(), self.random_duration(8 * SECOND));
+        let now = self.now();
+        let start_time = self.random_duration(8 * SECOND);
         let proof_limit = Supervisor::hub_contact_timeout(&record).filter(|_| !self.has_bug(InjectedBug::NoProofLimit));
         let node = &mut self.nodes[index];
         self.trace.note(format_args!("{} starts {} ({:?})", node.name, launch.selection.description(), launch.mode));
@@ -180,7 +183,8 @@ impl World<'_> {
     }
 
     fn record_exit(&mut self, index: usize, exit: &AgentExit) -> Result<(), String> {
-        let (now, forgets) = (self.now(), self.has_bug(InjectedBug::ForgottenFailures));
+        let now = self.now();
+        let forgets = self.has_bug(InjectedBug::ForgottenFailures);
         let node = &mut self.nodes[index];
         let mut record = node.disk.clone();
         let may_continue =

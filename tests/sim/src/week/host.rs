@@ -67,7 +67,8 @@ impl Host {
     /// Creates host `number`, stopped and with an empty disk. The first hosts are servers.
     pub fn new(number: usize, ip: IpAddr, seed: u64, ground: &SharedEnvironment) -> Host {
         let random = SimRandom::new(seed);
-        let (hostname, is_server) = (hostname(number), number < SERVERS);
+        let hostname = hostname(number);
+        let is_server = number < SERVERS;
         ground.net.set_dns_name(&hostname, ip);
         Host {
             name: if is_server { format!("s{number}") } else { format!("c{}", number - SERVERS) },
@@ -141,7 +142,8 @@ impl Host {
     }
 
     fn settings(&self) -> Settings {
-        let (ip, seed) = (self.ip(), self.random.u64());
+        let ip = self.ip();
+        let seed = self.random.u64();
         let everywhere = |port| SocketAddr::new(WILDCARD_IP, port);
         let mut settings = Settings::single_server(&self.name, &self.id, SocketAddr::new(ip, HTTP_PORT), seed);
         (settings.identity.bootstrap, settings.identity.server) = (false, self.is_server);
@@ -175,7 +177,8 @@ fn hostname(number: usize) -> String {
 
 /// A random UUID.
 fn new_id(random: &SimRandom) -> String {
-    let (high, low) = (random.u64(), random.u64());
+    let high = random.u64();
+    let low = random.u64();
     let groups =
         (high >> 32, (high >> 16) & 0xffff, high & 0xfff, ((low >> 48) & 0x3fff) | 0x8000, low & 0xffff_ffff_ffff);
     format!("{:08x}-{:04x}-4{:03x}-{:04x}-{:012x}", groups.0, groups.1, groups.2, groups.3, groups.4)

@@ -102,7 +102,8 @@ pub fn run_after_total_disk_loss(seed: u64, events: usize) -> Report {
 impl WeekSimulation {
     fn new(seed: u64) -> WeekSimulation {
         agent_raft::runtime::set_random_seed(seed);
-        let (clock, random) = (Clock::default(), SimRandom::new(seed));
+        let clock = Clock::default();
+        let random = SimRandom::new(seed);
         let trace = Trace::with_clock(&clock);
         let net = Net::new(&clock, &random, &trace);
         net.boot(CLIENT_IP);

@@ -29,7 +29,8 @@ impl WeekSimulation {
         for life in there.iter().filter(|host| host.is_server).filter_map(|host| host.life.as_ref()) {
             for (name, instances) in &services {
                 let answer = life.ask_dns(&encode_dns_query(name)).ok_or("DNS: a server does not answer")?;
-                let (told, expected) = (parse_dns_addresses(&answer), instances.iter().map(SocketAddr::ip).collect());
+                let told = parse_dns_addresses(&answer);
+                let expected = instances.iter().map(SocketAddr::ip).collect();
                 if told != expected {
                     return Err(format!("DNS: {name} is at {told:?}, but should be at {expected:?}"));
                 }

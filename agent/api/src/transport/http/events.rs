@@ -80,7 +80,9 @@ impl Events {
 
 /// Parses one event; `None` for a keepalive.
 fn parse_event(block: &str) -> Result<Option<Event>, String> {
-    let (mut index, mut data, mut is_refusal) = (0, Vec::new(), false);
+    let mut index = 0;
+    let mut data = Vec::new();
+    let mut is_refusal = false;
     for line in block.lines() {
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);

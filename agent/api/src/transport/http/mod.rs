@@ -83,7 +83,8 @@ impl HttpTransport {
     /// # Errors
     /// Fails in the same cases as [`HttpTransport::new`], and also if `ca_pem` contains no valid certificate.
     pub async fn with_ca_pem(config: Config, ca_pem: &str) -> Result<Self, Error> {
-        let (files, ca_pem) = (config.tls.clone(), ca_pem.to_owned());
+        let files = config.tls.clone();
+        let ca_pem = ca_pem.to_owned();
         let connector = spawn_blocking(move || files.connector(&ca_pem)).await;
         let connector = connector.unwrap_or_else(|error| Err(error.to_string())).map_err(Error::Config)?;
         let tls = match config.address.https {
@@ -165,7 +166,8 @@ impl HttpTransport {
         transport.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         transport.headers.insert(UPGRADE, HeaderValue::from_static(protocol));
         let mut response = transport.send_with_buffered_body(call).await?;
-        let (status, url) = (response.head.status, response.url.clone());
+        let status = response.head.status;
+        let url = response.url.clone();
         match response.upgrade.take().filter(|_| status == 101) {
             Some(upgrade) => {
                 Ok(Box::new(TokioIo::new(upgrade.await.map_err(|error| response_read_error(&url, &error))?)))
@@ -398,7 +400,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_blocking_query_to_a_frozen_agent_times_out() {
         let (stream, _agent) = tokio::io::duplex(1024);
-        let (started, wait) = (tokio::time::Instant::now(), Duration::from_secs(15));
+        let started = tokio::time::Instant::now();
+        let wait = Duration::from_secs(15);
         let (mut connection, task) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
         spawn(task);
         let error = send_and_await_headers(&mut connection, hyper::Request::default(), Some(wait)).await.unwrap_err();

@@ -50,9 +50,10 @@ impl ProgressDisplay {
 }
 
 pub(super) fn watch_until_end(run: &mut Invocation, mut status: DeliveryStatus) -> Result<(), Failure> {
-    let (client, id) = (run.client()?, status.rollout.as_ref().map(|rollout| rollout.id));
-    let (mut screen, mut index) =
-        (ProgressDisplay { is_terminal: io::stdout().is_terminal(), shown: String::new() }, 0);
+    let client = run.client()?;
+    let id = status.rollout.as_ref().map(|rollout| rollout.id);
+    let mut screen = ProgressDisplay { is_terminal: io::stdout().is_terminal(), shown: String::new() };
+    let mut index = 0;
     loop {
         let Some(rollout) = status.rollout.as_ref().filter(|rollout| Some(rollout.id) == id) else {
             return Err(Failure::new(match id {
@@ -94,7 +95,8 @@ fn wait_for_status_change(client: &Client, index: u64) -> Result<(DeliveryStatus
         let call = Call::get(ROLLOUT_PATH).with("index", index.to_string()).with("wait", QUERY_WAIT);
         match client.block_on(async { tokio::time::timeout(QUERY_TIMEOUT, client.api().send(call)).await }) {
             Ok(Ok(response)) => {
-                let (index, is_final) = (response.index(), response.status == 403);
+                let index = response.index();
+                let is_final = response.status == 403;
                 match response.json() {
                     Ok(status) => return Ok((status, index)),
                     Err(cause) if is_final => return Err(rollout_watch_error(&cause.to_string())),

@@ -64,7 +64,9 @@ impl Reenrollment {
         server: SocketAddr,
         held: &Credentials,
     ) -> Result<SiteMembership, Box<dyn std::error::Error + Send + Sync>> {
-        let (node, domain, trust) = (&self.applicant.node, &self.domain, HubTrust::Pinned(&membership.hub_ca));
+        let node = &self.applicant.node;
+        let domain = &self.domain;
+        let trust = HubTrust::Pinned(&membership.hub_ca);
         let applicant = Applicant {
             node,
             domain,

@@ -281,7 +281,8 @@ mod tests {
     fn a_hub_signature_is_accepted_only_from_a_server_in_the_hub_datacenter() {
         let [ours, other] = ["ours", "other"].map(|name| create_ca(name, &[], VALIDITY).unwrap());
         let pinned = PinnedCa::new(&CertificateDer::from_pem_slice(ours.certificate.as_bytes()).unwrap());
-        let (key, trust) = (CertificateKeyPair::generate().unwrap(), HubTrust::Pinned(&pinned));
+        let key = CertificateKeyPair::generate().unwrap();
+        let trust = HubTrust::Pinned(&pinned);
         let applicant =
             Applicant { is_server: false, node: "till", domain: "consul", hub: "hub", site: None, key: &key, trust };
         assert_eq!(applicant.verify(b"statement", &test_hub_signature(&ours, true, "hub")).unwrap(), pinned);

@@ -102,7 +102,8 @@ pub async fn join(env: &Env, request: JoinRequest<'_>, servers: &[SocketAddr]) -
     // reserves the node name for it.
     let (key, is_new) =
         on_blocking_thread(data_dir, |data_dir| DeviceFiles::in_data_dir(data_dir).load_or_create_key()).await?;
-    let (hub, site) = (invitation.datacenter.as_str(), site.map(str::to_ascii_lowercase));
+    let hub = invitation.datacenter.as_str();
+    let site = site.map(str::to_ascii_lowercase);
     let applicant = Applicant {
         node,
         domain,
@@ -143,7 +144,8 @@ pub async fn rejoin_as_server(env: &Env, request: JoinRequest<'_>, servers: &[So
     let JoinRequest { node, domain, invitation, site, data_dir } = request;
     let (key, _) =
         on_blocking_thread(data_dir, |data_dir| DeviceFiles::in_data_dir(data_dir).load_or_create_key()).await?;
-    let (hub, trust) = (&invitation.datacenter, HubTrust::Invitation(invitation));
+    let hub = &invitation.datacenter;
+    let trust = HubTrust::Invitation(invitation);
     let applicant = Applicant { node, domain, hub, site, key: &key, trust, is_server: true };
     let credentials = match request_admission(env, &applicant, servers).await {
         Ok(AdmissionDecision { credentials: Some(credentials), .. }) => credentials,
@@ -166,7 +168,9 @@ async fn request_admission(
     applicant: &Applicant<'_>,
     servers: &[SocketAddr],
 ) -> Result<AdmissionDecision, JoinError> {
-    let (mut reasons, mut rejection, mut is_unconfirmed) = (Vec::new(), None, false);
+    let mut reasons = Vec::new();
+    let mut rejection = None;
+    let mut is_unconfirmed = false;
     for server in servers.iter().take(SERVERS_MAX) {
         let applying = async { ServerConnection::open(env, *server).await?.apply_for_admission(env, applicant).await };
         let error = match applying.await {

@@ -52,7 +52,8 @@ async fn agents_without_a_certificate_are_served_until_verify_incoming_is_set() 
 
 #[tokio::test]
 async fn clients_verify_server_certificates() {
-    let (files, others) = (Files::new(), Files::new());
+    let files = Files::new();
+    let others = Files::new();
     files.write_certificate("server", &files.issue("server.dc1.consul"));
     let by_name = AgentTlsSettings { verify_server_name: true, ..tls_settings(&files, "leaf") };
     let cases = [
@@ -82,9 +83,11 @@ async fn clients_verify_server_certificates() {
 /// CA. Finally the old CA is removed.
 #[tokio::test]
 async fn the_ca_is_rotated_without_interrupting_requests() {
-    let (old, new) = (Files::new(), Files::new());
+    let old = Files::new();
+    let new = Files::new();
     let mutual = |files: &Files| AgentTlsSettings { verify_incoming: true, ..tls_settings(files, "leaf") };
-    let (server, client) = (load_agent_tls(&mutual(&old)).await, load_agent_tls(&mutual(&old)).await);
+    let server = load_agent_tls(&mutual(&old)).await;
+    let client = load_agent_tls(&mutual(&old)).await;
     let (address, counts) = start_with_identity(identity_with_tls(&server)).await;
     let pool = Pool::new(Env::real(), identity_with_tls(&client));
     let waits = tokio::spawn({
@@ -117,8 +120,8 @@ async fn a_server_neither_accepts_nor_opens_plaintext_connections_while_waiting_
     let waiting =
         AgentTlsSettings { is_server: true, verify_incoming: true, verify_outgoing: true, ..Default::default() };
     let waiting = identity_with_tls(&load_agent_tls(&waiting).await);
-    let ((strict, _), (plain, _)) =
-        (start_with_identity(waiting.clone()).await, start_with_identity(peer_identity("dc1", Some(7))).await);
+    let (strict, _) = start_with_identity(waiting.clone()).await;
+    let (plain, _) = start_with_identity(peer_identity("dc1", Some(7))).await;
     assert!(
         send_test_request(&client_pool(), strict).await.unwrap_err().to_string().contains("presented no certificate")
     );

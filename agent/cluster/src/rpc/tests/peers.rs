@@ -149,7 +149,8 @@ async fn the_pool_fails_a_request_and_backs_off_if_the_connection_is_refused() {
     let pool = client_pool();
     let ask = || pool.call_unary(closed, TrafficLane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new());
 
-    let (first, second) = (ask().await, ask().await);
+    let first = ask().await;
+    let second = ask().await;
 
     assert!(matches!(&first, Err(CallError::NotSent(why)) if why.contains("refused")), "{first:?}");
     assert_eq!(first, second);
@@ -183,8 +184,8 @@ async fn a_request_times_out_if_the_peer_goes_silent_after_the_handshake() {
     let between = listener.local_addr().unwrap();
     let (silence, mut silenced) = tokio::sync::watch::channel(false);
     tokio::spawn(async move {
-        let (mut here, mut there) =
-            (listener.accept().await.unwrap().0, tokio::net::TcpStream::connect(address).await.unwrap());
+        let mut here = listener.accept().await.unwrap().0;
+        let mut there = tokio::net::TcpStream::connect(address).await.unwrap();
         tokio::select! {
             _ = tokio::io::copy_bidirectional(&mut here, &mut there) => {}
             _ = silenced.wait_for(|silent| *silent) => {}

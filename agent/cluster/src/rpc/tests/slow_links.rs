@@ -17,7 +17,8 @@ const ECHO: RequestHead<'static> = RequestHead::Raft(Rpc::Append);
 
 #[tokio::test(start_paused = true)]
 async fn a_response_with_flow_control_takes_minutes_without_timing_out() {
-    let (pool, payload) = (pool_over_link(8_000), Bytes::from(vec![7; 1 << 20]));
+    let pool = pool_over_link(8_000);
+    let payload = Bytes::from(vec![7; 1 << 20]);
     let head = HttpHead { method: "GET", uri: "/".into(), ..HttpHead::default() }.with_streaming_above(1000);
     let response = pool.forward_http(address(), &RequestHead::Http(head), payload.clone()).await.unwrap();
     assert_eq!((response.body.length(), response.body.memory_bytes()), (Some(1 << 20), 256 << 10));
@@ -29,7 +30,9 @@ async fn a_response_with_flow_control_takes_minutes_without_timing_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_large_request_and_response_take_minutes_without_timing_out() {
-    let (pool, payload, started) = (pool_over_link(8_000), Bytes::from(vec![7; 2 << 20]), Instant::now());
+    let pool = pool_over_link(8_000);
+    let payload = Bytes::from(vec![7; 2 << 20]);
+    let started = Instant::now();
 
     let echo = silence::timeout(2 * SECOND, pool.call_unary(address(), TrafficLane::Requests, &ECHO, payload.clone()));
 
@@ -46,7 +49,8 @@ async fn a_request_that_trickles_in_is_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_to_a_stuck_handler_times_out_although_the_connection_answers_pings() {
-    let (pool, head) = (pool_over_link(8_000), head_of_get_request("/blocks"));
+    let pool = pool_over_link(8_000);
+    let head = head_of_get_request("/blocks");
 
     let call = silence::timeout(30 * SECOND, pool.forward_http(address(), &head, Bytes::new()));
 
@@ -55,7 +59,8 @@ async fn a_call_to_a_stuck_handler_times_out_although_the_connection_answers_pin
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_peer_extends_a_timeout_only_up_to_the_limit_of_the_pool() {
-    let (pool, head) = (pool_over_link(20), head_of_get_request("/blocks"));
+    let pool = pool_over_link(20);
+    let head = head_of_get_request("/blocks");
     let mut waited = Vec::new();
     while pool.call_unary(address(), TrafficLane::Requests, &ECHO, Bytes::new()).await.is_err() {}
     for limit in [Duration::MAX, SECOND / 8] {
@@ -69,7 +74,8 @@ async fn a_slow_peer_extends_a_timeout_only_up_to_the_limit_of_the_pool() {
 
 #[tokio::test(start_paused = true)]
 async fn a_probed_call_does_not_time_out_while_the_server_works_on_it() {
-    let (pool, head) = (pool_over_link(8_000), head_of_get_request("/blocks"));
+    let pool = pool_over_link(8_000);
+    let head = head_of_get_request("/blocks");
     let call = pool.forward_http_on_lane(address(), TrafficLane::ProbedRequests, &head, Bytes::new());
 
     assert!(timeout(600 * SECOND, silence::timeout(RESPONSE_SILENCE, call)).await.is_err());
@@ -78,7 +84,8 @@ async fn a_probed_call_does_not_time_out_while_the_server_works_on_it() {
 #[tokio::test(start_paused = true)]
 async fn client_agents_cannot_take_the_connections_that_are_reserved_for_servers() {
     let env = start_behind_link(8_000, RpcConnectionLimits { total: 3, for_clients: 2 });
-    let (mut pools, mut accepted) = (Vec::new(), Vec::new());
+    let mut pools = Vec::new();
+    let mut accepted = Vec::new();
     for cluster in [None, None, None, Some(7), Some(7)] {
         let pool = Pool::new(env.clone(), peer_identity("dc1", cluster));
         accepted.push(pool.call_unary(address(), TrafficLane::Urgent, &ECHO, Bytes::new()).await.is_ok());
@@ -91,7 +98,8 @@ async fn client_agents_cannot_take_the_connections_that_are_reserved_for_servers
 async fn only_the_idle_extra_connections_of_client_agents_are_closed() {
     for (cluster, has_room) in [(None, true), (Some(7), false)] {
         let env = start_behind_link(8_000, RpcConnectionLimits { total: 2, for_clients: 2 });
-        let (pool, blocks) = (Pool::new(env, peer_identity("dc1", cluster)), head_of_get_request("/blocks"));
+        let pool = Pool::new(env, peer_identity("dc1", cluster));
+        let blocks = head_of_get_request("/blocks");
         let echo = |lane| pool.call_unary(address(), lane, &ECHO, Bytes::new());
         echo(TrafficLane::Urgent).await.unwrap();
 
@@ -104,7 +112,8 @@ async fn only_the_idle_extra_connections_of_client_agents_are_closed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_handshake_outlives_the_callers_that_give_up() {
-    let (pool, mut succeeded) = (pool_over_link(8_000), Vec::new());
+    let pool = pool_over_link(8_000);
+    let mut succeeded = Vec::new();
     for _ in 0..3 {
         let call = pool.call_unary(address(), TrafficLane::Urgent, &ECHO, Bytes::new());
         succeeded.push(timeout(SECOND * 2 / 3, call).await.is_ok_and(|answer| answer.is_ok()));
@@ -114,7 +123,8 @@ async fn a_handshake_outlives_the_callers_that_give_up() {
 
 #[tokio::test(start_paused = true)]
 async fn a_renewal_does_not_wait_behind_an_upload() {
-    let (pool, head) = (pool_over_link(8_000), head_of_get_request("/v1/session/renew/a"));
+    let pool = pool_over_link(8_000);
+    let head = head_of_get_request("/v1/session/renew/a");
     let upload = pool.call_unary(address(), TrafficLane::Requests, &ECHO, vec![7; 512 << 10].into());
     let renewal = async {
         sleep(5 * SECOND).await;
@@ -157,7 +167,8 @@ fn pool_over_link(bytes_per_second: u32) -> Pool {
 /// Starts a server, and returns the environment of its callers.
 fn start_behind_link(bytes_per_second: u32, limits: RpcConnectionLimits) -> Env {
     let (tx, rx) = mpsc::channel(4);
-    let (listener, handlers) = (Box::new(Accepted(rx.into())), Arc::new(EchoHandlers::default()));
+    let listener = Box::new(Accepted(rx.into()));
+    let handlers = Arc::new(EchoHandlers::default());
     let stop = Box::pin(std::future::pending());
     tokio::spawn(serve(listener, peer_identity("dc1", None), handlers, Arc::default(), limits, stop));
     let mut env = Env::real();
@@ -187,8 +198,10 @@ impl Network for NarrowNetwork {
     fn connect(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async {
             sleep(SECOND).await;
-            let ((client, near), (server, far)) = (duplex(256 << 10), duplex(256 << 10));
-            let (near, far) = (split(near), split(far));
+            let (client, near) = duplex(256 << 10);
+            let (server, far) = duplex(256 << 10);
+            let near = split(near);
+            let far = split(far);
             tokio::spawn(copy_slowly(near.0, far.1, self.bytes_per_second));
             tokio::spawn(copy_slowly(far.0, near.1, self.bytes_per_second));
             self.tx.send(Box::new(server)).await.unwrap();

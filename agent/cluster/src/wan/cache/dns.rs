@@ -42,7 +42,8 @@ impl Wan {
             return self.query_remote_dns(&query.datacenter, &query.question, &query.token).await;
         };
         let key = CacheKey::new(QueryProtocol::Dns, cache_key, &query.token, &query.datacenter);
-        let (datacenter, stale_after) = (query.datacenter.clone(), query.stale_after);
+        let datacenter = query.datacenter.clone();
+        let stale_after = query.stale_after;
         let stale = || self.stale_answer(&key).filter(|_| self.datacenter_may_exist(&datacenter));
         let is_recent = || self.cache.get(&key).is_some_and(|(_, age_ms)| age_ms <= RECENT_ANSWER_AGE_MS_MAX);
         let wait = stale_after.filter(|_| is_recent()).unwrap_or(FRESH_DNS_ANSWER_WAIT);

@@ -85,7 +85,9 @@ impl Wan {
 /// Returns `None` if the response must not be written to disk. The cache keeps a response without a fingerprint only in
 /// memory.
 fn response_fingerprint(request: &Request, response: &Response) -> Option<[u8; 32]> {
-    let (path, token, body) = (&request.path, request.authorizer.token(), response.body_bytes());
+    let path = &request.path;
+    let token = request.authorizer.token();
+    let body = response.body_bytes();
     let is_query_result = path.starts_with("/v1/query/") && path.ends_with("/execute");
     let is_storable = (is_query_result || PERSISTED_ROUTES.iter().any(|prefix| path.starts_with(prefix)))
         // Do not persist responses for tokens that expire, because the clock may be too inaccurate after a reboot to

@@ -99,7 +99,8 @@ impl Wan {
     /// Writes the cache to disk whenever a write is due, and a last time when `stop` resolves.
     pub async fn persist_cache(self: Arc<Self>, stop: impl Future<Output = ()>) {
         let Some(data_dir) = &self.settings.data_dir else { return };
-        let (mut stop, mut is_stopping) = (pin!(stop), false);
+        let mut stop = pin!(stop);
+        let mut is_stopping = false;
         while !is_stopping {
             let deadline = self.cache.lock().next_save_time();
             tokio::select! {

@@ -130,7 +130,8 @@ impl Links {
 
     /// Compares the pool state with a random neighbor's, to make up for lost messages. An idle pool does so rarely.
     pub(in crate::wan) async fn sync_periodically(self: Arc<Self>) {
-        let (mut changed, mut backoff) = (self.changed.subscribe(), SYNC_BACKOFF);
+        let mut changed = self.changed.subscribe();
+        let mut backoff = SYNC_BACKOFF;
         loop {
             if timeout(backoff.next_delay(), changed.changed()).await.is_ok() {
                 backoff.reset();
@@ -155,7 +156,8 @@ impl Links {
     /// Sends a gossip message. If the message is dropped, the state sync makes up for the loss.
     fn send(self: &Arc<Self>, to: ServerName, bytes: Vec<u8>, reports_delivery: bool) {
         let path = self.direct_path(&to).or_else(|| self.best_path_to(&to));
-        let (permit, links) = (Arc::clone(&self.messages).try_acquire_owned().ok(), Arc::downgrade(self));
+        let permit = Arc::clone(&self.messages).try_acquire_owned().ok();
+        let links = Arc::downgrade(self);
         let sending = async move {
             let _permit = permit?;
             let mut stream = path?.open(WanRequest::Pool, &bytes).await.ok()?;
@@ -188,7 +190,8 @@ impl Links {
 
     /// Responds to a state sync.
     pub(in crate::wan) fn respond_to_state_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
-        let ((view, digest), pool) = (self.merge_pool_state(request)?, self.pool());
+        let (view, digest) = self.merge_pool_state(request)?;
+        let pool = self.pool();
         Ok(pool.sync_response(&view.summary, digest).encode(pool.digest()))
     }
 

@@ -93,7 +93,8 @@ impl fmt::Debug for NodeTokens {
 impl NodeTokens {
     /// The tokens that `node` has. A DNS token from a hub's policy takes precedence over the shared one.
     pub fn for_node(state: &State, node: &str) -> NodeTokens {
-        let (mut secrets, mut hashed) = (BTreeMap::new(), Vec::new());
+        let mut secrets = BTreeMap::new();
+        let mut hashed = Vec::new();
         for (token, marker) in stored_tokens(state, node) {
             hashed.extend(postcard::to_vec(&(&marker.purpose, &token.name, &marker.rules)).unwrap_or_default());
             secrets.insert(marker.purpose, token.name);

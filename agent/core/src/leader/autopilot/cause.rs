@@ -81,7 +81,8 @@ pub struct LastingFaults(BTreeMap<SocketAddr, (Instant, Option<UnhealthyCause>)>
 impl LastingFaults {
     /// Adds a report. Returns the servers that are newly listed.
     pub fn update<'a>(&mut self, now: Instant, report: &'a Report) -> Vec<(&'a Peer, UnhealthyCause)> {
-        let (mut known, mut new) = (std::mem::take(&mut self.0), Vec::new());
+        let mut known = std::mem::take(&mut self.0);
+        let mut new = Vec::new();
         for server in report.servers.iter().filter(|server| !server.healthy || !server.peer.voter) {
             let address = server.peer.address;
             let Some((since, listed)) = known.remove(&address).or(server.cause.map(|_| (now, None))) else { continue };

@@ -15,7 +15,9 @@ fn gossip_server(number: u8, presence: GossipPresence) -> GossipServer {
 }
 
 fn peer(number: u8, voter: bool) -> Peer {
-    let (id, name, address) = (server_id(number), format!("s{number}"), server_address(number));
+    let id = server_id(number);
+    let name = format!("s{number}");
+    let address = server_address(number);
     Peer { id, name, address, voter, silence: Some(Duration::ZERO), behind: 0, link: LinkHealth::default() }
 }
 
@@ -56,7 +58,8 @@ fn a_non_voter_with_repeated_short_faults_is_reported_once_until_it_is_promoted(
     let mut step = |seconds, voter, silence| {
         let link = LinkHealth { slack: Duration::from_secs(2), ..LinkHealth::default() };
         let peers = [peer(1, true), Peer { silence: Some(Duration::from_secs(silence)), link, ..peer(2, voter) }];
-        let (now, view) = (instant_at(seconds), ClusterView { own_id: "id-1", known: &known, peers: &peers });
+        let now = instant_at(seconds);
+        let view = ClusterView { own_id: "id-1", known: &known, peers: &peers };
         let report = build_health_report(now, &Settings::default(), view, &BTreeMap::new());
         (report.healthy, faults.update(now, &report).len(), faults.causes().len())
     };

@@ -65,8 +65,11 @@ impl ConditionalWrite {
     }
 
     fn of_transaction(state: &State, ops: Vec<TxnOp>) -> ConditionalWrite {
-        let (mut tests, mut writes, mut positions) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut covered, mut modify_index) = (BTreeSet::new(), 0);
+        let mut tests = Vec::new();
+        let mut writes = Vec::new();
+        let mut positions = Vec::new();
+        let mut covered = BTreeSet::new();
+        let mut modify_index = 0;
         for (position, mut op) in (0..).zip(ops) {
             if let Some(record) = ChangedRecord::of(state, &mut op).filter(|record| !covered.contains(&record.key)) {
                 let ChangedRecord { key, verb, expected_index, stored } = record;
@@ -129,13 +132,15 @@ impl<'a> ChangedRecord<'a> {
         let id_or_name = |id: &String, name: &String| if id.is_empty() { name.clone() } else { id.clone() };
         match op {
             TxnOp::Service { verb, service } if *verb != CatalogVerb::Get => {
-                let (node, id) = (fold_case(&service.node), id_or_name(&service.id, &service.name));
+                let node = fold_case(&service.node);
+                let id = id_or_name(&service.id, &service.name);
                 let test = |service| TxnOp::Service { verb: CatalogVerb::Cas, service };
                 let stored = state.services.find(&node, &id).map(|old| (old.modify_index, test(Service::clone(old))));
                 Some(ChangedRecord { key: (true, node, id), verb, expected_index: &mut service.modify_index, stored })
             }
             TxnOp::Check { verb, check } if *verb != CatalogVerb::Get => {
-                let (node, id) = (fold_case(&check.node), id_or_name(&check.id, &check.name));
+                let node = fold_case(&check.node);
+                let id = id_or_name(&check.id, &check.name);
                 let test = |check| TxnOp::Check { verb: CatalogVerb::Cas, check };
                 let stored = state.checks.find(&node, &id).map(|old| (old.modify_index, test(Check::clone(old))));
                 Some(ChangedRecord { key: (false, node, id), verb, expected_index: &mut check.modify_index, stored })
@@ -148,7 +153,8 @@ impl<'a> ChangedRecord<'a> {
 /// Returns the operations that have the effect of a registration. An unchanged node is left out, because the caller
 /// needs no permission for it.
 fn registration_ops(state: &State, Register { node, skip_node_update, service, checks }: &Register) -> Vec<TxnOp> {
-    let (verb, name) = (CatalogVerb::Set, || node.name.clone());
+    let verb = CatalogVerb::Set;
+    let name = || node.name.clone();
     let node_op = match state.nodes.get(&fold_case(&node.name)) {
         None => Some(TxnOp::Node { verb: CatalogVerb::Cas, node: Node { modify_index: 0, ..node.clone() } }),
         Some(_) if *skip_node_update => None,

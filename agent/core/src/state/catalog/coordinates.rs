@@ -43,8 +43,8 @@ impl State {
         let documents = self.documents_with_id_prefix(Collection::Setting, COORDINATE_ID_PREFIX);
         let live = documents.filter(|(_, document)| now_ms < document.expires_ms);
         live.filter_map(|(name, document)| {
-            let (node, stored) =
-                (self.nodes.get(name)?, serde_json::from_str::<StoredCoordinate>(&document.text).ok()?);
+            let node = self.nodes.get(name)?;
+            let stored = serde_json::from_str::<StoredCoordinate>(&document.text).ok()?;
             (stored.node_create_index == node.create_index).then(|| (node.name.clone(), stored.coordinate))
         })
         .collect()

@@ -78,7 +78,8 @@ fn check_derived_indexes(state: &State) -> Result<(), InvariantViolation> {
     let mut tags: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for service in state.services.values() {
         let of = |id| state.checks.records_on_node(&service.node).filter(move |check| check.service_id == id).cloned();
-        let (node, checks) = (state.nodes[&fold(&service.node)].clone(), of("").chain(of(&service.id)).collect());
+        let node = state.nodes[&fold(&service.node)].clone();
+        let checks = of("").chain(of(&service.id)).collect();
         instances.entry(fold(&service.name)).or_default().push(HealthInstance {
             node,
             service: service.clone(),

@@ -224,7 +224,8 @@ impl WriteContext<'_> {
         }
         self.copy_service_name_and_tags(&node, &mut record)?;
         self.set_critical_if_session_missing(&node, &mut record);
-        let (id, status) = (record.id.clone(), record.status);
+        let id = record.id.clone();
+        let status = record.status;
         self.store_validated_check(&node, record);
         if status == Status::Critical {
             self.end_sessions_of_check(&node, &id);

@@ -309,7 +309,8 @@ fn queries_on_an_empty_state_return_index_1() {
 fn identical_tags_and_metadata_share_one_allocation_even_after_a_restart() {
     let mut trial = StateHarness::new();
     for name in ["n2", "n1", "n3"] {
-        let (tags, meta) = (vec!["v1".to_owned()].into(), [("a".to_owned(), "b".to_owned())].into_iter().collect());
+        let tags = vec!["v1".to_owned()].into();
+        let meta = [("a".to_owned(), "b".to_owned())].into_iter().collect();
         let web = Service { tags, meta, ..service("web", "web") };
         trial.register_successfully(registration(node(name), Some(web), vec![health_check("c", "web", Critical)]));
     }

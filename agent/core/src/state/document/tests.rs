@@ -100,7 +100,8 @@ fn two_documents_cannot_have_the_same_name() {
 #[test]
 fn a_document_command_that_exceeds_a_size_or_count_limit_is_rejected() {
     let mut trial = StateHarness::new();
-    let (long, many) = ("n".repeat(NAME_BYTES_MAX + 1), vec!["n"; NAMES_PER_DOCUMENT_MAX + 1]);
+    let long = "n".repeat(NAME_BYTES_MAX + 1);
+    let many = vec!["n"; NAMES_PER_DOCUMENT_MAX + 1];
     let half = "t".repeat(TEXT_BYTES_MAX / 2 + 1);
     let too_large = [
         vec![put(document("", &[], "1"), None)],

@@ -103,7 +103,8 @@ impl KvTable {
         let mut entries = Some(from(prefix));
         std::iter::from_fn(move || {
             let (KeyOrderedEntry(entry), ()) = entries.as_mut()?.next()?;
-            let (key, rest) = (entry.key.as_str(), entry.key.strip_prefix(prefix)?);
+            let key = entry.key.as_str();
+            let rest = entry.key.strip_prefix(prefix)?;
             if !visible(key) {
                 return Some(None);
             }

@@ -262,7 +262,8 @@ proptest! {
         steps in prop::collection::vec((0..5_usize, prop::option::of(0..3_u8), any::<bool>(), 0..8_u8), 1..40),
     ) {
         let mut trial = StateHarness::new();
-        let (mut known, mut since) = (std::collections::BTreeMap::new(), 0);
+        let mut known = std::collections::BTreeMap::new();
+        let mut since = 0;
         for (place, value, looks, reaps) in steps {
             let key = ["a", "a/b", "a/c", "ab", "b"][place];
             match value {

@@ -25,7 +25,8 @@ fn plugin_command() -> impl Strategy<Value = Command> {
     };
     let set = |(name, letter, cas): (String, u8, Option<Index>)| {
         let digest = Digest::of(&[letter]);
-        let (version, summary) = ("1".to_string(), String::new());
+        let version = "1".to_string();
+        let summary = String::new();
         let version = PluginVersion { digest, version, summary, size: 0, signature: None, publish_index: 0 };
         Command::PluginSet { name, version: Box::new(version), cas }
     };

@@ -16,14 +16,16 @@ fn chunk_command(digest: Digest, size: u64, offset: u64, bytes: &[u8]) -> Comman
 }
 
 fn version(digest: Digest) -> PluginVersion {
-    let (version, summary) = ("1.0.0".to_string(), "Does something".to_string());
+    let version = "1.0.0".to_string();
+    let summary = "Does something".to_string();
     PluginVersion { digest, version, summary, size: 0, signature: None, publish_index: 0 }
 }
 
 impl StateHarness {
     /// Uploads chunks, starting at chunk `from`, until a chunk is rejected. Returns the last reply.
     fn upload_starting_at_chunk(&mut self, bytes: &[u8], from: usize) -> Reply {
-        let (digest, size) = (Digest::of(bytes), bytes.len() as u64);
+        let digest = Digest::of(bytes);
+        let size = bytes.len() as u64;
         let chunk_bytes = usize::try_from(CHUNK_BYTES).unwrap();
         for (at, piece) in bytes.chunks(chunk_bytes).enumerate().skip(from) {
             let reply = self.apply(chunk_command(digest, size, at as u64 * CHUNK_BYTES, piece));
@@ -74,7 +76,8 @@ fn refusal_message(reply: Reply) -> String {
 fn chunks_must_arrive_in_order_and_duplicates_are_ignored() {
     let mut trial = StateHarness::new();
     let bytes = plugin_file_bytes(b'a', 2 * CHUNK_BYTES + 5);
-    let (digest, size) = (Digest::of(&bytes), bytes.len() as u64);
+    let digest = Digest::of(&bytes);
+    let size = bytes.len() as u64;
     let piece = |at: usize| &bytes[at..bytes.len().min(at + CHUNK_BYTES as usize)];
     let second = CHUNK_BYTES as usize;
 
@@ -222,7 +225,8 @@ fn publishing_with_cas_succeeds_only_if_the_modify_index_matches() {
 #[test]
 fn removing_a_plugin_deletes_only_unshared_files() {
     let mut trial = StateHarness::new();
-    let (alone, shared) = (trial.push("p", b"alone"), trial.push("p", b"shared"));
+    let alone = trial.push("p", b"alone");
+    let shared = trial.push("p", b"shared");
     assert_eq!(trial.publish_plugin("q", shared), Reply::Done);
 
     trial.apply(Command::PluginRemove { name: "p".to_string() });

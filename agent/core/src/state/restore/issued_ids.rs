@@ -90,7 +90,8 @@ pub(crate) struct IdReservationInputs {
 ///
 /// This function is part of `apply`, so changing its result requires a new feature level.
 pub(crate) fn reserved_ids_document(saved: &State, live: &State, facts: IdReservationInputs) -> Option<Document> {
-    let (backup, running) = (HighestIssuedIds::from_state(saved), HighestIssuedIds::from_state(live));
+    let backup = HighestIssuedIds::from_state(saved);
+    let running = HighestIssuedIds::from_state(live);
     let has_lost_history = facts.is_foreign && saved.is_hub() || running.revision < backup.revision;
     let reserve = |known: u64| if has_lost_history { skip_possibly_used_ids(known, facts) } else { known };
     let revision = reserve(backup.revision.max(running.revision));

@@ -82,7 +82,8 @@ fn one_failure_rolls_back_the_transaction() {
 #[test]
 fn error_messages_for_kv_operations_match_consul() {
     let kv = |op| TxnOp::Kv(op);
-    let (b, none) = (|| kv_write("b", "x"), || kv_write("none", "x"));
+    let b = || kv_write("b", "x");
+    let none = || kv_write("none", "x");
     let cases = [
         (TxnOp::KvGet { key: owned_string("none") }, "key \"none\" doesn't exist"),
         (

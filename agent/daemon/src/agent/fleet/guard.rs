@@ -131,7 +131,9 @@ fn end_crash_series(api: &Api) {
 /// The files cannot contain values from a newer revision: [`super::KvRevisionFence`] keeps newer keys away from the
 /// running templates.
 async fn files_rendered_from_keys(hub: &HubDefinitions, running: &NodeDefinitions) -> BTreeMap<String, String> {
-    let (plan, mut files, mut budget) = (hub.plan.borrow().clone(), BTreeMap::new(), FALLBACK_FILES_TOTAL_BYTES_MAX);
+    let plan = hub.plan.borrow().clone();
+    let mut files = BTreeMap::new();
+    let mut budget = FALLBACK_FILES_TOTAL_BYTES_MAX;
     let templates = running.definitions.iter().filter(|named| named.kind == ItemKind::Template);
     for named in templates.filter(|named| template_might_read_keys(&named.definition.body)) {
         if let Some(template) = plan.templates.iter().find(|template| template.destination == named.name)
@@ -211,7 +213,9 @@ async fn test_leader_reachability(hub: &HubDefinitions) {
 /// changed in the meantime.
 async fn record_leader_reachability(hub: &HubDefinitions, has_leader: bool) -> Option<DefinitionSafeguard> {
     let inputs = &mut *hub.inputs.lock().await;
-    let (guard, now, progress) = (inputs.guard.as_mut()?, hub.api.env.now(), hub.api.hub_progress.borrow().clone());
+    let guard = inputs.guard.as_mut()?;
+    let now = hub.api.env.now();
+    let progress = hub.api.hub_progress.borrow().clone();
     if !guard.record_connectivity_test(
         now,
         has_leader,
@@ -231,7 +235,8 @@ async fn trial_of_proven_bundle(api: &Arc<Api>) -> Option<bool> {
         let definitions: NodeDefinitions = query_agent_api(api, &path).await?;
         return definitions.unconfirmed.is_none().then_some(definitions.is_on_trial);
     };
-    let (confirmation, releases) = (server.store.read(|state| state.bundle_confirmation()), &server.fleet.releases);
+    let confirmation = server.store.read(|state| state.bundle_confirmation());
+    let releases = &server.fleet.releases;
     match (confirmation.unconfirmed, confirmation.trial) {
         (Some(_), _) => None,
         (None, None) => Some(false),

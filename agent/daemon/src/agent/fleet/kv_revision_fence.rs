@@ -60,7 +60,8 @@ impl KvRevisionFence {
             return std::future::pending().await;
         }
         let started_before = self.started.load(Ordering::SeqCst);
-        let (mut confirmed, mut backoff) = (self.confirmed.lock().await, INDEX_QUERY_BACKOFF);
+        let mut confirmed = self.confirmed.lock().await;
+        let mut backoff = INDEX_QUERY_BACKOFF;
         while *confirmed <= started_before {
             let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
             if BundleStatus::Applied(self.fetch_applied_bundle_index().await?) == self.bundle {

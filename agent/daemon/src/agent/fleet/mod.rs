@@ -271,13 +271,15 @@ fn set_site_limits(api: &Api, config: &NodeConfig) {
         kv_value_bytes_max: api.limits.kv_value_bytes_max as u64,
         definitions: Arc::new(move |named, permissions| decode::decode(named, &limits, permissions).map(drop)),
     });
-    let (listed, agent_ports) = (config.limits.forward.clone(), config.agent_ports.clone());
+    let listed = config.limits.forward.clone();
+    let agent_ports = config.agent_ports.clone();
     server.fleet.forwards.set_forward_policy(ForwardPolicy { listed, agent_ports });
 }
 
 /// Returns the TCP ports on which an agent listens.
 pub(crate) fn agent_ports(config: &Config) -> Vec<u16> {
-    let (ports, dns) = (&config.network.ports, &config.network.encrypted_dns);
+    let ports = &config.network.ports;
+    let dns = &config.network.encrypted_dns;
     let encrypted_dns = dns.tls.iter().chain(&dns.https).map(|address| address.port());
     let others = [ports.http, ports.https, ports.dns, ports.server, ports.serf_lan, ports.serf_wan];
     others.into_iter().flatten().chain(encrypted_dns).collect()

@@ -192,7 +192,8 @@ impl NodePlan {
 
     /// Declares a scoped block as an alias. The plugin's ordinary block sorts first, but may select other nodes.
     fn add_scoped_plugin(&mut self, config: &NodeConfig, item: &str, settings: PluginSettings) -> Result<(), String> {
-        let (name, alias) = (declared_plugin(item), item.to_owned());
+        let name = declared_plugin(item);
+        let alias = item.to_owned();
         match self.plugins.get(name) {
             None => self.declare_plugin(config, name, PluginSettings { grants: Grants::default(), ..settings.clone() }),
             Some(loaded) if loaded.origin == settings.origin => {}

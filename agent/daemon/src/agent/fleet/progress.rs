@@ -43,7 +43,9 @@ const REGISTRATION_DENIED_MESSAGE: &str = "ACLs deny the registration: grant wri
 type PluginOutcomes = BTreeMap<String, Option<Result<Digest, ActivationError>>>;
 
 pub(super) async fn apply_node_plans(hub: &HubDefinitions) {
-    let (mut plans, mut templates, mut was_empty) = (hub.plan.subscribe(), None::<Templates>, true);
+    let mut plans = hub.plan.subscribe();
+    let mut templates = None::<Templates>;
+    let mut was_empty = true;
     loop {
         let plan = plans.borrow_and_update().clone();
         let attempt = NodePlanAttempt::new(hub, &plan);
@@ -73,7 +75,8 @@ struct NodePlanAttempt<'a> {
 
 impl<'a> NodePlanAttempt<'a> {
     fn new(hub: &'a HubDefinitions, plan: &'a NodePlan) -> NodePlanAttempt<'a> {
-        let (api, ledger) = (&hub.api, &hub.ledger);
+        let api = &hub.api;
+        let ledger = &hub.ledger;
         let renderers = plan.templates.iter().map(|template| &template.renderer);
         let slots =
             plan.hub_plugins.iter().chain(renderers).filter_map(|name| api.plugins.as_ref()?.slot(name)).collect();
@@ -145,7 +148,8 @@ impl<'a> NodePlanAttempt<'a> {
     /// checks run too early to see its file. The function then returns as soon as all templates are rendered, and the
     /// caller starts another round of checks.
     async fn rerun_health_checks(&self, outcomes: &PluginOutcomes) {
-        let (mut template_changes, mut file_problems) = (self.api.hub_templates.changes(), self.ledger.problems());
+        let mut template_changes = self.api.hub_templates.changes();
+        let mut file_problems = self.ledger.problems();
         let are_rendered = || self.api.hub_templates.all().iter().all(TemplateState::is_settled);
         let were_rendered = are_rendered();
         // Sending fails only while the agent shuts down.
@@ -201,7 +205,8 @@ impl<'a> NodePlanAttempt<'a> {
     }
 
     async fn wait_for_templates(&self) {
-        let (states, deadline) = (&self.api.hub_templates, Instant::now() + TEMPLATE_DATA_WAIT_MAX);
+        let states = &self.api.hub_templates;
+        let deadline = Instant::now() + TEMPLATE_DATA_WAIT_MAX;
         let mut changes = states.changes();
         loop {
             let is_late = Instant::now() >= deadline;

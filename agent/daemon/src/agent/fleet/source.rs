@@ -153,7 +153,8 @@ async fn watch_definitions_via_servers(hub: &HubDefinitions) {
                 hub.receive_definitions(definitions, bundle, upcoming).await;
             }
             Err(error) if error.status() == Some(403) && !std::mem::replace(&mut has_warned, true) => {
-                let (node, datacenter) = (&hub.api.identity.node_name, &hub.api.identity.datacenter);
+                let node = &hub.api.identity.node_name;
+                let datacenter = &hub.api.identity.datacenter;
                 tracing::warn!(%error, "the agent token lacks node:write on this node: if this datacenter is a site of a \
                     fleet, the agent receives no definitions from the hub, and the site cannot finish a revision; give \
                     the node a certificate from an invitation, or \

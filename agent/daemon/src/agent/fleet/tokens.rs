@@ -23,7 +23,8 @@ const TOKEN_CHANGE_DELAY: Duration = Duration::from_millis(500);
 
 impl NodePlan {
     pub(super) fn assign_tokens(&mut self, access: &AccessControl) {
-        let (tokens, definitions) = (access.node_tokens(), Arc::make_mut(&mut self.definitions));
+        let tokens = access.node_tokens();
+        let definitions = Arc::make_mut(&mut self.definitions);
         assign_registration_token(access, definitions);
         if let Some(token) =
             tokens.get(&NodeTokenPurpose::Hub).filter(|_| access.configured_token(TokenPurpose::Default).is_none())

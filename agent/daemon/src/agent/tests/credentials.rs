@@ -127,7 +127,8 @@ async fn a_datacenter_cannot_reuse_its_invitation_under_another_name() {
     };
     let new_invitation = async || invite(&server, "", json!({"Wan": true})).await.unwrap();
     join(&Files::new(), "dc3", &new_invitation().await).await.unwrap();
-    let (files, invitation) = (Files::new(), new_invitation().await);
+    let files = Files::new();
+    let invitation = new_invitation().await;
     join(&files, "dc2", &invitation).await.unwrap();
     for datacenter in ["dc3", "dc4"] {
         assert_refused(join(&files, datacenter, &invitation).await, "was used");

@@ -73,7 +73,8 @@ fn ports_txt_lists_every_rpc_and_wan_message() {
 
 #[tokio::test]
 async fn the_rpc_port_accepts_only_the_callers_listed_in_ports_txt() {
-    let (files, peers) = (Files::new(), Files::new());
+    let files = Files::new();
+    let peers = Files::new();
     let server = SecuredServer::start(tls_with_certificate(&files, "server.dc1.consul"), |_| {}).await;
     let callers = [
         AgentTlsSettings::default(),
@@ -111,7 +112,9 @@ async fn the_rpc_port_rejects_requests_until_the_caller_has_identified_itself() 
 
 #[tokio::test]
 async fn the_wan_port_accepts_only_the_callers_listed_in_ports_txt() {
-    let (files, strangers, peers) = (Files::new(), Files::new(), Files::new());
+    let files = Files::new();
+    let strangers = Files::new();
+    let peers = Files::new();
     let server = SecuredServer::start(tls_with_certificate(&files, "server.dc1.consul"), |_| {}).await;
     let token = server.call("", Method::POST, "/v1/peering/token", json!({"PeerName": "p"})).await.unwrap();
     let token = Token::parse(token["PeeringToken"].as_str().unwrap()).unwrap();
@@ -167,7 +170,8 @@ async fn quic_ports_validate_the_client_address_before_the_handshake() {
     })
     .await;
     for port in [server.wan, server.agent.dns().encrypted_dns_addresses()[0].1] {
-        let (relay, mut packet) = (UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap(), [0; 2048]);
+        let relay = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let mut packet = [0; 2048];
         let length = tokio::select! {
             biased;
             received = relay.recv(&mut packet) => received.unwrap(),
@@ -220,7 +224,8 @@ fn describe_table_mismatch(row: &[&str], column: usize, result: &Result<(), Stri
 async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Result<(), String> {
     let tls = Arc::new(AgentTls::open(settings.clone(), None).await.unwrap());
     let identity = PeerIdentity { datacenter: "dc1".into(), node: "caller".into(), cluster: Arc::new(|| None), tls };
-    let (env, pool) = (Env::real(), Pool::new(Env::real(), identity));
+    let env = Env::real();
+    let pool = Pool::new(Env::real(), identity);
     let result = match name {
         "Enrol" => enroll(pool.tls().connect(&*env.network, to).await.map_err(|error| error.to_string())?, "".into())
             .await
@@ -234,7 +239,8 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
             pool.tunnel(to, &TunnelTarget::Datacenter("nowhere".into()), &sample_proxy_address()).await.map(drop)
         }
         "Tunnel.Forward" => {
-            let (target, time_limit) = ("till:22".parse().unwrap(), Duration::from_secs(1));
+            let target = "till:22".parse().unwrap();
+            let time_limit = Duration::from_secs(1);
             let order = PortForwardRequest { site: "nowhere".into(), target, time_limit, client: None };
             pool.tunnel(to, &TunnelTarget::Forward(order), &sample_proxy_address()).await.map(drop)
         }

@@ -29,7 +29,8 @@ pub struct SecuredServer {
 impl SecuredServer {
     pub async fn start(agent_tls: AgentTlsSettings, adjust: impl FnOnce(&mut Settings)) -> SecuredServer {
         let host = real::address::unique_address();
-        let (rpc, wan) = (SocketAddr::from((host, 8300)), SocketAddr::from((host, 8302)));
+        let rpc = SocketAddr::from((host, 8300));
+        let wan = SocketAddr::from((host, 8302));
         let mut settings = Settings::single_server("one", NODE_ID, SocketAddr::from((host, 0)), 1);
         (settings.rpc_bind, settings.rpc_address) = (rpc, rpc);
         (settings.wan.bind, settings.wan.advertise, settings.wan.is_open) = (wan, wan, true);
@@ -68,14 +69,16 @@ impl SecuredServer {
 
 /// Returns TLS settings that verify servers and name no certificate file.
 pub fn built_in_ca_tls() -> AgentTlsSettings {
-    let (datacenter, domain) = ("dc1".to_owned(), "consul".to_owned());
+    let datacenter = "dc1".to_owned();
+    let domain = "consul".to_owned();
     AgentTlsSettings { verify_outgoing: true, verify_server_name: true, datacenter, domain, ..Default::default() }
 }
 
 /// Returns the settings of `built_in_ca_tls` plus a new certificate for `name`.
 pub fn tls_with_certificate(files: &Files, name: &str) -> AgentTlsSettings {
     files.write_certificate(name, &files.issue(name));
-    let (cert_file, key_file) = (files.path(&format!("{name}.pem")), files.path(&format!("{name}.key")));
+    let cert_file = files.path(&format!("{name}.pem"));
+    let key_file = files.path(&format!("{name}.key"));
     AgentTlsSettings { cert_file, key_file, ca_file: files.path("ca.pem"), ..built_in_ca_tls() }
 }
 

@@ -108,7 +108,8 @@ impl CompromisedSite {
     /// Sends an HTTP request, and returns the status and body of the response.
     async fn request(&self, to: &str, method: &str, uri: &str, body: &Value) -> (u16, String) {
         let mut stream = self.send(to, method, uri, body).await;
-        let (status, mut body) = (read_reply_status(&mut stream).await, Vec::new());
+        let status = read_reply_status(&mut stream).await;
+        let mut body = Vec::new();
         stream.read_to_end(&mut body).await.unwrap();
         (status, String::from_utf8_lossy(&body).into_owned())
     }
@@ -251,7 +252,8 @@ async fn a_hub_sends_no_token_to_a_site_and_filters_its_response_headers() {
 
 #[tokio::test]
 async fn a_site_that_falls_back_to_an_old_version_is_told_so_and_becomes_a_finding() {
-    let ((hub, invitation), files) = (start_hub(false).await, Files::new());
+    let (hub, invitation) = start_hub(false).await;
+    let files = Files::new();
     let tls = tls_with_certificate(&files, "server.shop.consul");
     let refusal = "site shop runs lictor 0.10, which is too old: upgrade it to lictor 0.11 first";
     let findings = || Vec::from_iter(hub.api().env.faults.lasting().into_iter().map(|fault| fault.cause));
@@ -266,7 +268,8 @@ async fn a_site_that_falls_back_to_an_old_version_is_told_so_and_becomes_a_findi
 
 #[tokio::test]
 async fn a_site_key_authenticates_only_its_own_site() {
-    let ((hub, invitation), files) = (start_hub(false).await, Files::new());
+    let (hub, invitation) = start_hub(false).await;
+    let files = Files::new();
     let own = tls_with_certificate(&files, "server.shop.consul");
     assert!(matches!(
         CompromisedSite::connect(&hub, &invitation, "shop", &own).await.verdict,
@@ -367,7 +370,8 @@ async fn a_site_gets_only_the_content_of_its_own_bundle() {
 #[tokio::test]
 async fn a_site_with_too_many_open_requests_receives_status_429() {
     let (hub, invitation) = start_hub(false).await;
-    let (site, mut open) = (CompromisedSite::join(&hub, &invitation, "shop").await, Vec::new());
+    let site = CompromisedSite::join(&hub, &invitation, "shop").await;
+    let mut open = Vec::new();
     for _ in 0..256 {
         open.push(site.send("dc1", "GET", "/v1/kv/lictor/plugins/none?index=1", &Value::Null).await);
     }

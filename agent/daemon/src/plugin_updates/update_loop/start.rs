@@ -20,10 +20,12 @@ impl UpdateLoop {
     /// Creates the update loop and activates the last good version. The activation is skipped if a version is already
     /// active, as after a reload.
     pub(super) async fn start(deps: Deps, slot: Arc<PluginSlot>) -> UpdateLoop {
-        let (settings, platform) = (&slot.settings, deps.plugins.options().platform);
+        let settings = &slot.settings;
+        let platform = deps.plugins.options().platform;
         let conditions = Digest::of(format!("{} {platform:?} {settings:?}", env!("CARGO_PKG_VERSION")).as_bytes());
         let saved = deps.store.load_plugin_state(&slot.name, &origin_text(&settings.origin), &conditions).await;
-        let (rollout, work) = (Rollout::new(None, settings.trials), JoinSet::new());
+        let rollout = Rollout::new(None, settings.trials);
+        let work = JoinSet::new();
         let (is_restored, offered, candidate, retry_at) = Default::default();
         let mut this =
             UpdateLoop { deps, slot, rollout, saved, conditions, is_restored, offered, candidate, work, retry_at };

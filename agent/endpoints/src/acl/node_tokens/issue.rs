@@ -77,7 +77,8 @@ pub(super) async fn wait_for_changed_tokens(
         // Issue tokens only in a datacenter that uses mutual TLS or is a site. The default policy must also be `deny`.
         // Under `allow`, the agent and the definitions from the hub work without a token.
         let is_needed = settings.default == DefaultPolicy::Deny && (has_mutual_tls || is_site);
-        let (agent_token, hub_token) = (query.needs.agent_token && is_needed, query.needs.hub_token && is_needed);
+        let agent_token = query.needs.agent_token && is_needed;
+        let hub_token = query.needs.hub_token && is_needed;
         let tokens = issue_tokens(api, &NodeTokenRequest { agent_token, hub_token, ..query.needs.clone() }).await?;
         if query.known.as_ref() != Some(&tokens.fingerprint) {
             return Ok(tokens);

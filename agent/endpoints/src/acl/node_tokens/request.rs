@@ -24,7 +24,9 @@ pub async fn run(api: Arc<Api>) {
     if !access.settings.enabled {
         return;
     }
-    let (mut demands, mut backoff, mut is_current) = (access.watch_node_token_params(), RETRY_BACKOFF, false);
+    let mut demands = access.watch_node_token_params();
+    let mut backoff = RETRY_BACKOFF;
+    let mut is_current = false;
     loop {
         let has_new_demand = demands.has_changed().unwrap_or(false);
         let demand = demands.borrow_and_update().clone();
@@ -95,7 +97,8 @@ async fn send(api: &Api, query: NodeTokensQuery) -> Result<NodeTokens, String> {
 
 async fn send_to_server(ClientApi { servers, .. }: &ClientApi, query: &NodeTokensQuery) -> Result<NodeTokens, String> {
     let payload = Bytes::from(serde_json::to_vec(query).map_err(|error| error.to_string())?);
-    let (head, policy) = (RequestHead::NodeTokens, Policy::ONE_ROUND);
+    let head = RequestHead::NodeTokens;
+    let policy = Policy::ONE_ROUND;
     let call = |to| servers.pool.call_unary(to, TrafficLane::Requests, &head, payload.clone());
     let response = servers.call_with_retries(policy, call).await.map_err(|error| error.to_string())?;
     // Discard the decoder's error message, because it could quote a secret.

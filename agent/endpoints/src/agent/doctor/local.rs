@@ -77,7 +77,8 @@ pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
             // A plugin renders this template. If the template is not rendered yet, it is waiting for that plugin, not
             // for data. Report nothing here, because the doctor's `plugins` check already reports plugin problems.
         } else if template.data_error.is_none() && !template.waits_for.is_empty() {
-            let (data, needs_vault) = (template.waits_for.join(", "), template.waits_for_vault);
+            let data = template.waits_for.join(", ");
+            let needs_vault = template.waits_for_vault;
             if template.rendered.is_empty() {
                 facts.waiting_templates.push(UnrenderedTemplate { destination: subject, data, needs_vault });
             } else {
@@ -89,7 +90,8 @@ pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
 }
 
 fn lasting_faults(api: &Api) -> Vec<Fault> {
-    let (mut faults, view) = (api.env.faults.lasting(), api.local.view());
+    let mut faults = api.env.faults.lasting();
+    let view = api.local.view();
     faults.retain(|fault| fault.kind != FaultKind::CheckChange || view.checks.contains_key(&fault.subject));
     faults
 }
@@ -121,7 +123,8 @@ fn certificate_facts(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
             .and_then(|stored| Some(stored.content.known.active_root()?.until_ms)),
         Api::Client(_) => None,
     };
-    let (rpc, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
+    let rpc = api.agent_tls.expiry();
+    let https = api.https_tls.expiry();
     let tls = api.agent_tls.settings();
     let authority = match tls.ca_file.is_empty() && tls.ca_path.is_empty() {
         true => ("built-in CA", rpc.ca_ms, CertificateSource::BuiltInCaRoot),

@@ -121,7 +121,8 @@ async fn probe_rpc(api: &Api) -> Vec<ServerProbeResult> {
     let known = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter)
         .into_iter()
         .map(|found| found.server);
-    let (mut probes, mut others) = (Vec::new(), BTreeSet::new());
+    let mut probes = Vec::new();
+    let mut others = BTreeSet::new();
     for server in known {
         if let (Api::Server(own), true) = (api, server.id == *own_id) {
             let status = Ok(ServerStatusView::from_server(own).into_status(0..=0));
@@ -176,7 +177,8 @@ async fn servers_with_unreachable_gossip(api: &Api) -> Vec<String> {
     let roster = api.gossip.roster();
     let mut probes = Vec::new();
     for member in &roster.members {
-        let (name, address) = (&*member.profile.name, member.profile.address);
+        let name = &*member.profile.name;
+        let address = member.profile.address;
         let is_live_server = member.status == Status::Alive && member.profile.tags.get("role") == Some("consul");
         if is_live_server && name != api.identity.node_name && probes.len() < PROBED_SERVERS_MAX {
             probes.push(async move {
@@ -192,7 +194,8 @@ async fn servers_with_unreachable_gossip(api: &Api) -> Vec<String> {
 /// Resolves the addresses that sites dial.
 async fn resolve_hub_addresses(api: &Api) -> Option<HubAddresses> {
     let Api::Server(own) = api else { return None };
-    let (dialed, servers) = (&own.fleet.settings().addresses, own.consensus.servers());
+    let dialed = &own.fleet.settings().addresses;
+    let servers = own.consensus.servers();
     if dialed.is_empty() || servers.len() < 2 {
         return None;
     }
@@ -218,7 +221,8 @@ pub(super) fn early_invitations(api: &ServerApi) -> Vec<String> {
     if !api.fleet.settings().addresses.is_empty() {
         return Vec::new();
     }
-    let (state, tomorrow_ms) = (api.store.snapshot(), api.env.clock.wall_ms() + 24 * 3_600_000);
+    let state = api.store.snapshot();
+    let tomorrow_ms = api.env.clock.wall_ms() + 24 * 3_600_000;
     let joined: Vec<_> =
         api.consensus.servers().iter().filter_map(|server| state.node_record_index(&server.node)).collect();
     let is_early = |id: &str| {

@@ -121,12 +121,14 @@ async fn fetch_remaining_chunks(api: &Arc<Api>, blob: BlobRef) -> Result<(), Dow
 }
 
 async fn copy_file_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), DownloadError> {
-    let (own_api, node) = (InProcessApi::new(Arc::clone(api)), escape_path(&api.identity.node_name));
+    let own_api = InProcessApi::new(Arc::clone(api));
+    let node = escape_path(&api.identity.node_name);
     let mut offset = api.release_files.append(blob, 0, Vec::new()).await?;
     while offset < blob.size {
         let path = format!("{CHUNK_PATH}{node}?digest={}&size={}&offset={offset}", blob.digest.hex(), blob.size);
         let response = own_api.get_as_agent(&path).await.map_err(interrupted_error)?;
-        let (status, body) = (response.status, response.body_bytes().to_vec());
+        let status = response.status;
+        let body = response.body_bytes().to_vec();
         drop(response);
         match status {
             StatusCode::ACCEPTED => sleep(DOWNLOAD_POLL_INTERVAL).await,

@@ -52,7 +52,8 @@ async fn store_chunk_on_quorum(api: &ServerApi, request: &Request, chunk: ChunkR
     let servers = api.consensus.servers();
     let stores: Vec<_> = servers.iter().map(|server| store_chunk_on_server(api, request, chunk, server)).collect();
     let results = join_all(stores).await;
-    let (mut stored, mut failures) = (Vec::new(), String::new());
+    let mut stored = Vec::new();
+    let mut failures = String::new();
     for (server, result) in servers.iter().zip(results) {
         if let Err(error) = &result {
             failures.push_str(&format!("; {}: {error}", server.node));

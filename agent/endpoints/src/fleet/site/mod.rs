@@ -152,7 +152,8 @@ async fn replace_site(api: &ServerApi, request: &Request) -> Result<Response, Ap
 
 async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bool) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    let (name, fingerprint) = (request.path_after_route(), request.parameter("fingerprint").unwrap_or_default());
+    let name = request.path_after_route();
+    let fingerprint = request.parameter("fingerprint").unwrap_or_default();
     let now_ms = api.env.clock.wall_ms();
     let labels = Some(query::parse_label_selector(request)?).filter(|labels| !labels.is_empty());
     let rejected = rejected::find_requested_device(api, request).await;

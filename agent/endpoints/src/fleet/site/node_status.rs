@@ -50,10 +50,13 @@ pub(crate) enum StatusError {
 
 /// Sends this node's status after each change, and to each new leader. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>) {
-    let (mut templates, mut progress) = (api.templates.changes(), api.hub_progress.subscribe());
+    let mut templates = api.templates.changes();
+    let mut progress = api.hub_progress.subscribe();
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.subscribe_to_changes());
-    let (mut shortages, mut update) = (api.shortages.subscribe_to_changes(), api.update_status.subscribe());
-    let (mut crashes, mut findings) = (api.crashes.subscribe(), api.findings.reported.subscribe());
+    let mut shortages = api.shortages.subscribe_to_changes();
+    let mut update = api.update_status.subscribe();
+    let mut crashes = api.crashes.subscribe();
+    let mut findings = api.findings.reported.subscribe();
     let mut message = NodeStatusMessage { instance: api.env.random.u64(), ..NodeStatusMessage::default() };
     // A server always sends its status, even an empty one. The site's report waits for a status, and at most sites the
     // server is the only node. A client agent starts sending only when it has something to report. It stops after its
@@ -202,7 +205,8 @@ async fn keep_status_request_open(api: &Api, message: &NodeStatusMessage) {
 }
 
 async fn send_status_to_leader(api: &Api, message: &NodeStatusMessage) -> Result<(), StatusError> {
-    let (node, token) = (&api.identity.node_name, api.access.token(TokenPurpose::Agent));
+    let node = &api.identity.node_name;
+    let token = api.access.token(TokenPurpose::Agent);
     let payload = Bytes::from(message.encode(MESSAGE_BYTES_MAX).map_err(|_| StatusError::Malformed)?);
     match api {
         Api::Server(server) => send_status_as_long_poll(server, node, &token, payload, false).await,

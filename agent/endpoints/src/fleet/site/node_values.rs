@@ -53,10 +53,12 @@ pub async fn run(
     data_dir: Option<PathBuf>,
     stopped: impl Future<Output = ()>,
 ) {
-    let (env, path) = (&api.env, data_dir.map(|directory| directory.join(BACKLOG_FILE)));
+    let env = &api.env;
+    let path = data_dir.map(|directory| directory.join(BACKLOG_FILE));
     let clock = HubClock::guess(env.clock.wall_ms(), env.now());
     let backlog = Mutex::new(NodeBacklog::new(env.random.u64(), clock, read_file(path.clone()).await.as_deref()));
-    let (sampled, sent) = (Notify::new(), Notify::new());
+    let sampled = Notify::new();
+    let sent = Notify::new();
     let work = async {
         tokio::join!(
             take_samples(&api, &*prober, selections, &backlog, &sampled),
@@ -64,7 +66,8 @@ pub async fn run(
         )
     };
     let keep_file = async {
-        let (mut stopped, mut is_stopping) = (std::pin::pin!(stopped), false);
+        let mut stopped = std::pin::pin!(stopped);
+        let mut is_stopping = false;
         while !is_stopping {
             is_stopping = tokio::select! {
                 biased;
@@ -140,7 +143,8 @@ async fn send_backlog(api: &Api, backlog: &Mutex<NodeBacklog>, sampled: &Notify,
             sampled.notified().await;
             backoff.reset();
         }
-        let (message, asked) = (backlog.lock().next_message(), api.env.now());
+        let message = backlog.lock().next_message();
+        let asked = api.env.now();
         let has_more = match Box::pin(send_values_to_leader(api, &message)).await {
             Ok(receipt) => backlog.lock().record_response(receipt, asked, api.env.now()),
             Err(error) => {
@@ -173,7 +177,8 @@ fn metric_to_reading<'a>(node: &'a str, view: &'a LocalView, metric: &'a PluginM
 }
 
 async fn send_values_to_leader(api: &Api, offer: &NodeOffer) -> Result<NodeReceipt, StatusError> {
-    let (node, token) = (&api.identity.node_name, api.access.token(TokenPurpose::Agent));
+    let node = &api.identity.node_name;
+    let token = api.access.token(TokenPurpose::Agent);
     let payload = Bytes::from(offer.encode());
     let request = async {
         let servers = match api {

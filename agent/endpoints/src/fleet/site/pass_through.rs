@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn control_characters_are_replaced_even_if_split_across_input_chunks() {
-        let (text, mut filter) = ("a\x1b[2J\r\u{9b}31m\tä€\n".as_bytes(), ControlCharacterFilter::default());
+        let text = "a\x1b[2J\r\u{9b}31m\tä€\n".as_bytes();
+        let mut filter = ControlCharacterFilter::default();
         let filtered: Vec<u8> = text.chunks(1).flat_map(|chunk| filter.apply(chunk)).collect();
         assert_eq!(String::from_utf8(filtered).unwrap(), "a [2J \u{a0}31m\tä€\n");
     }

@@ -156,7 +156,8 @@ pub(super) async fn list_site_limits(api: &ServerApi, request: &Request) -> Resu
 }
 
 fn summarize(index: &SiteIndex, is_hub: bool) -> FleetSummaryView {
-    let (counts, groups) = (index.counts(), group_by_cause(index.sites(SiteGroup::Troubled)));
+    let counts = index.counts();
+    let groups = group_by_cause(index.sites(SiteGroup::Troubled));
     let mut versions: Vec<_> = counts.versions.iter().collect();
     versions.compact_sort_by_key(|(_, count)| Reverse(**count));
     versions.truncate(LISTED_AGENT_VERSIONS_MAX);

@@ -29,7 +29,8 @@ fn describe(device: RejectedDevice) -> RejectedDeviceView {
 
 /// Returns the rejected device of the request's site whose whole fingerprint is in `?fingerprint=`.
 pub(super) async fn find_requested_device(api: &ServerApi, request: &Request) -> Option<DeviceRole> {
-    let (site, fingerprint) = (request.path_after_route(), request.parameter("fingerprint")?);
+    let site = request.path_after_route();
+    let fingerprint = request.parameter("fingerprint")?;
     let (devices, _) = api.fleet.rejected_devices(site).await;
     Some(devices.into_iter().find(|device| device.site == site && device.fingerprint() == fingerprint)?.role)
 }

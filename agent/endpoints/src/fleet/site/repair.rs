@@ -36,10 +36,12 @@ impl Examination {
     async fn of(api: &ServerApi, request: &Request) -> Result<Examination, ApiError> {
         require_acl_write(request)?;
         api.server().barrier().await?;
-        let (site, state) = (request.path_after_route(), api.store.snapshot());
+        let site = request.path_after_route();
+        let state = api.store.snapshot();
         api.fleet.registry.site(site).ok_or_else(|| api_error(SiteChangeError::Unknown(site.to_owned())))?;
-        let (mut servers, mut causes, broken) =
-            (Vec::new(), BTreeMap::new(), api.fleet.connections.broken_servers(site));
+        let mut servers = Vec::new();
+        let mut causes = BTreeMap::new();
+        let broken = api.fleet.connections.broken_servers(site);
         let inspections = Vec::from_iter(
             broken.iter().map(|it| api.fleet.ask_broken_server(site, &it.server.node, &RequestToServer::Inspect)),
         );
@@ -75,7 +77,8 @@ impl Examination {
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (examination, mut view) = (Examination::of(api, request).await?, SiteRepairView::default());
+    let examination = Examination::of(api, request).await?;
+    let mut view = SiteRepairView::default();
     for (node, action, plan) in examination.plans() {
         let mut entry = RepairActionView::default();
         (entry.node, entry.action) = (node, action.name().to_owned());
@@ -90,7 +93,8 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 pub(super) async fn order(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (site, examination) = (request.path_after_route(), Examination::of(api, request).await?);
+    let site = request.path_after_route();
+    let examination = Examination::of(api, request).await?;
     let confirmation = request
         .parameter("confirm")
         .ok_or_else(|| ApiError::bad_request("set ?confirm= to the Confirmation of a listed action"))?;

@@ -60,7 +60,9 @@ impl AgentProxySource {
 
     /// Everything that a proxy or gateway with this token needs from the agent.
     pub fn into_proxy_dependencies(self) -> ProxyDependencies {
-        let (env, metrics, source) = (self.api.env.clone(), Arc::clone(&self.api.proxies), Arc::new(self));
+        let env = self.api.env.clone();
+        let metrics = Arc::clone(&self.api.proxies);
+        let source = Arc::new(self);
         ProxyDependencies { env, source: source.clone(), dialer: Some(source), metrics }
     }
 
@@ -122,7 +124,8 @@ impl AgentProxySource {
 
     /// Watches a leaf certificate. Uses `own_cache` if it is set, and the agent's cache otherwise.
     fn leaf_query(&self, own_cache: Option<Arc<LeafCertificates>>, service: &str) -> BlockingQuery<LeafCertificate> {
-        let (source, service) = (self.clone(), service.to_owned());
+        let source = self.clone();
+        let service = service.to_owned();
         BlockingQuery::from_fn(move |index, wait| {
             Box::pin(source.clone().read_leaf(own_cache.clone(), service.clone(), index, wait))
         })

@@ -136,8 +136,8 @@ impl AgentProxySource {
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> SavedQuery<T> {
     async fn fetch(self: Arc<Self>, index: Index, wait: Duration) -> Result<Response<T>, Error> {
-        let (context, updates_at_request) =
-            (self.source.token_and_settings_digest(), self.slot.all_results().current_update_count());
+        let context = self.source.token_and_settings_digest();
+        let updates_at_request = self.slot.all_results().current_update_count();
         let result = match self.fallback_deadline(&context) {
             None => {
                 self.request_retrying_empty_results(if index == SAVED_RESULT_SENTINEL_INDEX { 0 } else { index }, wait)

@@ -143,8 +143,9 @@ async fn a_token_permission_change_applies_to_a_blocking_query_that_is_already_w
     let world = MeshFixture::new().await;
     let (token, policy) = world.create_token_with_policy(ALL_SERVICES_RULES).await;
     let source = world.source(&token);
-    let (mut leaf, mut chain, mut instances) =
-        (source.leaf("db"), source.chain("db", ""), source.instances(&db_destination()));
+    let mut leaf = source.leaf("db");
+    let mut chain = source.chain("db", "");
+    let mut instances = source.instances(&db_destination());
     assert!(leaf.next().await.is_ok() && chain.next().await.is_ok() && instances.next().await.is_ok());
     let mut blocked = Box::pin(async { tokio::join!(leaf.next(), chain.next(), instances.next()) });
     assert!(blocked.as_mut().now_or_never().is_none());
@@ -177,7 +178,8 @@ async fn a_tunnel_is_authorized_only_for_an_instance_that_the_caller_may_read() 
         .await;
     let exports = json!([{"Name": "db", "Consumers": [{"Peer": "east"}]}]);
     world.put("config", json!({"Kind": "exported-services", "Services": exports})).await;
-    let (source, root) = (world.source(""), world.root.as_str());
+    let source = world.source("");
+    let root = world.root.as_str();
     for (peer, token, host, port, is_allowed) in [
         (None, root, "127.0.0.1", 1, true),
         (None, root, "127.0.0.1", 4, false),

@@ -38,7 +38,8 @@ impl HubHarness {
     }
 
     fn receive(&mut self, sites: Range<usize>, report: Report) {
-        let (report, now_ms) = (Arc::new(report), self.world.wall_ms);
+        let report = Arc::new(report);
+        let now_ms = self.world.wall_ms;
         for site in &mut self.sites[sites] {
             site.report = Some(StoredReport::new(site.report.as_ref(), Arc::clone(&report), 0, now_ms));
         }

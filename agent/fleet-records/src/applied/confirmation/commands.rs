@@ -145,7 +145,8 @@ fn command_to_store_confirmation(
     mut ops: Vec<BundleOp>,
     confirmation: &BundleConfirmation,
 ) -> Option<Command> {
-    let (collection, id) = (Collection::Applied, CONFIRMATION_DOCUMENT_ID.to_owned());
+    let collection = Collection::Applied;
+    let id = CONFIRMATION_DOCUMENT_ID.to_owned();
     let index = state.document(collection, &id).value.map_or(0, |stored| stored.modify_index);
     ops.push(BundleOp::Document(DocumentOp::Expect { collection, id, index }));
     ops.push(put_applied_record_op(CONFIRMATION_DOCUMENT_ID, confirmation));
@@ -184,7 +185,8 @@ pub fn command_to_apply_offered_bundle(
     trusts_open_connection: bool,
 ) -> Result<Option<Command>, ContentError> {
     let OfferedBundle { hub, bundle, terms } = offer;
-    let (current, applied) = (state.bundle_confirmation(), state.applied_bundle());
+    let current = state.bundle_confirmation();
+    let applied = state.applied_bundle();
     let earlier = current.find_revert_record(offer);
     if earlier.is_some_and(RevertRecord::is_retry_blocked) {
         return Ok(None);
@@ -270,11 +272,14 @@ fn command_to_revert_bundle(
     is_fault: bool,
     limits: &SiteLimits,
 ) -> Result<Option<Command>, RevertError> {
-    let (record, current) = (state.applied_bundle_record().unwrap_or_default(), state.bundle_confirmation());
+    let record = state.applied_bundle_record().unwrap_or_default();
+    let current = state.bundle_confirmation();
     let (attempt, mut fallback) =
         current.revertible_attempt().zip(FallbackBundle::load(state)).ok_or(RevertError::MissingContent)?;
     let attempt = ApplyAttempt { timeout: ConfirmationTimeout { is_last_resort: false, ..attempt.timeout }, ..attempt };
-    let (applied, next, is_undone) = (state.applied_bundle(), fallback.next.take(), fallback.is_undone);
+    let applied = state.applied_bundle();
+    let next = fallback.next.take();
+    let is_undone = fallback.is_undone;
     let (hub, bundle) = fallback.rebuild_bundle(applied.clone());
     // The site may be reverting to a revision that the hub has undone. That revision is known to be bad, so it is worth
     // keeping only if it repairs the uplink. Save the current bundle as the next fallback, so that the site can come
@@ -303,8 +308,8 @@ fn command_to_revert_bundle(
     let revert = current.revert.or(Some(if is_fault { revert.with_failure_blamed_on_bundle() } else { revert }));
     let mut ops = ops_to_apply_bundle(state, &hub, &bundle, &limits.permissions)?;
     ops.extend(next.as_ref().map(|next| put_applied_record_op(FALLBACK_BUNDLE_DOCUMENT_ID, next)));
-    let (items, unconfirmed) =
-        (BundleVersion::of(&bundle).items.hex(), next.map(|next| attempt.with_revert_timeout(&next)));
+    let items = BundleVersion::of(&bundle).items.hex();
+    let unconfirmed = next.map(|next| attempt.with_revert_timeout(&next));
     // A second revert can lead back to the starting point. For example, the site reverts from revision 1 to revision 2
     // as a last resort. That does not help, so it returns to revision 1. The `RevertRecord` that blocks revision 1 is
     // then obsolete, so drop it.

@@ -78,7 +78,8 @@ impl Site {
     /// the `ConfirmationStateMachine` never waits for them. `uplink` returns the result of an uplink test at a given
     /// second. Returns the outcome and the second at which it was reached.
     fn run_confirmation(&mut self, uplink: impl Fn(u64) -> UplinkTestResult) -> (ConfirmationOutcome, u64) {
-        let (mut watch, mut now) = (self.confirmation_state_machine().unwrap(), instant_at_seconds(0));
+        let mut watch = self.confirmation_state_machine().unwrap();
+        let mut now = instant_at_seconds(0);
         let nodes = single_node_states(self.revision(), true, Vec::new());
         let outcome = loop {
             match watch.next_step(now, &nodes) {
@@ -484,7 +485,8 @@ fn a_disconnected_node_tries_a_known_bad_revision_only_after_hours() {
 
 #[test]
 fn one_failing_node_does_not_send_the_site_back_to_a_known_bad_revision() {
-    let (name, detail) = (node::fallback_problem_name(1), String::new());
+    let name = node::fallback_problem_name(1);
+    let detail = String::new();
     let problem = Problem { kind: ProblemKind::Definition, node: "box".into(), service: String::new(), name, detail };
     let step = Site::after_hub_rollback()
         .confirmation_state_machine()

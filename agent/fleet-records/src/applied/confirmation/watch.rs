@@ -199,7 +199,8 @@ impl ConfirmationStateMachine {
     /// Records the `result` of an uplink test that ended at `now`. Returns the conclusion about the bundle, or `None`
     /// if more tests are needed.
     pub fn record_uplink_test(&mut self, now: Instant, result: UplinkTestResult) -> Option<ConfirmationOutcome> {
-        let (timeout, is_recovering) = (self.attempt.timeout, self.goal == ConfirmationGoal::Recover);
+        let timeout = self.attempt.timeout;
+        let is_recovering = self.goal == ConfirmationGoal::Recover;
         let is_open_only = result == UplinkTestResult::OpenConnectionOnly;
         if result == UplinkTestResult::NewConnection || is_open_only && self.attempt.trusts_open_connection {
             return Some(if is_recovering {

@@ -128,7 +128,8 @@ pub(super) fn placeholder_contexts_in_kv_value(marked: &str) -> Vec<PlaceholderC
     let document = marked.trim_start_matches('\u{feff}').trim_start();
     let is_json = document.starts_with(['{', '['])
         && serde_json::from_str::<IgnoredAny>(&document.replace(PLACEHOLDER_MARKER, "1")).is_ok();
-    let (mut quotes, mut contexts) = (QuoteTracker::default(), Vec::new());
+    let mut quotes = QuoteTracker::default();
+    let mut contexts = Vec::new();
     for character in marked.chars() {
         quotes.advance(character);
         contexts.extend((character == PLACEHOLDER_MARKER).then_some(match (is_json, quotes.is_quoted) {

@@ -224,7 +224,9 @@ fn replace_placeholders_with_markers(
     placeholders: &mut Vec<Placeholder>,
     find_contexts: impl FnOnce(&str) -> Result<Vec<PlaceholderContext>, PlaceholderParseError>,
 ) -> Result<String, PlaceholderParseError> {
-    let (mut marked, mut variables, mut rest) = (String::new(), Vec::new(), text);
+    let mut marked = String::new();
+    let mut variables = Vec::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("${") {
         // Before `{`, each `$$` stands for one literal `$`. So `$${site}` is the text `${site}`, and `$$${site}` is a
         // `$` followed by a placeholder.

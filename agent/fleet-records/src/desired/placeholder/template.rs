@@ -64,8 +64,11 @@ pub(super) fn placeholder_contexts_in_template(
     if !delimiters.are_unambiguous() {
         return Err(PlaceholderParseError::UnsupportedDelimiters);
     }
-    let (delimiters, mut contexts) = (Arc::new(delimiters), Vec::new());
-    let (mut mode, mut quotes, mut position) = (LexerState::Text, QuoteTracker::default(), 0);
+    let delimiters = Arc::new(delimiters);
+    let mut contexts = Vec::new();
+    let mut mode = LexerState::Text;
+    let mut quotes = QuoteTracker::default();
+    let mut position = 0;
     while let Some(character) = marked[position..].chars().next() {
         if character == PLACEHOLDER_MARKER {
             contexts.push(match mode {

@@ -171,7 +171,8 @@ fn the_hub_remembers_which_site_labels_produced_the_applied_bundle() {
     let [old, new] =
         ["old", "new"].map(|value| agent_core::labels::Labels::from([("ring".to_owned(), value.to_owned())]));
     let [old_items, new_items] = [b"old", b"new"].map(|items| Digest::of(items));
-    let (a, b) = (&*old_items.hex(), &*new_items.hex());
+    let a = &*old_items.hex();
+    let b = &*new_items.hex();
     for (digests, expected) in [([a, a], Some(&old)), ([a, b], Some(&new)), ([b, a], None)] {
         let [first, second] = digests.map(|digest| {
             let mut report = report(2, &[]);

@@ -44,7 +44,8 @@ impl Updater {
     }
 
     fn describe_release_problem(&self, now: Instant) -> Option<String> {
-        let (wanted, running) = (self.desired_releases(), &self.launch.selection);
+        let wanted = self.desired_releases();
+        let running = &self.launch.selection;
         let obstacle = self.obstacle.as_ref().filter(|obstacle| obstacle.reported_from <= now);
         let obstacle = self.store_error.as_ref().map(ToString::to_string).or(obstacle.map(|it| it.detail.clone()));
         let is_proven = wanted == running && self.record.trial.as_ref().is_some_and(ReleaseTrial::has_reached_hub);

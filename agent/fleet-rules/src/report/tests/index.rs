@@ -7,7 +7,9 @@ use super::*;
 
 fn site(name: &str, [is_admitted, is_online, is_pending, is_failing, is_behind, is_broken]: [bool; 6]) -> SiteOverview {
     let connection = Arc::new(connection_held_by(""));
-    let (ca, server, address) = (PinnedCa::new(b""), connection.server.clone(), connection.address);
+    let ca = PinnedCa::new(b"");
+    let server = connection.server.clone();
+    let address = connection.address;
     let device = Device { ca, external_ca: false, invitation: None, server, address, since_ms: 0 };
     let pending = is_pending.then(|| PendingDevice { device: device.clone(), labels: [].into(), needs_labels: false });
     let report = converged_report(2 - u64::from(is_behind), if is_failing { &["till"] } else { &[] });
@@ -47,7 +49,8 @@ proptest! {
     fn pages_and_counts_follow_every_change(
         changes in prop::collection::vec(("[a-f]", any::<Option<[bool; 6]>>(), any::<bool>()), 1..24),
     ) {
-        let (mut index, mut sites) = (SiteIndex::default(), BTreeMap::new());
+        let mut index = SiteIndex::default();
+        let mut sites = BTreeMap::new();
         for (name, flags, replaces_all) in changes {
             sites.remove(&name);
             sites.extend(flags.map(|flags| (name.clone(), site(&name, flags))));

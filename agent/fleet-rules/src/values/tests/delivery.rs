@@ -98,7 +98,8 @@ fn the_samples_of_a_disconnected_site_are_not_retried() {
 
 #[test]
 fn a_full_hub_still_takes_one_sampling_of_each_site() {
-    let (mut pending, large) = (PendingWrites::default(), Labels::from([("x".into(), "x".repeat(1 << 20))]));
+    let mut pending = PendingWrites::default();
+    let large = Labels::from([("x".into(), "x".repeat(1 << 20))]);
     let samplings = (1..=70).flat_map(|sequence| batch(sequence, 70 - sequence, ONE).samplings).collect();
     let received = received(7, Batch { samplings, dropped: 0 }, NOW_MS);
     for site in ["first", "second"] {

@@ -56,7 +56,8 @@ fn the_file_keeps_the_times_that_can_be_known_until_they_are_delivered() {
     for (behind_ms, ages_s, dropped) in
         [(0, vec![200, 100, 0], 0), (30_000, vec![200, 100, 0], 0), (NOW_MS, vec![200, 0], 1)]
     {
-        let (mut node, mut leader) = (start_node(0, behind_ms, None), new_leader());
+        let mut node = start_node(0, behind_ms, None);
+        let mut leader = new_leader();
         send(&mut node, &mut leader, 0);
         for start_s in [100, 200] {
             node = start_node(start_s, behind_ms, Some(&stop(node)));
@@ -76,7 +77,8 @@ fn the_file_keeps_the_times_that_can_be_known_until_they_are_delivered() {
 
 #[test]
 fn each_leader_gets_or_counts_every_value_of_an_overflowing_backlog() {
-    let (mut node, mut leaders) = (start_node(0, 0, None), [new_leader(), new_leader()]);
+    let mut node = start_node(0, 0, None);
+    let mut leaders = [new_leader(), new_leader()];
     for second in 1..15_000 {
         node.push(value_of("n"), at_second(second));
         if second % 5000 == 0 {
@@ -102,7 +104,9 @@ fn the_file_is_written_once_an_outage_lasts() {
 
 #[test]
 fn a_backlog_that_0_9_has_saved_in_raft_is_delivered_and_deleted() {
-    let (mut node, mut leader, mut state) = (start_node(0, 0, None), new_leader(), State::default());
+    let mut node = start_node(0, 0, None);
+    let mut leader = new_leader();
+    let mut state = State::default();
     send(&mut node, &mut new_leader(), 0);
     let document = Box::new(Document::new(
         Collection::Applied,
@@ -136,7 +140,8 @@ fn the_hub_accepts_a_late_node_and_ignores_repetitions() {
 
 #[test]
 fn a_damaged_file_counts_as_a_loss() {
-    let (file, mut leader) = (stop(start_node(0, 0, None)), new_leader());
+    let file = stop(start_node(0, 0, None));
+    let mut leader = new_leader();
     send(&mut start_node(100, 0, Some(&file[..file.len() / 2])), &mut leader, 100);
     assert_eq!(deliver(&mut leader, 100), (vec![0], 1));
 }

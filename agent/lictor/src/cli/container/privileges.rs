@@ -14,7 +14,8 @@ use super::{IMAGE_GID, IMAGE_UID};
 /// container engines add it for `root`. With `keeps_low_ports`, the program can bind ports below 1024, provided that
 /// the container has the `NET_BIND_SERVICE` capability.
 pub(super) fn switch_to_image_user(keeps_low_ports: bool) -> io::Result<()> {
-    let (user, group) = (Uid::from_raw(IMAGE_UID), Gid::from_raw(IMAGE_GID));
+    let user = Uid::from_raw(IMAGE_UID);
+    let group = Gid::from_raw(IMAGE_GID);
     let low_ports = CapabilitySet::NET_BIND_SERVICE;
     let keeps_low_ports = keeps_low_ports && thread::capabilities(None)?.permitted.contains(low_ports);
     let added: Vec<Gid> = getgroups()?.into_iter().filter(|group| !group.is_root()).collect();

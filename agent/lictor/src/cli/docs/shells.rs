@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn zsh_and_fish_complete_every_command() {
-        let (zsh, fish) = (zsh_completion_script(&commands::all()), fish_completion_script(&commands::all()));
+        let zsh = zsh_completion_script(&commands::all());
+        let fish = fish_completion_script(&commands::all());
         for command in commands::all() {
             assert!(zsh.contains(&format!("\"{}\") candidates", command.name)), "{}", command.name);
             let word = command.name.rsplit(' ').next().expect("a name");

@@ -33,7 +33,8 @@ const WARNINGS_MAX: usize = 20;
 
 /// `fleet plan`.
 pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
-    let (directory, hub) = (load_directory(run)?, HubClient::new(run)?);
+    let directory = load_directory(run)?;
+    let hub = HubClient::new(run)?;
     let status = fetch_rollout_status(run, &hub)?;
     if let Some(text) = active_rollout_message(&status) {
         warn(run, text);
@@ -48,12 +49,15 @@ pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
 
 /// `fleet apply`.
 pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
-    let (options, store_only) = (rollout::rollout_request_from_flags(run)?, run.flags.bool("store-only"));
+    let options = rollout::rollout_request_from_flags(run)?;
+    let store_only = run.flags.bool("store-only");
     if store_only && options != StartRollout::default() {
         return Err(Failure::new("-store-only starts no rollout: pass the rollout's flags to `lictor rollout start`"));
     }
-    let (directory, hub) = (load_directory(run)?, HubClient::new(run)?);
-    let (status, manifest) = (fetch_rollout_status(run, &hub)?, directory.revision.manifest());
+    let directory = load_directory(run)?;
+    let hub = HubClient::new(run)?;
+    let status = fetch_rollout_status(run, &hub)?;
+    let manifest = directory.revision.manifest();
     let request = RevisionRequest {
         manifest: BlobRef::of(&manifest),
         base: status.stable,
@@ -86,7 +90,8 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     }
     let content =
         |blob: &BlobRef| if *blob == request.manifest { Some(&manifest[..]) } else { directory.content(blob) };
-    let (revision, base) = (hub.upload_and_store_revision(run, &request, content)?.id, request.base);
+    let revision = hub.upload_and_store_revision(run, &request, content)?.id;
+    let base = request.base;
     if store_only {
         run.print_line(&format!(
             "Stored revision {revision}. Roll it out with `lictor rollout start -base={base} {revision}`."
@@ -179,7 +184,8 @@ fn validate_and_print_plan(
     directory: &Directory,
     stable: RevisionId,
 ) -> Result<bool, Failure> {
-    let (mut old, sites) = (hub.revision(stable)?, hub.sites()?);
+    let mut old = hub.revision(stable)?;
+    let sites = hub.sites()?;
     let errors = directory.check(&sites);
     if !errors.is_empty() {
         return Err(invalid_directory_failure(&errors));

@@ -35,7 +35,8 @@ fn plain_line(text: &str) -> DiffLine {
 /// Any value in a plugin's config and any part of a script can be a secret, so they appear only with `shows_config`.
 pub fn diff_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8], shows_config: bool) -> Option<Vec<String>> {
     let lines = |content| item_lines(kind, content, shows_config);
-    let (before, after) = (old.map_or(Some(Vec::new()), lines)?, lines(new)?);
+    let before = old.map_or(Some(Vec::new()), lines)?;
+    let after = lines(new)?;
     if old.is_some() && before == after {
         return Some(vec!["(only the formatting or the final newline differs)".to_owned()]);
     }
@@ -122,7 +123,9 @@ fn compute_line_edits<'a>(old: &'a [DiffLine], new: &'a [DiffLine]) -> Vec<(char
                 if old[i] == new[j] { common[i + 1][j + 1] + 1 } else { common[i + 1][j].max(common[i][j + 1]) };
         }
     }
-    let (mut i, mut j, mut edits) = (0, 0, Vec::new());
+    let mut i = 0;
+    let mut j = 0;
+    let mut edits = Vec::new();
     while i < old.len() || j < new.len() {
         let (sign, line) = match (old.get(i), new.get(j)) {
             (Some(before), Some(after)) if before == after => (' ', before),
@@ -136,7 +139,8 @@ fn compute_line_edits<'a>(old: &'a [DiffLine], new: &'a [DiffLine]) -> Vec<(char
 }
 
 fn changes_with_context(edits: &[(char, &DiffLine)]) -> Vec<String> {
-    let (mut lines, mut was_shown) = (Vec::new(), true);
+    let mut lines = Vec::new();
+    let mut was_shown = true;
     for (index, (sign, line)) in edits.iter().enumerate() {
         let near = &edits[index.saturating_sub(CONTEXT_LINES)..edits.len().min(index + CONTEXT_LINES + 1)];
         let is_shown = near.iter().any(|(sign, _)| *sign != ' ');

@@ -165,7 +165,8 @@ impl HubClient {
     fn upload(&self, uploads: &[(MissingBlob, &[u8])]) -> Result<(), Error> {
         let put = |call: Call| self.send(&call)?.ok().map(drop);
         let put_batch = |batch: Vec<Value>| put(Call::new("PUT", "/v1/fleet/blobs").json(&batch.into()));
-        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         for (MissingBlob { blob, offset }, content) in uploads {
             if content.len() <= CHUNK_BYTES {
                 if batch.len() == UPLOAD_BLOBS_MAX || batch_bytes + content.len() > UPLOAD_BYTES_MAX {

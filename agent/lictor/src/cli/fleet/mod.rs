@@ -192,7 +192,8 @@ fn load_directory(run: &mut Invocation) -> Result<Directory, Failure> {
 
 fn validate(run: &mut Invocation) -> Result<(), Failure> {
     let revision = load_directory(run)?.revision;
-    let (assignments, items) = (revision.shared_assignments().len(), revision.items().count());
+    let assignments = revision.shared_assignments().len();
+    let items = revision.items().count();
     run.print_line(&format!(
         "The fleet directory is valid: {}, {}, {}.",
         format_count(assignments, "assignment"),

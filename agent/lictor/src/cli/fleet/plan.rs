@@ -64,7 +64,8 @@ impl<'a> PlanPrinter<'a> {
         }
         let changes = self.changes_to_print(plan);
         for (change, audience) in &changes {
-            let (sign, kind) = (change_symbol(change), change.kind.name());
+            let sign = change_symbol(change);
+            let kind = change.kind.name();
             run.print_line(&printable(&format!("{sign} {kind} {} ({})", change.name, format_affected_sites(audience))));
             let is_own_prefix = [VALUES_KEY_PREFIX, RELEASE_KEY_PREFIX].contains(&change.name.as_str());
             if (change.kind, sign) == (ItemKind::Prefix, '+') && !is_own_prefix {

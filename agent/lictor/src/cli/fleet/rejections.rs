@@ -62,7 +62,8 @@ struct SiteLimitsValidator<'a> {
 impl<'a> SiteLimitsValidator<'a> {
     /// Returns the reasons why a site rejects items. Each reason comes with an example of a rejected item.
     fn rejected_items(&mut self, site: PlaceholderValues<'_>) -> Vec<(String, ItemName<'a>)> {
-        let (directory, mut rejected) = (self.directory, Vec::new());
+        let directory = self.directory;
+        let mut rejected = Vec::new();
         let assignments = &directory.revision.assignments;
         let selection = directory.revision.matching_assignment_positions(site.name, site.labels);
         let scoped = directory.revision.scoped_plugins(&selection);
@@ -80,7 +81,8 @@ impl<'a> SiteLimitsValidator<'a> {
         }
         for (_, item) in directory.revision.expanded_items(&selection) {
             let Ok(content) = item.expand_for_site(site) else { continue };
-            let (name, read) = ((item.kind, item.name.as_str()), |_: &BlobRef| Some(content.clone()));
+            let name = (item.kind, item.name.as_str());
+            let read = |_: &BlobRef| Some(content.clone());
             let checked = self.limits.check_item(&read, &Items::new(), name, &BlobRef::of(&content));
             rejected.extend(checked.err().map(|reason| (reason.to_string(), name)));
         }

@@ -39,7 +39,8 @@ fn parse_manifest(content: &[u8]) -> Option<Manifest> {
 /// cannot be parsed.
 pub fn release_summary_lines(part: ReleasePart, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
     let title = |manifest: &Manifest| format!("release {} (sequence {})", manifest.name, manifest.sequence);
-    let (old, new) = (old.and_then(parse_manifest), parse_manifest(new)?);
+    let old = old.and_then(parse_manifest);
+    let new = parse_manifest(new)?;
     let replaced = old.as_ref().map(|old| format!(", replacing {}", title(old))).unwrap_or_default();
     let mut lines = vec![format!("{}{replaced}", title(&new))];
     match part {

@@ -68,7 +68,8 @@ fn expanded_bundle(run: &mut Invocation, revision: &Revision, site: PlaceholderV
             Ok(revision.bundle(site.name, site.labels))
         }
         Err(error) => {
-            let (id, name) = (revision.id, site.name);
+            let id = revision.id;
+            let name = site.name;
             Err(Failure::new(printable(&format!("The hub withholds revision {id} from site {name}: {error}"))))
         }
     }
@@ -76,13 +77,15 @@ fn expanded_bundle(run: &mut Invocation, revision: &Revision, site: PlaceholderV
 
 /// `fleet show`.
 pub fn show_site(run: &mut Invocation) -> Result<(), Failure> {
-    let (name, hub) = (single_positional_argument(run, "SITE")?, HubClient::new(run)?);
+    let name = single_positional_argument(run, "SITE")?;
+    let hub = HubClient::new(run)?;
     let site: SiteBundleInputs = hub.get("reading the site", &format!("/v1/site/{}", escape_path(&name)))?;
     let id = if run.flags.is_set("revision") { run.flags.uint("revision") } else { site.desired_revision.unwrap_or(0) };
     let mut revision = hub.revision(id)?;
     hub.load_placeholder_patterns(&mut revision, |_| None)?;
     let bundle = expanded_bundle(run, &revision, PlaceholderValues { name: &site.name, labels: &site.labels })?;
-    let (selection, mut sources) = (revision.matching_assignment_positions(&site.name, &site.labels), BTreeMap::new());
+    let selection = revision.matching_assignment_positions(&site.name, &site.labels);
+    let mut sources = BTreeMap::new();
     for conflict in find_conflicts(&revision, &selection, "this site") {
         warn(run, conflict);
     }
@@ -95,7 +98,8 @@ pub fn show_site(run: &mut Invocation) -> Result<(), Failure> {
     let mut rows = vec![["Type", "Name", "Bytes", "From"].map(String::from).to_vec()];
     let mut items = Vec::new();
     for (item, content) in bundle.items {
-        let (source, (kind, name)) = (sources.remove(&item).unwrap_or_default(), item);
+        let source = sources.remove(&item).unwrap_or_default();
+        let (kind, name) = item;
         items.push(json!({"Kind": kind, "Name": name, "Content": content, "From": source}));
         rows.push(vec![kind.name().to_owned(), name, content.size.to_string(), source]);
     }

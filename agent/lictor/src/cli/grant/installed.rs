@@ -82,7 +82,8 @@ pub(super) fn apply(plan: &mut Plan, account: Account) -> Result<(), GrantError>
         let is_data = matches!(grant, Grant::DataDirectory(_));
         directories.insert(path.clone());
         if let Err(error) = make_writable(path, is_data, account, &mut record) {
-            let (shown, cause) = (path.display(), format_io_error(&error));
+            let shown = path.display();
+            let cause = format_io_error(&error);
             plan.refusals
                 .insert(format!("could not let the service write in {shown}: {cause}. Run `chown lictor {shown}`"));
             plan.keeps_agent_from_starting |= is_data;
@@ -142,7 +143,8 @@ fn holds_only_agent_data(path: &Path) -> io::Result<bool> {
 }
 
 fn install_units(plan: &Plan) -> Result<(), GrantError> {
-    let (controls_units, mut is_changed) = (units::controls_units(plan), false);
+    let controls_units = units::controls_units(plan);
+    let mut is_changed = false;
     if !controls_units && is_systemd_running() && Path::new(UNIT_DIRECTORY).join(SOCKET_UNIT).exists() {
         systemctl::call(&["stop", SOCKET_UNIT])?;
     }

@@ -59,7 +59,9 @@ pub(super) struct UntrustedLink(pub PathBuf);
 
 /// Returns the absolute path without symbolic links. The path need not exist. The service's working directory is `/`.
 pub(super) fn resolve(path: &Path, account: Account) -> Result<PathBuf, UntrustedLink> {
-    let (mut real, mut rest, mut links) = (PathBuf::from("/"), path.to_owned(), 0);
+    let mut real = PathBuf::from("/");
+    let mut rest = path.to_owned();
+    let mut links = 0;
     loop {
         let mut parts = rest.components();
         let Some(part) = parts.next() else { return Ok(real) };
@@ -96,8 +98,10 @@ pub(super) fn is_protected(directory: &Path) -> bool {
 /// Opens a resolved directory, and fails if it has come to contain a symbolic link. Creates missing directories if
 /// `creates` is set. Also returns whether the last one is new.
 pub(super) fn open_directory(path: &Path, creates: bool) -> io::Result<(File, bool)> {
-    let (flags, mode) = (OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::from_raw_mode(0o755));
-    let (mut directory, mut is_new) = (File::open("/")?, false);
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mode = Mode::from_raw_mode(0o755);
+    let mut directory = File::open("/")?;
+    let mut is_new = false;
     for name in path.iter().skip(1) {
         is_new = creates && matches!(openat(&directory, name, flags, mode), Err(Errno::NOENT));
         if is_new {

@@ -296,7 +296,8 @@ impl Planner<'_> {
             match self.system_group_with(bits, step, &found) {
                 Some(group) => groups.push(group),
                 None => {
-                    let (path, step) = (path.display(), step.display());
+                    let path = path.display();
+                    let step = step.display();
                     self.warn(format!("the user lictor cannot use {path}: let it access {step}, with chgrp and chmod"));
                     return false;
                 }

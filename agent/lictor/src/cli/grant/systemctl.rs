@@ -104,7 +104,8 @@ pub(super) fn is_search_path_replaced() -> bool {
 pub(super) fn running_agent_lacks(plan: &Plan) -> bool {
     let process = format!("/proc/{}", property("MainPID").unwrap_or_default());
     let Ok(variables) = std::fs::read(format!("{process}/environ")) else { return false };
-    let (variables, prefix) = (String::from_utf8_lossy(&variables), format!("{MARK_VARIABLE}="));
+    let variables = String::from_utf8_lossy(&variables);
+    let prefix = format!("{MARK_VARIABLE}=");
     let is_writable = |path: &Path| statvfs(path).is_ok_and(|found| !found.f_flag.contains(StatVfsMountFlags::RDONLY));
     // The sandbox holds on to the directory that had the name at the agent's start.
     let is_replaced = |grant: &Grant| match grant {

@@ -110,7 +110,8 @@ pub(super) fn request_line(action: &UnitAction, arguments: &[&str]) -> String {
 
 /// The lines of the sections `[Unit]` and `[Service]`.
 fn sandbox_settings(plan: &Plan) -> (BTreeSet<String>, BTreeSet<String>) {
-    let (mut unit, mut service) = (BTreeSet::new(), BTreeSet::new());
+    let mut unit = BTreeSet::new();
+    let mut service = BTreeSet::new();
     for grant in plan.grants.keys() {
         let (for_unit, for_service) = settings_of(grant);
         unit.extend(for_unit.lines().map(str::to_owned));

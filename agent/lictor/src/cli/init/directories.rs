@@ -70,7 +70,8 @@ impl InitializedHost {
 
 pub(super) fn load_initialized_host(options: &Options) -> Result<InitializedHost, InitError> {
     let loaded = config::validate(std::slice::from_ref(&options.config_dir), None)?;
-    let (needs, config) = (loaded.needs(), loaded.config);
+    let needs = loaded.needs();
+    let config = loaded.config;
     let data_dir = config.data_dir.clone().unwrap_or_default();
     Ok(InitializedHost { config_dir: options.config_dir.clone(), data_dir, config, needs })
 }
@@ -83,7 +84,8 @@ pub(super) fn find_initialized_host(options: &Options) -> Result<Option<Initiali
         return Ok(None);
     }
     let host = load_initialized_host(options)?;
-    let (data_dir, identity) = (host.data_dir.clone(), &host.config.identity);
+    let data_dir = host.data_dir.clone();
+    let identity = &host.config.identity;
     let Some(record) = InitRecord::read(&data_dir)? else { return Err(InitError::MissingData { file, data_dir }) };
     let agrees = options.invitation.as_ref().is_none_or(|invitation| {
         Some(invitation.id) == record.invitation_id || repeated::has_joined_issuer(&host, invitation)
@@ -113,7 +115,8 @@ impl InitTransaction {
     /// Creates the configuration and data directories, reserves them for this `init`, and stages `files`. This step
     /// precedes enrollment, so that an unwritable disk makes `init` fail before it uses up an invitation.
     pub(super) fn begin(plan: &Plan, files: &[GeneratedFile]) -> Result<InitTransaction, InitError> {
-        let (config_dir, data_dir) = (plan.config_dir.clone(), plan.data_dir.clone());
+        let config_dir = plan.config_dir.clone();
+        let data_dir = plan.data_dir.clone();
         let mut transaction =
             InitTransaction { config_dir, data_dir, created: Vec::new(), lock: None, discards_credentials: false };
         transaction.create_directory(&plan.config_dir, 0o2750)?;

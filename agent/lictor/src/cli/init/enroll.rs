@@ -69,7 +69,8 @@ pub(super) fn enroll(
                 join_cluster(env, plan, config, invitation).await.map(|()| enrollment(None))
             }
             EnrollmentKind::Secondary(invitation) => {
-                let (ca, bind) = (create_ca(env, plan)?.ca, config.wan.bind.unwrap_or(config.network.bind));
+                let ca = create_ca(env, plan)?.ca;
+                let bind = config.wan.bind.unwrap_or(config.network.bind);
                 let tokens = redeem_wan_invitation(env, &server_identity(plan, config), &ca, bind, invitation).await?;
                 Ok(Enrollment { tokens: Some(tokens), ..enrollment(None) })
             }
@@ -102,7 +103,8 @@ async fn join_cluster(env: &Env, plan: &Plan, config: &Config, invitation: &Invi
     if matches!(file.load(), Ok(Some(_))) {
         return Ok(());
     }
-    let (node, server_name) = (plan.node.clone(), config.agent_tls.server_name());
+    let node = plan.node.clone();
+    let server_name = config.agent_tls.server_name();
     let enrollee = Enrollee { node, server: plan.kind.is_server(), server_name };
     let credentials = redeem_invitation(env, &enrollee, invitation).await?;
     let stored = save_keyring(&plan.data_dir, &credentials.gossip_keys).map_err(io::Error::other);
@@ -127,7 +129,8 @@ async fn join_hub(
     invitation: &Invitation,
 ) -> Result<SiteAdmission, InitError> {
     let identity = server_identity(plan, config);
-    let (ca, settings) = (create_ca(env, plan)?.ca, config.wan.fleet.clone().with_proxy_from_env());
+    let ca = create_ca(env, plan)?.ca;
+    let settings = config.wan.fleet.clone().with_proxy_from_env();
     let bind = config.wan.bind.unwrap_or(config.network.bind);
     let site = NewSite { identity: &identity, ca: &ca, bind, settings: &settings };
     Ok(redeem_site_invitation(env, &site, invitation).await?)

@@ -16,7 +16,8 @@ fn hub_name(host: &InitializedHost) -> Option<String> {
 /// Returns a message that states this host's name, role and datacenter. `is_new` is false if an earlier `init` has
 /// initialized the host.
 pub(super) fn summary(host: &InitializedHost, is_new: bool) -> String {
-    let (node, datacenter) = (&host.config.identity.node_name, &host.config.identity.datacenter);
+    let node = &host.config.identity.node_name;
+    let datacenter = &host.config.identity.datacenter;
     let role = if host.config.server.enabled { "a server" } else { "a client agent" };
     let place = match hub_name(host) {
         Some(hub) => format!("site {datacenter}, whose hub is {hub}"),
@@ -33,7 +34,8 @@ pub(super) fn summary(host: &InitializedHost, is_new: bool) -> String {
 /// Lists the commands to run next. `awaited_fingerprint` is this device's fingerprint if the device needs approval at
 /// the hub, and otherwise `None`.
 pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fingerprint: Option<&str>) -> String {
-    let (node, site) = (&host.config.identity.node_name, &host.config.identity.datacenter);
+    let node = &host.config.identity.node_name;
+    let site = &host.config.identity.datacenter;
     let export = |file: &str| format!("export CONSUL_HTTP_TOKEN_FILE={}", shell_quote(&host.config_dir.join(file)));
     let mut steps: Vec<(String, Vec<String>)> = Vec::new();
     if !is_started {
@@ -128,7 +130,8 @@ fn shell_quote(path: &std::path::Path) -> String {
 
 /// Describes what the addresses of a hub still need, because `init` cannot test them from outside.
 pub(super) fn address_warnings(host: &InitializedHost) -> Vec<String> {
-    let (fleet, port) = (&host.config.wan.fleet, host.config.network.ports.serf_wan);
+    let fleet = &host.config.wan.fleet;
+    let port = host.config.network.ports.serf_wan;
     let is_first_server = host.has_own_management_token();
     let warning = |address: &String| match HostPort::parse(address, agent_wan_rules::dialing::PORT)?.port {
         dialed if ![port, fleet.extra_tcp_port].contains(&Some(dialed)) => Some(format!(

@@ -266,7 +266,8 @@ impl Plan {
         };
         let data_dir = choose("data-dir", &options.data_dir, "data_dir", data_dir)?;
         let node = choose("node", &options.node, "node_name", node)?;
-        let (is_node_chosen, node) = (node.is_some(), node.unwrap_or_else(hostname));
+        let is_node_chosen = node.is_some();
+        let node = node.unwrap_or_else(hostname);
         check_node_name(&node).map_err(InitError::NodeName)?;
         let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
         let datacenter = choose("datacenter", &options.datacenter, "datacenter", datacenter)?;
@@ -342,7 +343,8 @@ impl Plan {
 }
 
 fn first_overridden_setting(kind: &EnrollmentKind, own: &Config, merged: &Config) -> Option<&'static str> {
-    let (tls, acl) = (&merged.agent_tls, &merged.access);
+    let tls = &merged.agent_tls;
+    let acl = &merged.access;
     let verification =
         |Config { agent_tls: tls, .. }: &Config| (tls.verify_incoming, tls.verify_outgoing, tls.verify_server_name);
     let overridden = [

@@ -250,8 +250,8 @@ fn proxy_section(plan: &Plan) -> String {
 }
 
 fn secrets_file(secrets: &Secrets) -> String {
-    let (mut text, mut tokens) =
-        ("# Written by `lictor init`. Only the agent may read this file.\n".to_owned(), String::new());
+    let mut text = "# Written by `lictor init`. Only the agent may read this file.\n".to_owned();
+    let mut tokens = String::new();
     if let Some((management, key)) = &secrets.cluster {
         text += &format!("\n# The first gossip key. `lictor keyring` replaces it.\nencrypt = {}\n", quote(key));
         tokens = format!(

@@ -113,7 +113,8 @@ pub(super) fn start(host: &InitializedHost) -> Result<String, InitError> {
             Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Err(error) => error.to_string(),
         };
-        let (command, log) = (words.join(" "), manager.log_viewer_command(host));
+        let command = words.join(" ");
+        let log = manager.log_viewer_command(host);
         return Err(InitError::Start(format!("`{command}` failed: {cause}\nFor the agent's log, run: {log}")));
     }
     // Flush to disk, so that the service is still enabled after a power cut. Service managers do not flush after they

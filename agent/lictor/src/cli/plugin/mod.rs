@@ -81,7 +81,8 @@ fn read_file_or_bundled_plugin(run: &Invocation, word: &str) -> Result<Vec<u8>, 
     if !is_script && (Path::new(word).is_file() || check_name(word).is_err()) {
         return reject_misnamed_file(word, read_bounded_file(word, COMPILED_BYTES_MAX)?);
     }
-    let (directory, name) = (&plugin_directory(run), if is_script { script_file::PLUGIN_NAME } else { word });
+    let directory = &plugin_directory(run);
+    let name = if is_script { script_file::PLUGIN_NAME } else { word };
     match bundled::find(directory, name, &PLATFORM).map_err(Failure::new)? {
         Some(mut offer) => Ok(offer.files.swap_remove(0).into()),
         None if is_script => Err(Failure::new(missing_bundled_plugin_message(directory, name))),

@@ -75,7 +75,8 @@ const TEMPLATE_ARCHIVE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin
 pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
     let name = single_argument(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
-    let (language, kind) = (run.flags.last("lang").unwrap_or("rust"), run.flags.last("kind").unwrap_or("check"));
+    let language = run.flags.last("lang").unwrap_or("rust");
+    let kind = run.flags.last("kind").unwrap_or("check");
     let (sdk, parts): (&str, &[&[TemplateFile]]) = match language {
         "rust" => ("lictor-plugin", &[RUST_FILES, RUST_SDK_FILES]),
         "c" => ("", &[C_FILES, COMPONENTIZE_FILES]),

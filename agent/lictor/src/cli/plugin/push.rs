@@ -54,7 +54,8 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("-name is required for a precompiled plugin or a plain WASI command"));
     }
     check_name(&name).map_err(Failure::new)?;
-    let (client, digest) = (run.client()?, package.plugin.digest);
+    let client = run.client()?;
+    let digest = package.plugin.digest;
     let mut uploader = Uploader::new(&client, run);
     let failed = |error| Failure::new(format!("Error pushing plugin {name}: {error}"));
     let lacks_variants = package.release.is_none() && !Host::is_compiled(&package.plugin.bytes);
@@ -109,8 +110,8 @@ struct ReleasePublisher<'a> {
 impl ReleasePublisher<'_> {
     fn publish(&self, uploader: &mut Uploader, mut file: SignedFile) -> Result<(), String> {
         let name = storage_name_for_releases(self.plugin);
-        let (plugin, releases) =
-            (uploader.fetch_published_plugin(self.plugin)?, uploader.fetch_published_plugin(&name)?);
+        let plugin = uploader.fetch_published_plugin(self.plugin)?;
+        let releases = uploader.fetch_published_plugin(&name)?;
         if self.variants_only && plugin.as_ref().and_then(|plugin| plugin.version_by_digest(&self.component)).is_none()
         {
             return Err(format!(

@@ -140,7 +140,8 @@ struct PreparedRun {
 /// Reads and validates the inputs. Updates `may_be_check` once the plugin's kind is known.
 fn prepare(call: &mut Invocation, inputs: &mut WatchedInputs, may_be_check: &mut bool) -> Result<PreparedRun, Failure> {
     let (path, args) = call.args().split_first().ok_or_else(|| Failure::new("Missing FILE argument"))?;
-    let (path, args) = (path.clone(), args.to_vec());
+    let path = path.clone();
+    let args = args.to_vec();
     let settings = plugin_settings_from_flags(call)?;
     settings.grants.warnings().for_each(|warning| call.eprint_line(&format!("Warning: {warning}")));
     let config_file = call.flags.last("config").and_then(|text| text.strip_prefix('@'));
@@ -289,7 +290,8 @@ fn run_renderer_plugin(
         }
         // Ignore a failure to reach the agent, so that a renderer that reads no catalog data can run without an agent.
         let info = client.api().agent().info().await.unwrap_or_default();
-        let (node, datacenter) = (info.node_name, info.datacenter);
+        let node = info.node_name;
+        let datacenter = info.datacenter;
         let request = RenderRequest { config, template, node, datacenter };
         let catalog = Arc::new(HttpApiCatalog::new(client.api().clone()));
         plugin.render(&settings.grants, &settings.limits, "run", request, catalog).await
@@ -328,7 +330,8 @@ fn write(folder: &Path, path: &str, content: &[u8]) -> Result<(), Failure> {
 
 /// Warns on stderr about each kind of access that the plugin requests but has no grant for.
 fn warn_about_missing_grants(call: &mut Invocation, plugin: &Plugin, settings: &PluginSettings) {
-    let (wants, grants) = (&plugin.description().wants, &settings.grants);
+    let wants = &plugin.description().wants;
+    let grants = &settings.grants;
     let kinds = [
         ("network", &wants.network, grants.network.is_empty()),
         ("url", &wants.urls, grants.urls.is_empty()),
@@ -349,7 +352,8 @@ fn warn_about_missing_grants(call: &mut Invocation, plugin: &Plugin, settings: &
 /// Prints a run's resource usage, denied operations and backtrace to stderr.
 fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<Result<T, agent_wasm::Failure>>) {
     let ResourceUsage { cpu, wall, memory_bytes_peak, .. } = ran.usage;
-    let (cpu, wall) = (cpu.as_secs_f64() * 1e3, wall.as_secs_f64() * 1e3);
+    let cpu = cpu.as_secs_f64() * 1e3;
+    let wall = wall.as_secs_f64() * 1e3;
     call.eprint_line(&format!(
         "the plugin ran for {wall:.1} ms and took {cpu:.1} ms of CPU and {} KiB of memory",
         memory_bytes_peak >> 10

@@ -76,7 +76,8 @@ fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &Si
     if Host::is_compiled(&plugin.bytes) {
         return Err(Failure::new(format!("-release requires a .wasm component, but {path} is precompiled")));
     }
-    let (mut release, out) = (compile_release(run, path, plugin, key)?, release_file_path(path));
+    let mut release = compile_release(run, path, plugin, key)?;
+    let out = release_file_path(path);
     if let Some(earlier) = read_plugin(&out).ok().and_then(|bytes| Release::decode(&bytes).ok()) {
         release.inherit_variants(earlier);
     }

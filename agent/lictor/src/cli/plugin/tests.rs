@@ -9,7 +9,8 @@ use agent_core::digest::Digest;
 fn run(line: &[&str]) -> (u8, String, String) {
     let args: Vec<String> = line.iter().map(|&word| word.to_owned()).collect();
     let shell = crate::cli::CliEnvironment { program: "lictor", variable: &|_| None };
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let code = crate::cli::run(&args, &shell, &mut out, &mut err);
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
 }
@@ -69,11 +70,9 @@ fn a_key_file_is_owner_only_and_never_overwritten() {
 fn invalid_arguments_are_reported_before_any_request() {
     let folder = tempfile::tempdir().unwrap();
     let (key, _) = generate_key_file(folder.path(), "ours.key");
-    let (plugin, empty, large) = (
-        path_string_in(folder.path(), "p.wasm"),
-        path_string_in(folder.path(), "empty.wasm"),
-        path_string_in(folder.path(), "large.wasm"),
-    );
+    let plugin = path_string_in(folder.path(), "p.wasm");
+    let empty = path_string_in(folder.path(), "empty.wasm");
+    let large = path_string_in(folder.path(), "large.wasm");
     std::fs::write(&plugin, b"plugin").unwrap();
     std::fs::write(&empty, b"").unwrap();
     std::fs::File::create(&large).unwrap().set_len((16 << 20) + 1).unwrap();

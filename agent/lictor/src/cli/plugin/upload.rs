@@ -95,8 +95,10 @@ impl<'a, 'b> Uploader<'a, 'b> {
     }
 
     fn upload(&mut self, file: &SignedFile) -> Result<(), String> {
-        let (path, size) = (format!("/v1/plugin/chunk/{}", file.digest), file.bytes.len() as u64);
-        let (mut stored, mut percent) = (self.stored_bytes(&path)?, 0);
+        let path = format!("/v1/plugin/chunk/{}", file.digest);
+        let size = file.bytes.len() as u64;
+        let mut stored = self.stored_bytes(&path)?;
+        let mut percent = 0;
         while stored < size {
             self.print_progress(stored, size, &mut percent);
             let end = size.min(stored + CHUNK_BYTES);

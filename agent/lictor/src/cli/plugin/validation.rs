@@ -45,7 +45,8 @@ pub enum Mistake {
 /// The plugin cannot be loaded, or its validator crashes.
 pub fn find_mistakes(file: Vec<u8>, inputs: &[&PluginInput]) -> Result<Vec<Option<Mistake>>, String> {
     super::block_on(async {
-        let (plugin, mut mistakes) = (super::load_trusted_plugin(file).await?, Vec::new());
+        let plugin = super::load_trusted_plugin(file).await?;
+        let mut mistakes = Vec::new();
         for input in inputs {
             mistakes.push(find_mistake(&plugin, input).await?);
         }

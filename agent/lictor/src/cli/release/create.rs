@@ -43,7 +43,8 @@ pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
              sure that you have their private keys: sign with one of them too",
         );
     }
-    let (base_paths, mut bases) = (run.flags.all("base").to_vec(), Vec::new());
+    let base_paths = run.flags.all("base").to_vec();
+    let mut bases = Vec::new();
     for path in &base_paths {
         let base = read_base_builds(path, &manifest, &mut contents)?;
         if base.is_empty() && !manifest.builds.is_empty() {
@@ -158,7 +159,8 @@ fn read_base_builds(path: &str, manifest: &Manifest, contents: &mut ContentStore
 
 fn warn_of_omitted_deltas(run: &mut Invocation, path: &str, base: &BaseBuilds, manifest: &Manifest) {
     for (platform, earlier) in base {
-        let (binary, earlier) = (&manifest.builds[platform].binary, earlier.binary.content);
+        let binary = &manifest.builds[platform].binary;
+        let earlier = earlier.binary.content;
         if binary.content != earlier && binary.packages.iter().all(|package| package.base != Some(earlier)) {
             let reason = "it would be no smaller than the whole binary, which these nodes will download";
             warn(run, &format!("-base {path} adds no delta for the {platform} binary, because {reason}"));
@@ -215,7 +217,8 @@ impl ReleasePacker<'_> {
     /// if it is not.
     fn pack(&mut self, file: &ReleaseFile, base: Option<BlobRef>) -> io::Result<Option<Package>> {
         let contents = self.contents;
-        let (content, base_content) = (contents.get(&file.content), base.map(|base| contents.get(&base)));
+        let content = contents.get(&file.content);
+        let base_content = base.map(|base| contents.get(&base));
         let (encoding, bytes) = match base_content {
             Some(base_content) => (Encoding::Delta, release_package::pack_delta(base_content, content)?),
             None => release_package::pack_whole_file(content)?,

@@ -59,7 +59,8 @@ pub(super) fn check_empty_or_missing(directory: &str) -> Result<(), Failure> {
 
 /// Writes a release that only its owner can read. The manifest comes last, so an interruption leaves no release.
 pub(super) fn write_release(directory: &str, signed: &str, downloads: &ContentStore) -> Result<(), Failure> {
-    let (root, files) = (Path::new(directory), Path::new(directory).join(FILES_DIRECTORY));
+    let root = Path::new(directory);
+    let files = Path::new(directory).join(FILES_DIRECTORY);
     // The creation of the `files` subdirectory fails if another process has started to write a release to the same
     // directory.
     let claimed = fs::create_dir_all(root).and_then(|()| DirBuilder::new().mode(0o700).create(&files));

@@ -97,7 +97,8 @@ impl Distribution {
         contents: &mut ContentStore,
     ) -> Result<(), Failure> {
         let BinaryName { file, version, architecture, flavor } = *name;
-        let (platform, binary) = (format!("{architecture}-{flavor}"), source.read_verified(file)?);
+        let platform = format!("{architecture}-{flavor}");
+        let binary = source.read_verified(file)?;
         if let Some(actual) = elf_architecture(&binary).filter(|actual| *actual != architecture) {
             self.warnings.push(format!("{file} is a binary for {actual}, so {architecture} nodes cannot run it"));
         }
@@ -109,7 +110,8 @@ impl Distribution {
         } else {
             self.warnings.push(format!("the release has no plugins for {platform}, because {archive} is missing"));
         }
-        let (mut plugins, mut loadable) = (BTreeMap::new(), BTreeSet::new());
+        let mut plugins = BTreeMap::new();
+        let mut loadable = BTreeSet::new();
         for suffix in name.plugin_file_suffixes() {
             for (file, bytes) in &available {
                 if file
@@ -185,7 +187,8 @@ fn read_plugins(compressed: &[u8]) -> io::Result<BTreeMap<String, Vec<u8>>> {
     if GzDecoder::new(compressed).take(FILE_BYTES_MAX + 1).read_to_end(&mut unpacked)? as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other(format!("its content is larger than {} MiB", FILE_BYTES_MAX >> 20)));
     }
-    let (mut archive, mut plugins) = (tar::Archive::new(&unpacked[..]), BTreeMap::new());
+    let mut archive = tar::Archive::new(&unpacked[..]);
+    let mut plugins = BTreeMap::new();
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();

@@ -15,7 +15,8 @@ use crate::cli::plugin::single_argument;
 pub(super) fn show(run: &mut Invocation) -> Result<(), Failure> {
     let path = single_argument(run, "DIRECTORY")?;
     let release = directory::read_release(&path)?;
-    let (mut signers, mut problems) = (Vec::new(), Vec::new());
+    let mut signers = Vec::new();
+    let mut problems = Vec::new();
     for key in release.claimed_signers().collect::<BTreeSet<ReleaseKey>>() {
         let is_valid = release.is_signed_by(&key);
         signers.push(format!("{key} ({})", if is_valid { "valid" } else { "INVALID" }));
@@ -62,7 +63,8 @@ fn format_sizes(files: &[&ReleaseFile]) -> String {
     let download_bytes = |has_base: bool| -> u64 {
         files.iter().filter_map(|file| file.smallest_package(|_| has_base)).map(|package| package.blob.size).sum()
     };
-    let (whole, smallest) = (download_bytes(false), download_bytes(true));
+    let whole = download_bytes(false);
+    let smallest = download_bytes(true);
     let installed = format_size(files.iter().map(|file| file.content.size).sum());
     let delta =
         if smallest < whole { format!(", {} as the smallest delta", format_size(smallest)) } else { String::new() };

@@ -43,7 +43,9 @@ impl Url {
         };
         let without_authority = UrlParts { scheme: None, authority: "", target: rest };
         let parts = rest.strip_prefix("//").map_or(without_authority, UrlParts::after_scheme);
-        let (user, host, behind) = (parts.user().map(str::to_owned), parts.host(), parts.target);
+        let user = parts.user().map(str::to_owned);
+        let host = parts.host();
+        let behind = parts.target;
         // What looks like a port may be the start of a password.
         let hint = r#"invalid port "..." after host; in a password, write / as %2F and ? as %3F"#;
         check_host(host).map_err(|error| if behind.contains('@') { hint.to_owned() } else { error })?;

@@ -70,7 +70,8 @@ fn service_ids(world: &World) -> Vec<&str> {
 
 #[test]
 fn unchanged_discovery_results_cause_no_writes() {
-    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
+    let mut world = started_world();
+    let mut lan = Discoverer::new("lan");
     let tagged = |tags: [&str; 2]| DiscoveredService { tags: tags.map(String::from).into(), ..discovered_printer("a") };
     lan.run(&mut world, &[tagged(["x", "y"]), discovered_printer("b")]);
     world.advance_time(10 * SECOND);
@@ -87,7 +88,8 @@ fn unchanged_discovery_results_cause_no_writes() {
 
 #[test]
 fn a_missing_device_stays_registered_for_the_grace_period() {
-    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
+    let mut world = started_world();
+    let mut lan = Discoverer::new("lan");
     lan.run(&mut world, &[discovered_printer("a"), discovered_printer("b")]);
     // Failed runs do not start the grace period.
     world.advance_time(600 * SECOND);
@@ -105,7 +107,8 @@ fn a_missing_device_stays_registered_for_the_grace_period() {
 
 #[test]
 fn new_devices_do_not_displace_registered_services_at_the_service_limit() {
-    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
+    let mut world = started_world();
+    let mut lan = Discoverer::new("lan");
     lan.run(&mut world, &[discovered_printer("y"), discovered_printer("z")]);
     let reasons = lan.run(
         &mut world,
@@ -117,7 +120,9 @@ fn new_devices_do_not_displace_registered_services_at_the_service_limit() {
 
 #[test]
 fn a_discoverer_cannot_modify_services_or_checks_that_it_does_not_own() {
-    let (mut world, mut lan, mut lab) = (started_world(), Discoverer::new("lan"), Discoverer::new("lab"));
+    let mut world = started_world();
+    let mut lan = Discoverer::new("lan");
+    let mut lab = Discoverer::new("lab");
     lab.run(&mut world, &[discovered_printer("a")]);
     world.add_service("discover:lan:A", Vec::new());
     world.add_service("web", vec![ttl_check_spec("discover:lan:b:check:1", 9)]);
@@ -139,7 +144,8 @@ fn a_discoverer_cannot_modify_services_or_checks_that_it_does_not_own() {
 
 #[test]
 fn a_new_discovery_policy_applies_immediately_and_keeps_manually_added_checks() {
-    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
+    let mut world = started_world();
+    let mut lan = Discoverer::new("lan");
     lan.run(
         &mut world,
         &[discovered_printer("a"), DiscoveredService { address: "10.1.0.7".into(), ..discovered_printer("b") }],
@@ -154,7 +160,8 @@ fn a_new_discovery_policy_applies_immediately_and_keeps_manually_added_checks() 
 
 #[test]
 fn check_templates_are_filled_with_the_address_and_port_of_the_device() {
-    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
+    let mut world = started_world();
+    let mut lan = Discoverer::new("lan");
     let plugin = |config: &str| CheckKind::Plugin { plugin: "probe".into(), config: config.into() };
     let config = r#"{"a":"${address}","b":["http://${address}/","http://${address}:${port}"],"c":"${port}"}"#;
     lan.policy.checks = vec![check_template(plugin(config))];
@@ -221,7 +228,8 @@ proptest! {
             1..6,
         ),
     ) {
-        let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
+        let mut world = started_world();
+        let mut lan = Discoverer::new("lan");
         world.add_service("web", vec![ttl_check_spec("web", 900)]);
         let web = world.local.view().services["web"].clone();
         for (results, seconds) in runs {

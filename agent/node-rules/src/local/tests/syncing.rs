@@ -19,7 +19,8 @@ fn external_catalog_changes_are_reverted_within_two_minutes() {
     let leaders =
         Register { node, skip_node_update: true, service: Some(service("consul", &[])), checks: vec![health] };
     world.apply(Command::Register(Box::new(leaders)));
-    let (web, n1) = (Some("web".to_owned()), "n1".to_owned());
+    let web = Some("web".to_owned());
+    let n1 = "n1".to_owned();
     world.apply(Command::Deregister { node: n1, service_id: web, check_id: None });
 
     world.advance_time(120 * SECOND);

@@ -83,8 +83,8 @@ fn an_agent_also_selects_precompiled_code_for_future_wasm_engine_upgrades() {
         (49, PORTABLE_TARGET),
         (50, "x86_64"),
     ];
-    let (release, trusted) =
-        (release_with_variants(&all, &signing_key_from_seed(1)), [signing_key_from_seed(1).public()]);
+    let release = release_with_variants(&all, &signing_key_from_seed(1));
+    let trusted = [signing_key_from_seed(1).public()];
     assert_eq!(selected_variants(&release, 48, &trusted).unwrap(), ["aarch64/48.1", "portable/49.1"]);
     assert_eq!(selected_variants(&release, 49, &trusted).unwrap(), ["portable/49.1"]);
     assert_eq!(selected_variants(&release, 50, &trusted), Err(VariantError::Missing));
@@ -92,7 +92,8 @@ fn an_agent_also_selects_precompiled_code_for_future_wasm_engine_upgrades() {
 
 #[test]
 fn engine_48_2_runs_the_code_of_48_1_until_it_has_its_own() {
-    let (key, engine) = (signing_key_from_seed(1), EngineVersion { wasmtime: 48, revision: 2 });
+    let key = signing_key_from_seed(1);
+    let engine = EngineVersion { wasmtime: 48, revision: 2 };
     let selected = |release: &Release| {
         let platform = Platform { engine, architecture: "aarch64", compiles: false };
         let positions = release.manifest.select_variants(&platform, &[key.public()]).unwrap();

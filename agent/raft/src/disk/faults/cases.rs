@@ -267,7 +267,8 @@ async fn a_new_server_is_not_ready_until_it_has_caught_up() {
 async fn a_wiped_server_does_not_help_a_lagging_server_win_an_election() {
     let mut world = cluster_with_writes(3, 1).await;
     let leader = ALL_SERVERS.into_iter().find(|id| world.server(*id).leadership().is_self).unwrap();
-    let (lagging, wiped) = ((leader + 1) % 3, (leader + 2) % 3);
+    let lagging = (leader + 1) % 3;
+    let wiped = (leader + 2) % 3;
     world.stop(lagging).await;
     assert!(world.write(leader, &[10]).await);
     assert_eq!(world.server(leader).stats().term, 1);

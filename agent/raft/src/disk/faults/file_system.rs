@@ -176,7 +176,8 @@ impl FileSystem {
             for (start, old) in dirty {
                 let end = bytes.len().min(start + old.len());
                 let Some(block) = bytes.get_mut(*start..end) else { continue };
-                let (length, torn_at) = (block.len(), block.len().min(512 * random.random_range(1..8)));
+                let length = block.len();
+                let torn_at = block.len().min(512 * random.random_range(1..8));
                 match random.random_range(0..8) {
                     0 => block.fill(0),
                     1 => random.fill_bytes(block),
@@ -290,7 +291,8 @@ impl RandomAccessFile for FileHandle {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let (volume, range) = (self.files.volume(), offset as usize..offset as usize + out.len());
+        let volume = self.files.volume();
+        let range = offset as usize..offset as usize + out.len();
         out.copy_from_slice(volume.inodes[self.inode].bytes.get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
@@ -315,7 +317,8 @@ impl RandomAccessFile for FileHandle {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let (mut volume, start) = (self.files.volume(), offset as usize);
+        let mut volume = self.files.volume();
+        let start = offset as usize;
         let length = volume.inodes[self.inode].bytes.len().max(start + data.len());
         let Inode { bytes, dirty, .. } = volume.resize(self.inode, length)?;
         for block in (start / BLOCK_BYTES * BLOCK_BYTES..start + data.len()).step_by(BLOCK_BYTES) {

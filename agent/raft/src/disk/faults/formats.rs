@@ -80,7 +80,8 @@ fn migration_from_format_3_survives_a_power_cut_at_any_point() {
 
 #[test]
 fn migration_from_format_1_keeps_the_snapshot() {
-    let (files, state) = (golden_directory("format-2"), encoding::encode(&State::default()));
+    let files = golden_directory("format-2");
+    let state = encoding::encode(&State::default());
     let redb = legacy_database(&files);
     let transaction = redb.begin_write().unwrap();
     let id = 3u64.to_le_bytes();

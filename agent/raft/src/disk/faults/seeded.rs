@@ -64,7 +64,8 @@ async fn run_disk_outage_scenario(seed: u64, servers: usize) -> &'static str {
     } else if victims.len() == 1 && !restarts {
         // The other servers keep accepting writes, even if the faulty server was the leader. Once the faulty server
         // misses a write, it marks its state as stale and forwards requests to the leader.
-        let (victim, other) = (world.server(victims[0]), (victims[0] + 1) % servers);
+        let victim = world.server(victims[0]);
+        let other = (victims[0] + 1) % servers;
         world.files[victims[0]].fail_after(fault, 0);
         world.write(other, &[100_000]).await;
         sleep(Duration::from_secs(10)).await;
@@ -242,8 +243,10 @@ fn damage_random_files(world: &mut SimulatedCluster, id: usize) -> BTreeMap<Stri
 
 fn run_seeds(scenario: impl AsyncFn(u64) -> &'static str) {
     let variable = |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (first, count) = (variable("SEED", 0), variable("SEEDS", 60));
-    let (mut outcomes, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
+    let first = variable("SEED", 0);
+    let count = variable("SEEDS", 60);
+    let mut outcomes = BTreeMap::<_, u64>::new();
+    let mut failed = Vec::new();
     for seed in first..first + count {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         match catch_unwind(AssertUnwindSafe(|| runtime.block_on(scenario(seed)))) {

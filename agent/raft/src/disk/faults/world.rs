@@ -50,7 +50,8 @@ impl Disk for TimerDrivenDisk {
         {
             writer.push(committed, op, done);
         }
-        let (writer, delay) = (self.writer.clone(), Duration::from_millis(runtime::random() % 5));
+        let writer = self.writer.clone();
+        let delay = Duration::from_millis(runtime::random() % 5);
         tokio::spawn(async move {
             sleep(delay).await;
             writer.lock().unwrap().as_mut().map(Writer::flush)
@@ -151,9 +152,11 @@ impl SimulatedCluster {
     }
 
     pub fn open_disk(&self, id: usize) -> Result<Arc<dyn Disk>, String> {
-        let (files, on_damage) = (self.files[id].clone(), OnDamage::Repair { expects_other_voters: !self.bootstrap });
+        let files = self.files[id].clone();
+        let on_damage = OnDamage::Repair { expects_other_voters: !self.bootstrap };
         let writer = Writer::open(files.dir(), 256 << 10, on_damage).map_err(|error| error.to_string())?;
-        let (health, writer) = (writer.health(), Arc::new(Mutex::new(Some(writer))));
+        let health = writer.health();
+        let writer = Arc::new(Mutex::new(Some(writer)));
         Ok(Arc::new(TimerDrivenDisk { writer, committed: PendingCommit::default(), health, files }))
     }
 

@@ -209,7 +209,8 @@ async fn only_concurrent_writes_are_delayed_to_share_an_fsync() {
         answers
     };
     tokio::task::spawn_blocking(move || waiting.iter().for_each(|written| written.unwrap())).await.unwrap();
-    let (before, began) = (files.sync_count(), tokio::time::Instant::now());
+    let before = files.sync_count();
+    let began = tokio::time::Instant::now();
     futures_util::future::join_all((5..9).map(|index| submit(&disk, append(index)))).await;
 
     assert_eq!(files.sync_count(), before + 1);
@@ -238,7 +239,8 @@ async fn a_large_batch_goes_to_the_database_instead_of_the_journal() {
 
 #[tokio::test]
 async fn a_journal_from_another_database_is_rejected() {
-    let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(one.path()).await.unwrap();
     submit(&disk, Op::Append(vec![(1, Bytes::from([1]))])).await;
     FileDisk::open(other.path()).await.unwrap().close().await;

@@ -38,7 +38,8 @@ async fn a_slow_link_does_not_extend_the_lease_of_reads() {
 async fn a_follower_votes_for_another_server_only_after_the_lease() {
     let (wires, servers) = start_with_delay(0).await;
     wires.cut.lock().unwrap().extend(servers.iter().map(id_of));
-    let (voter, from) = (&servers[1], servers[2].inner.raft_id);
+    let voter = &servers[1];
+    let from = servers[2].inner.raft_id;
     let is_granted_after = async |ms| {
         sleep(Duration::from_millis(10)).await;
         sleep(Duration::from_millis(ms) - voter.last_contact().unwrap()).await;

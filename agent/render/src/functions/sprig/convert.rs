@@ -105,7 +105,8 @@ pub const FUNCTIONS: &[Function] = &[
     function("toString", 1, |_, given| Ok(Value::from(format_value(given.value(0))))),
     function("typeIs", 2, |_, given| Ok(Value::Bool(has_type(given.value(1), &given.text(0)?)))),
     function("typeIsLike", 2, |_, given| {
-        let (wanted, value) = (given.text(0)?, given.value(1));
+        let wanted = given.text(0)?;
+        let value = given.value(1);
         Ok(Value::Bool(has_type(value, &wanted) || has_type(value, &format!("*{wanted}"))))
     }),
     function("typeOf", 1, |_, given| Ok(Value::from(go_type_name(given.value(0))))),

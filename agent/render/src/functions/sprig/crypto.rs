@@ -60,7 +60,8 @@ pub const FUNCTIONS: &[Function] = &[
             let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
             text.ok_or_else(|| format!("the {what} is not base64-encoded PEM").into())
         };
-        let (certificate, key) = (decoded(0, "certificate")?, decoded(1, "private key")?);
+        let certificate = decoded(0, "certificate")?;
+        let key = decoded(1, "private key")?;
         scope.host.validate_certificate(&certificate, &key)?;
         Ok(Value::record(&CERTIFICATE_SHAPE, vec![Value::from(certificate), Value::from(key)]))
     }),

@@ -76,14 +76,17 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::string_list(items))
     }),
     function("split", 2, |_, given| {
-        let (separator, text) = (given.text(0)?, given.text(1)?);
+        let separator = given.text(0)?;
+        let text = given.text(1)?;
         numbered_parts(split_at_most(&text, &separator, usize::MAX))
     }),
     function("splitList", 2, |_, given| {
         Ok(Value::string_list(split_at_most(&given.text(1)?, &given.text(0)?, usize::MAX)))
     }),
     function("splitn", 3, |_, given| {
-        let (separator, most, text) = (given.text(0)?, given.integer(1)?, given.text(2)?);
+        let separator = given.text(0)?;
+        let most = given.integer(1)?;
+        let text = given.text(2)?;
         numbered_parts(split_at_most(&text, &separator, usize::try_from(most).unwrap_or(usize::MAX)))
     }),
     function("toStrings", 1, |_, given| Ok(Value::string_list(to_strings(given.value(0))))),

@@ -7,7 +7,8 @@ use crate::language::Value;
 
 pub const FUNCTIONS: &[Function] = &[
     function("randInt", 2, |scope, given| {
-        let (min, max) = (given.integer(0)?, given.integer(1)?);
+        let min = given.integer(0)?;
+        let max = given.integer(1)?;
         if max <= min {
             return Err("the maximum must be greater than the minimum".into());
         }

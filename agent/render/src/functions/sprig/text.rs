@@ -16,11 +16,14 @@ use crate::language::{FunctionError, Value, format_value};
 pub const FUNCTIONS: &[Function] = &[
     function("hello", 0, |_, _| Ok(Value::from("Hello!"))),
     function("abbrev", 2, |_, given| {
-        let (width, text) = (size_argument(given, 0)?, given.text(1)?);
+        let width = size_argument(given, 0)?;
+        let text = given.text(1)?;
         Ok(Value::from(abbreviate(&text, 0, width)))
     }),
     function("abbrevboth", 3, |_, given| {
-        let (offset, width, text) = (size_argument(given, 0)?, size_argument(given, 1)?, given.text(2)?);
+        let offset = size_argument(given, 0)?;
+        let width = size_argument(given, 1)?;
+        let text = given.text(2)?;
         Ok(Value::from(abbreviate(&text, offset, width)))
     }),
     function("camelcase", 1, |_, given| Ok(Value::from(to_pascal_case(&given.text(0)?)))),
@@ -72,7 +75,8 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::string_list(split_at_matches(pattern, &given.text(1)?, most)))
     }),
     function("repeat", 2, |_, given| {
-        let (count, text) = (count_argument(given, 0)?, given.text(1)?);
+        let count = count_argument(given, 0)?;
+        let text = given.text(1)?;
         if text.len().saturating_mul(count) > text_bytes_max() {
             return Err("the repeated text is too long: lower the repeat count".into());
         }
@@ -86,7 +90,9 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(quote_arguments(given, |text| format!("'{text}'"))))
     }),
     function("substr", 3, |_, given| {
-        let (start, end, text) = (given.integer(0)?, given.integer(1)?, given.text(2)?);
+        let start = given.integer(0)?;
+        let end = given.integer(1)?;
+        let text = given.text(2)?;
         let start = usize::try_from(start).unwrap_or(0);
         let end = usize::try_from(end).unwrap_or(usize::MAX);
         if start > end.min(text.chars().count()) {
@@ -110,7 +116,8 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(text.strip_suffix(&*given.text(0)?).unwrap_or(&text)))
     }),
     function("trunc", 2, |_, given| {
-        let (length, text) = (given.integer(0)?, given.text(1)?);
+        let length = given.integer(0)?;
+        let text = given.text(1)?;
         let count = text.chars().count();
         // A negative length keeps the end of the string.
         let skipped = if length < 0 { count.saturating_sub(length.unsigned_abs() as usize) } else { 0 };
@@ -180,7 +187,8 @@ fn quote_arguments(given: &Arguments<'_>, quote: fn(&str) -> String) -> String {
 
 /// Indents every line, including empty ones.
 fn indent_lines(given: &Arguments<'_>) -> Result<String, FunctionError> {
-    let (spaces, text) = (count_argument(given, 0)?, given.text(1)?);
+    let spaces = count_argument(given, 0)?;
+    let text = given.text(1)?;
     if spaces.saturating_mul(text.matches('\n').count() + 1) > text_bytes_max() {
         return Err("the indented text is too long".into());
     }

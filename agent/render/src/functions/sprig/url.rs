@@ -89,11 +89,16 @@ fn join_url(parts: &OrdMap<Key, Value>) -> Result<String, FunctionError> {
         Some(Value::Text(text)) => Ok(text.chars()),
         Some(other) => Err(wrong_type("string", other)),
     };
-    let (scheme, opaque, path) = (part("scheme")?, part("opaque")?, part("path")?);
-    let (query, fragment, userinfo) = (part("query")?, part("fragment")?, part("userinfo")?);
+    let scheme = part("scheme")?;
+    let opaque = part("opaque")?;
+    let path = part("path")?;
+    let query = part("query")?;
+    let fragment = part("fragment")?;
+    let userinfo = part("userinfo")?;
     let mut host = part("host")?;
     if host.is_empty() {
-        let (name, port) = (part("hostname")?, part("port")?);
+        let name = part("hostname")?;
+        let port = part("port")?;
         let name = if name.contains(':') && !name.starts_with('[') { format!("[{name}]").into() } else { name };
         host = if port.is_empty() { name } else { format!("{name}:{port}").into() };
     }

@@ -21,7 +21,8 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::record(&VERSION_SHAPE, vec![major, minor, patch, prerelease, metadata, original, shown]))
     }),
     function("semverCompare", 2, |_, given| {
-        let (constraint, text) = (given.text(0)?, given.text(1)?);
+        let constraint = given.text(0)?;
+        let text = given.text(1)?;
         let meets = satisfies_constraint(&constraint, &parse_version(&text)?);
         Ok(Value::Bool(meets.ok_or_else(|| format!("improper constraint: {constraint}"))?))
     }),
@@ -107,7 +108,8 @@ impl<'t> Version<'t> {
         if !is_valid {
             return None;
         }
-        let (mut numbers, mut given) = ([0; 3], None);
+        let mut numbers = [0; 3];
+        let mut given = None;
         let mut count = 0;
         for part in text.split('.') {
             let is_wildcard = is_constraint && matches!(part, "x" | "X" | "*");
@@ -119,7 +121,8 @@ impl<'t> Version<'t> {
             *numbers.get_mut(count)? = if given.is_none() { number } else { 0 };
             count += 1;
         }
-        let (prerelease, metadata) = (prerelease.unwrap_or_default(), metadata.unwrap_or_default());
+        let prerelease = prerelease.unwrap_or_default();
+        let metadata = metadata.unwrap_or_default();
         Some(Version { numbers, given: given.unwrap_or(count), prerelease, metadata })
     }
 

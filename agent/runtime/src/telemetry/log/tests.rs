@@ -121,7 +121,8 @@ fn a_stalled_subscriber_does_not_block_logging() {
 #[test]
 fn a_field_whose_value_is_none_is_omitted_from_the_log_line() {
     let text = capture_log(&options(Level::Info, false), |_| {
-        let (service, check) = (None::<&str>, Some("c 1"));
+        let service = None::<&str>;
+        let check = Some("c 1");
         tracing::info!(target: "agent_local::sync", service, check, "Synced check");
     });
     assert_eq!(text.trim_start(), "2026-01-02T15:04:05.007Z [INFO]  agent: Synced check: check=\"c 1\"\n");

@@ -56,7 +56,8 @@ fn document_names(trial: &StateHarness, collection: Collection) -> Vec<String> {
 
 #[test]
 fn replicated_acl_records_are_kept_in_sync_with_the_primary_datacenter() {
-    let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
+    let mut primary = StateHarness::new();
+    let mut other = StateHarness::new();
     put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "x"}));
     put(&mut primary, Collection::AclPolicy, "p2", "write", json!({"Rules": "y"}));
     put(&mut primary, Collection::AclToken, "t1", "secret", json!({"Policies": ["p1"]}));
@@ -83,7 +84,8 @@ fn replicated_acl_records_are_kept_in_sync_with_the_primary_datacenter() {
 
 #[test]
 fn replication_does_not_overwrite_locally_created_records() {
-    let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
+    let mut primary = StateHarness::new();
+    let mut other = StateHarness::new();
     put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "theirs"}));
     put(&mut primary, Collection::AclRole, "r1", "ops", json!({"Policies": ["p1"]}));
     put(&mut other, Collection::AclPolicy, "p9", "read", json!({"Rules": "ours"}));
@@ -106,7 +108,8 @@ fn config_entries_are_replicated_without_overwriting_local_ones() {
         all.map(|entry| format!("{} {} {}", entry.name, entry.string_field("Protocol"), entry.source))
             .collect::<Vec<_>>()
     };
-    let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
+    let mut primary = StateHarness::new();
+    let mut other = StateHarness::new();
     write(&mut primary, "web", "http");
     write(&mut primary, "db", "tcp");
     write(&mut other, "db", "grpc");
@@ -144,7 +147,8 @@ fn a_new_primary_owns_the_records_of_the_former_one() {
 
 #[test]
 fn a_skipped_record_is_an_error_until_the_conflict_ends() {
-    let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
+    let mut primary = StateHarness::new();
+    let mut other = StateHarness::new();
     for name in ["a", "b"] {
         put(&mut primary, Collection::AclPolicy, name, name, json!({}));
         put(&mut other, Collection::AclPolicy, &format!("own-{name}"), name, json!({}));
@@ -162,7 +166,8 @@ fn a_skipped_record_is_an_error_until_the_conflict_ends() {
 
 #[test]
 fn a_full_comparison_sends_little_more_than_the_changed_records() {
-    let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
+    let mut primary = StateHarness::new();
+    let mut other = StateHarness::new();
     let compare = |primary: &StateHarness, other: &mut StateHarness| {
         let summary = ReplicaSummary::of_replicas(&other.state, ACL_COLLECTIONS, "dc1").to_string();
         let mut listing = changed_records_since(&primary.state, ACL_COLLECTIONS, 0).value;

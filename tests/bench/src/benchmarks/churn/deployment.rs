@@ -35,8 +35,8 @@ type ResponseArrivals = Rc<RefCell<Vec<(u64, Instant)>>>;
 
 /// Measures the latency of every change at every watcher, and the server's CPU time per change.
 pub fn measure_rolling_deployment(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
-    let (server, instances) =
-        (ProcessUnderTest::start_and_wait(options, kind, LaunchMode::FastRaft)?, options.nodes / 10);
+    let server = ProcessUnderTest::start_and_wait(options, kind, LaunchMode::FastRaft)?;
+    let instances = options.nodes / 10;
     send_each_once(&server, SETUP_CONNECTIONS, instances, |number, request| encode_registration(number, "1", request))?;
     let mut clients = (0..options.agents).map(|_| start_client(options, &server)).collect::<io::Result<Vec<_>>>()?;
     clients.iter_mut().try_for_each(ProcessUnderTest::wait_for_leadership)?;
@@ -67,8 +67,9 @@ async fn deploy(
     }
     wait_for_index(1, &responses, &mut watchers).await?;
 
-    let (timer, start, address) =
-        (CpuTimer::start(server.id())?, Instant::now() + 5 * INSTANCE_UPDATE_INTERVAL, server.api());
+    let timer = CpuTimer::start(server.id())?;
+    let start = Instant::now() + 5 * INSTANCE_UPDATE_INTERVAL;
+    let address = server.api();
     // The writes have their own thread, so that reading responses does not delay them.
     let write = move || {
         Builder::new_current_thread()
@@ -115,7 +116,8 @@ async fn update_instances_on_schedule(server: SocketAddr, instances: u64, start:
 }
 
 async fn watch(client: SocketAddr, responses: ResponseArrivals) -> io::Result<()> {
-    let (mut connection, mut index) = (Connection::open(client).await?, 0);
+    let mut connection = Connection::open(client).await?;
+    let mut index = 0;
     loop {
         let mut request = Vec::new();
         wire::encode_get(&mut request, format_args!("/v1/health/service/web?passing&stale&index={index}"));
@@ -145,7 +147,8 @@ async fn wait_for_index(
 /// Returns one `(instance number, ModifyIndex)` pair for each service instance. Fails if the deployment has not updated
 /// every instance.
 async fn fetch_modify_index_per_instance(server: SocketAddr) -> io::Result<Vec<(u64, u64)>> {
-    let (mut connection, mut request) = (Connection::open(server).await?, Vec::new());
+    let mut connection = Connection::open(server).await?;
+    let mut request = Vec::new();
     wire::encode_get(&mut request, format_args!("/v1/health/service/web"));
     exchange(&mut connection, &request).await?;
     let instances: Vec<Value> = serde_json::from_slice(&connection.body)?;

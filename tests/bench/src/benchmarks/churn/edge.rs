@@ -34,7 +34,9 @@ pub fn measure_edge_dns_latency(options: &Options, kind: SystemKind) -> io::Resu
     server.configure(options, "profile = \"edge\"")?;
     populate_catalog(&server, options.nodes)?;
     server.wait_until_idle()?;
-    let (dns, address, start) = (server.dns(), server.address, Instant::now());
+    let dns = server.dns();
+    let address = server.address;
+    let start = Instant::now();
     let end = start + 2 * options.length;
     let lister = thread::spawn(move || run_catalog_load_until(address, end));
     let client =
@@ -56,7 +58,8 @@ pub fn measure_edge_dns_latency(options: &Options, kind: SystemKind) -> io::Resu
 /// Sends one client's share of the queries, and returns their latencies.
 fn measure_dns_latency_until(dns: SocketAddr, start: Instant, end: Instant) -> io::Result<Histogram> {
     let timer = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let (resolver, mut latencies) = (DnsQueryClient::new(dns)?, Histogram::new());
+    let resolver = DnsQueryClient::new(dns)?;
+    let mut latencies = Histogram::new();
     for due in (0..).map(|number| start + DNS_QUERY_INTERVAL * CLIENTS * number).take_while(|due| *due < end) {
         // If this query is already overdue, count its latency from its scheduled time. Otherwise, a long stall would
         // show up in only one sample.
@@ -74,7 +77,8 @@ fn measure_dns_latency_until(dns: SocketAddr, start: Instant, end: Instant) -> i
 
 /// Repeatedly changes the catalog and then lists the whole catalog, until `end`. Returns the number of listings.
 fn run_catalog_load_until(server: Ipv4Addr, end: Instant) -> io::Result<u32> {
-    let (mut writer, mut listings) = (ChurnWriter::new(server)?, 0);
+    let mut writer = ChurnWriter::new(server)?;
+    let mut listings = 0;
     while Instant::now() < end {
         writer.flip_check()?;
         writer.change_service_tags()?;

@@ -38,7 +38,8 @@ fn populate_catalog(server: &ProcessUnderTest, nodes: u64) -> io::Result<()> {
 }
 
 fn node_operations(number: u64, nodes: u64) -> Vec<Value> {
-    let (node, address) = (format!("n{number}"), address_of(number));
+    let node = format!("n{number}");
+    let address = address_of(number);
     let record = json!({"Node": node, "Address": address, "Meta": {"rack": (number % 40).to_string()}});
     let mut operations = vec![json!({"Node": {"Verb": "set", "Node": record}})];
     for slot in 0..INSTANCES_PER_NODE {
@@ -46,7 +47,8 @@ fn node_operations(number: u64, nodes: u64) -> Vec<Value> {
             (0, 0) => "big".to_owned(),
             _ => format!("svc{}", (number * INSTANCES_PER_NODE + slot) % nodes.div_ceil(5)),
         };
-        let (id, meta) = (format!("s{slot}"), json!({"v": (number % 50).to_string()}));
+        let id = format!("s{slot}");
+        let meta = json!({"v": (number % 50).to_string()});
         let service = json!({"ID": id, "Service": name, "Port": 80, "Tags": ["v1", "http"], "Meta": meta});
         let check = json!({"Node": node, "CheckID": format!("c{slot}"), "Name": "c", "ServiceID": id,
             "Status": "passing", "Output": "HTTP GET: 200 OK"});

@@ -92,7 +92,8 @@ fn measure(options: &Options, kind: SystemKind, nodes: u64) -> io::Result<Vec<(L
         (POPULATED_CATALOG_LABELS, CATALOG_SIZE_METRIC, nodes as f64),
         (POPULATED_CATALOG_LABELS, ANONYMOUS_MEMORY, bytes_to_mib(server.usage()?.anonymous)),
     ];
-    let (mut writer, mut reader) = (ChurnWriter::new(server.address)?, SetupClient::new(server.address)?);
+    let mut writer = ChurnWriter::new(server.address)?;
+    let mut reader = SetupClient::new(server.address)?;
     found.push((WRITE_WITHOUT_READ_LABELS, CPU_PER_REQUEST, cpu_us_per_operation(&server, || writer.flip_check())?));
     let reads: [(LabelsByCatalogSize, fn(&mut ChurnWriter) -> io::Result<()>, &str); 4] = [
         (PASSING_INSTANCES_LABELS, ChurnWriter::flip_check, "/v1/health/service/big?passing"),
@@ -125,7 +126,9 @@ fn measure(options: &Options, kind: SystemKind, nodes: u64) -> io::Result<Vec<(L
 /// Returns the server's CPU time for one operation, in microseconds. The first two runs are a warm-up.
 fn cpu_us_per_operation(server: &ProcessUnderTest, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
     operation().and_then(|()| operation())?;
-    let (timer, end, mut count) = (CpuTimer::start(server.id())?, Instant::now() + MEASUREMENT_DURATION, 0);
+    let timer = CpuTimer::start(server.id())?;
+    let end = Instant::now() + MEASUREMENT_DURATION;
+    let mut count = 0;
     while count < REPETITIONS_MIN || Instant::now() < end {
         operation()?;
         count += 1;
@@ -153,7 +156,8 @@ fn measure_reads_via_client_agent(
     for (line, path) in paths {
         let mut watchers = WatcherPool::start_watchers(client.api(), WatchMethod::Queries, WATCHER_COUNT, path)?;
         server.wait_until_idle()?;
-        let (timer, sent_before) = (CpuTimer::start(server.id())?, rpc_bytes_sent(server)?);
+        let timer = CpuTimer::start(server.id())?;
+        let sent_before = rpc_bytes_sent(server)?;
         for _ in 0..WATCHED_CHANGES {
             writer.flip_check()?;
             watchers.wait_for_all_responses()?;

@@ -96,7 +96,8 @@ fn measure_hub_restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Si
     let killed = Instant::now();
     hub.crash_and_restart(options)?;
     hub.wait_for_leadership()?;
-    let (mut failed, mut worst) = (0, Duration::ZERO);
+    let mut failed = 0;
+    let mut worst = Duration::ZERO;
     while !are_all_sites_connected(options, sites, killed, |connection| connection.since > killed)? {
         let sent = Instant::now();
         failed += u32::from(hub.caller.put("/v1/kv/local", b"x").is_err());
@@ -121,7 +122,8 @@ pub fn measure_three_server_hub(options: &Options, kind: SystemKind) -> io::Resu
     cluster.servers[0].pause(HUB_SETTLE_DELAY);
     let leader = cluster.leader()?;
     let victim = cluster.servers.remove(leader);
-    let (address, killed) = (victim.address, Instant::now());
+    let address = victim.address;
+    let killed = Instant::now();
     let moved = count_connections(&sites, |connection| connection.server == address);
     victim.kill()?;
     while !are_all_sites_connected(options, &sites, killed, |connection| connection.server != address)? {
@@ -141,7 +143,8 @@ fn enroll_sites(options: &Options, hub: &ProcessUnderTest) -> io::Result<Sites> 
     let invitation =
         String::from_utf8_lossy(&output.stdout).split_whitespace().find_map(Invitation::parse_site_invitation);
     let failure = || io::Error::other(format!("invite -site failed: {}", String::from_utf8_lossy(&output.stderr)));
-    let (sites, started) = (Sites::start(options.sites, &invitation.ok_or_else(failure)?)?, Instant::now());
+    let sites = Sites::start(options.sites, &invitation.ok_or_else(failure)?)?;
+    let started = Instant::now();
     while !are_all_sites_connected(options, &sites, started, |_| true)? {
         hub.pause(POLL_INTERVAL);
     }

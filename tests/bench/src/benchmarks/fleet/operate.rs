@@ -92,7 +92,8 @@ fn apply_fleet_revision(
     (character, blocks): (&str, &str),
     flags: &[&str],
 ) -> io::Result<()> {
-    let (directory, value) = (tempfile::tempdir()?, character.repeat(1024));
+    let directory = tempfile::tempdir()?;
+    let value = character.repeat(1024);
     let keys = format!(r#"keys "config/" {{ values = {{ prices = "{value}", currency = "EUR" }} }}"#);
     let text = format!("assignment \"all\" {{\n{keys}\n{blocks}\n}}\n");
     std::fs::write(directory.path().join("fleet.hcl"), text)?;
@@ -181,7 +182,9 @@ pub(super) fn measure_change_for_all_sites(
     sites: &Sites,
 ) -> io::Result<Vec<Figure>> {
     let most = (options.sites * 99).div_ceil(100);
-    let (bytes, cpu, started) = (sites.status().wan_bytes(), CpuTimer::start(hub.id())?, Instant::now());
+    let bytes = sites.status().wan_bytes();
+    let cpu = CpuTimer::start(hub.id())?;
+    let started = Instant::now();
     apply_fleet_revision(options, hub, ("b", ""), &[])?;
     wait_for_sites(options, hub, sites, |status| count_sites_updated_since(status, started))?;
     wait_until_revision_reported(options, hub, 2, most)?;
@@ -205,7 +208,8 @@ pub(super) fn measure_staged_rollout(
     hub: &mut ProcessUnderTest,
     sites: &Sites,
 ) -> io::Result<Vec<Figure>> {
-    let (cpu, started) = (CpuTimer::start(hub.id())?, Instant::now());
+    let cpu = CpuTimer::start(hub.id())?;
+    let started = Instant::now();
     apply_fleet_revision(options, hub, ("c", ""), &["-stages=1%,10%,100%", "-wait=1s"])?;
     wait_for_sites(options, hub, sites, |status| count_sites_updated_since(status, started))?;
     poll_hub_until(options, hub, "/v1/fleet/rollout", |status| status["Rollout"]["Phase"] == "complete")?;
@@ -222,7 +226,8 @@ pub(super) fn measure_values_delivery(
     if is_route_missing_in_baseline(options, hub, VALUES_PATH) {
         return Ok(Vec::new());
     }
-    let (cpu, started) = (CpuTimer::start(hub.id())?, Instant::now());
+    let cpu = CpuTimer::start(hub.id())?;
+    let started = Instant::now();
     apply_fleet_revision(options, hub, ("c", r#"values "all" { interval = "5m" }"#), &[])?;
     wait_for_sites(options, hub, sites, |status| status.with_values.len())?;
     let time = started.elapsed();
@@ -264,7 +269,10 @@ fn measure_queries(
             continue;
         }
         let messages = sites.status().messages;
-        let (cpu, started, mut times, mut body) = (CpuTimer::start(hub.id())?, Instant::now(), Vec::new(), Vec::new());
+        let cpu = CpuTimer::start(hub.id())?;
+        let started = Instant::now();
+        let mut times = Vec::new();
+        let mut body = Vec::new();
         while times.len() < QUERY_REPETITIONS_MIN || started.elapsed() < QUERY_MEASUREMENT_DURATION_MIN {
             let sent = Instant::now();
             for path in paths {

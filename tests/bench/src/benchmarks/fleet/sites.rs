@@ -107,7 +107,9 @@ fn spawn_sites(
     invitation: &Invitation,
     status: &Arc<Mutex<FleetStatus>>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let (env, mut endpoints, mut sites) = (Env::real(), Vec::new(), Vec::new());
+    let env = Env::real();
+    let mut endpoints = Vec::new();
+    let mut sites = Vec::new();
     let dials = Arc::new(Semaphore::new(CONCURRENT_DIALS_MAX));
     for number in 0..count {
         let name = format!("shop-{number}");
@@ -129,7 +131,9 @@ fn spawn_sites(
             ticket: String::new(),
             wall_ms: 0,
         };
-        let (dialer, dials, status) = (endpoint.dialer(), Arc::clone(&dials), Arc::clone(status));
+        let dialer = endpoint.dialer();
+        let dials = Arc::clone(&dials);
+        let status = Arc::clone(status);
         sites.push(Site { number, env: env.clone(), dialer, dials, hello, status });
     }
     tokio::spawn(start_gradually(sites, invitation.wan_addresses()));
@@ -149,7 +153,8 @@ async fn start_gradually(sites: Vec<Site>, addresses: Vec<String>) {
 
 fn create_site_tls(site: &str, now_ms: u64) -> Result<WanTls, Box<dyn Error + Send + Sync>> {
     let validity = Validity { from_ms: now_ms, until_ms: now_ms + 86_400_000 };
-    let (ca, name) = (create_ca(site, &[], validity)?, format!("server.{site}.consul"));
+    let ca = create_ca(site, &[], validity)?;
+    let name = format!("server.{site}.consul");
     let names = CertificateNames { common_name: name.clone(), dns_names: vec![name], ..CertificateNames::default() };
     let leaf = SigningCa::read(ca.certificate.as_bytes(), ca.key.as_bytes())?.issue(&names, validity)?;
     Ok(WanTls::from_pem(&leaf.certificate, &leaf.key, &ca.certificate)?)
@@ -170,7 +175,8 @@ struct Site {
 impl Site {
     /// Runs the site. The `enrollment` permit is released after the first attempt to connect.
     async fn run(mut self, addresses: Vec<String>, mut enrollment: Option<OwnedSemaphorePermit>) {
-        let (mut schedule, mut bundle) = (HubDialSchedule::new(self.env.random.u64()), Bundle::default());
+        let mut schedule = HubDialSchedule::new(self.env.random.u64());
+        let mut bundle = Bundle::default();
         let mut replacement: Option<FailoverConnection> = None;
         loop {
             let (dialed, address) = if let Some((uplink, address)) = replacement.take() {
@@ -187,7 +193,8 @@ impl Site {
             drop(enrollment.take());
             let (outcome, error) = match attempt {
                 Ok((uplink, HandshakeResponse::Accepted(welcome))) => {
-                    let (since, has_alternative) = (Instant::now(), welcome.server_addresses.len() > 1);
+                    let since = Instant::now();
+                    let has_alternative = welcome.server_addresses.len() > 1;
                     (self.hello.invitation, self.hello.ticket) = (None, welcome.ticket);
                     let servers = has_alternative.then_some(addresses.as_slice());
                     replacement = self.run_connection(&uplink, &mut bundle, &address, servers).await;
@@ -258,7 +265,8 @@ impl Site {
                 let _ = write_wan_message(&mut stream, Ok(Vec::new())).await;
             }
         };
-        let (addresses, random) = (servers.unwrap_or_default(), self.env.random.u64());
+        let addresses = servers.unwrap_or_default();
+        let random = self.env.random.u64();
         let search = move |number: usize| self.dial_other_server(failover_address(addresses, address, random, number));
         let replacement = tokio::select! {
             biased;

@@ -113,10 +113,12 @@ pub(super) async fn run_simulated_site(
     };
     let reporting = async {
         write_wan_message(&mut reports, postcard::to_vec(&SiteRequest::Reports)).await?;
-        let (mut pacer, mut answered) = (ReportPacer::default(), 0);
+        let mut pacer = ReportPacer::default();
+        let mut answered = 0;
         loop {
             let (applied, converged, request) = *changes.borrow_and_update();
-            let (now, report) = (env.now(), build_site_report(site, applied, converged));
+            let now = env.now();
+            let report = build_site_report(site, applied, converged);
             let is_requested = request != std::mem::replace(&mut answered, request);
             let step = if is_requested {
                 PacingDecision::Send(pacer.record_sent(now, report))

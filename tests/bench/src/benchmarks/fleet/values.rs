@@ -38,7 +38,8 @@ pub(super) async fn send_batches(uplink: &Uplink, env: &Env, delivered: impl Fn(
     let message = postcard::to_vec(&SiteRequest::Ping).map(|head| [head, request].concat());
     write_wan_message(&mut stream, message).await?;
     read_wan_message(&mut stream).await?;
-    let (mut encoder, mut sequence) = (BatchEncoder::default(), 0);
+    let mut encoder = BatchEncoder::default();
+    let mut sequence = 0;
     loop {
         sequence += 1;
         let payload = encoder.encode(&build_batch(sequence)?);

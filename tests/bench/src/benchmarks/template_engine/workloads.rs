@@ -115,7 +115,8 @@ pub const WORKLOADS: &[Workload] = &[
         )
     },
     key_change(["one change in a `for_each` of 100 files", "one change in a `for_each` of 1 000 files"], |size| {
-        let (elements, contents) = (format!("sprig_until {size}"), r#"{{ key (print "b/k" .) }}"#);
+        let elements = format!("sprig_until {size}");
+        let contents = r#"{{ key (print "b/k" .) }}"#;
         let block = json!({"for_each": elements, "contents": contents, "destination": "out/k{{ . }}"});
         Setup { templates: vec![block], ..file_per_key(size) }
     }),
@@ -151,7 +152,8 @@ fn instance(number: u64) -> Write {
 }
 
 fn register(number: u64, port: &str) -> Write {
-    let (node, address) = (format!("n{number}"), format!("10.0.{}.{}", number / 250, number % 250 + 1));
+    let node = format!("n{number}");
+    let address = format!("10.0.{}.{}", number / 250, number % 250 + 1);
     let body =
         format!(r#"{{"Node": "{node}", "Address": "{address}", "Service": {{"Service": "web", "Port": {port}}}}}"#);
     ("/v1/catalog/register".to_owned(), body)

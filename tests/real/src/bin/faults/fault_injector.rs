@@ -47,7 +47,8 @@ impl FaultInjector {
         // Draw the same random numbers regardless of which server is the leader, so that a seed always produces the
         // same faults.
         let fault = FAULTS[usize::try_from(self.random_below(FAULTS.len() as u64)).expect("a small number")];
-        let (hits_leader, any) = (self.random_below(2) == 0, self.random_below(pool.clients().end as u64));
+        let hits_leader = self.random_below(2) == 0;
+        let any = self.random_below(pool.clients().end as u64);
         let lasts = Duration::from_millis(
             FAULT_DURATION_MS.start + self.random_below(FAULT_DURATION_MS.end - FAULT_DURATION_MS.start),
         );

@@ -122,7 +122,8 @@ impl KvSubscriber {
             return Err(io::Error::other(format!("status {status}")));
         }
         self.copy.lock_state().streams += 1;
-        let (mut text, mut events) = (Vec::new(), 0);
+        let mut text = Vec::new();
+        let mut events = 0;
         while events < events_max {
             match connection.read_chunk()? {
                 last if last.is_empty() => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -192,7 +193,8 @@ impl KvReplica {
             return Err(format!("{self} was told {event:?}"));
         };
         let list = |name: &str| news[name].as_array().cloned().ok_or_else(|| format!("{self} was told {event:?}"));
-        let (deleted, changed) = (list("Deleted")?, list("Changed")?);
+        let deleted = list("Deleted")?;
+        let changed = list("Changed")?;
         let mut told = self.lock_state();
         if index < told.index {
             return Err(format!("the events of follower {} went from {} back to {index}", self.place + 1, told.index));
@@ -221,7 +223,8 @@ impl KvReplica {
             let is_older = |told: &mut ReplicaState| told.index < index;
             let told = self.is_newer.wait_timeout_while(self.lock_state(), DELIVERY_TIMEOUT, is_older);
             let told = told.unwrap_or_else(PoisonError::into_inner).0;
-            let (at, differences) = (told.index, told.check_entries_equal(&entries));
+            let at = told.index;
+            let differences = told.check_entries_equal(&entries);
             drop(told);
             // Retry if the index has changed. A write that timed out at the client may have been applied after the
             // first read.
@@ -241,7 +244,8 @@ impl fmt::Display for KvReplica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let KvReplica { prefix, place, .. } = self;
         let ReplicaState { entries, events, streams, resets, compared, .. } = &*self.lock_state();
-        let (keys, number) = (entries.len(), place + 1);
+        let keys = entries.len();
+        let number = place + 1;
         write!(f, "follower {number} of {prefix:?}: {keys} keys, {events} events, {streams} streams, ")?;
         write!(f, "{resets} resets, {compared} times compared")
     }

@@ -59,7 +59,10 @@ pub fn start(record: &Arc<WorkloadRecorder>, place: usize, host: &Host) -> Vec<J
         connection: None,
         random: StdRng::seed_from_u64(number * 1_000 + place as u64),
     };
-    let (keys, keys_of_own, services, watcher) = (user(1), user(2), user(3), user(4));
+    let keys = user(1);
+    let keys_of_own = user(2);
+    let services = user(3);
+    let watcher = user(4);
     drop(thread::spawn(move || watcher.watch()));
     vec![
         thread::spawn(move || keys.exercise_shared_keys()),
@@ -211,7 +214,8 @@ impl WorkloadClient {
 
     /// Writes or removes a record. Returns `None` if the outcome is unknown.
     fn write_or_remove_record(&mut self, kind: RecordKind, name: u64, value: Option<u64>) -> Option<()> {
-        let (place, record) = (self.place, format_record_name(kind, self.place, name));
+        let place = self.place;
+        let record = format_record_name(kind, self.place, name);
         let (method, path, body) = match (kind, value) {
             (RecordKind::Key, Some(value)) => ("PUT", format!("/v1/kv/{record}"), value.to_string()),
             (RecordKind::Key, None) => ("DELETE", format!("/v1/kv/{record}"), String::new()),

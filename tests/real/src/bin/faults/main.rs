@@ -42,7 +42,9 @@ fn main() -> ExitCode {
         let given = std::env::args().nth(place).map(|text| text.parse().expect("usage: faults MINUTES SEED CLIENTS"));
         given.unwrap_or(default)
     };
-    let (minutes, seed, clients) = (number(1, 30), number(2, 1), number(3, 2));
+    let minutes = number(1, 30);
+    let seed = number(2, 1);
+    let clients = number(3, 2);
     let clients = usize::try_from(clients).expect("a small number of clients");
     println!("{minutes} minutes, seed {seed}: {SERVERS} servers, {clients} clients, a fault every {FAULT_INTERVAL:?}");
     let length = Duration::from_secs(60 * minutes);

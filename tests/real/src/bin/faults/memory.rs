@@ -59,7 +59,8 @@ impl PeakMemoryTracker {
     /// Returns a message for each agent that exceeded its budget.
     pub fn budget_violations(&self) -> Vec<String> {
         let over = |(place, most): (usize, &MemoryUsage)| {
-            let (most, budget) = (most.anonymous, self.budget_kib(place));
+            let most = most.anonymous;
+            let budget = self.budget_kib(place);
             (most > budget)
                 .then(|| format!("{} had {most} KiB of its own, and {budget} are allowed", self.agent_name(place)))
         };
@@ -69,7 +70,8 @@ impl PeakMemoryTracker {
     /// Returns a report with one line per agent.
     pub fn report(&self) -> String {
         let line = |(place, most): (usize, &MemoryUsage)| {
-            let (name, budget) = (self.agent_name(place), self.budget_kib(place));
+            let name = self.agent_name(place);
+            let budget = self.budget_kib(place);
             let MemoryUsage { resident, anonymous } = most;
             format!("{name}: at most {resident} KiB resident, {anonymous} KiB of that its own, of {budget}\n")
         };

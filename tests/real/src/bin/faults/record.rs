@@ -184,7 +184,8 @@ impl WorkloadRecorder {
     /// Returns the total statistics of all rounds of fault injection.
     pub fn summary(&self) -> String {
         let inner = self.inner();
-        let (records, checked) = (inner.ledger.len(), inner.checked);
+        let records = inner.ledger.len();
+        let checked = inner.checked;
         format!("{}; {records} records compared, {checked} operations in order", inner.counts[1])
     }
 

@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn a_removed_site_returns_only_by_its_whole_fingerprint() {
     let shop = Shop::open("");
-    let (_till, _stolen) = (shop.add_till("till", 11), shop.add_till("stolen", 12));
+    let _till = shop.add_till("till", 11);
+    let _stolen = shop.add_till("stolen", 12);
     shop.hub.run_ok("lictor site remove -node=stolen shop");
     shop.hub.run_ok("echo no | script -qc 'lictor site remove shop' /dev/null | grep 'Nothing was changed'");
     assert!(shop.hub.run_ok("lictor site remove shop 2>&1").contains("site shop is online"));
@@ -23,7 +24,8 @@ fn a_removed_site_returns_only_by_its_whole_fingerprint() {
 #[test]
 fn a_wiped_till_and_a_spare_with_an_expired_invitation_are_admitted() {
     let shop = Shop::open("");
-    let (till, expired) = (shop.add_till("till", 11), shop.hub.run_ok("lictor invite -site -ttl=1s"));
+    let till = shop.add_till("till", 11);
+    let expired = shop.hub.run_ok("lictor invite -site -ttl=1s");
     reboot(&till, "rm -r ./*");
     let device = shop.rejected("till");
     shop.refuses("site approve -node=till shop", "no matching client agent");

@@ -46,7 +46,8 @@ fn a_site_returns_after_each_file_is_truncated() {
 #[test]
 fn a_repair_says_what_it_loses_asks_keeps_the_files_and_is_audited() {
     let shop = Shop::open(r#"-allow-repair -hcl='audit { enabled = true sink "a" { path = "/run/audit.json" } }'"#);
-    let (_till, _stolen) = (shop.add_till("till", 11), shop.add_till("stolen", 12));
+    let _till = shop.add_till("till", 11);
+    let _stolen = shop.add_till("stolen", 12);
     shop.refuses("site repair -yes -action=reset shop", "no server reports that it is broken");
     write_receipts(&shop);
     // The site is now older than the rollout of the first revision.

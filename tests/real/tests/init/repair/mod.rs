@@ -34,8 +34,10 @@ struct Shop {
 
 impl Shop {
     fn open(flags: &str) -> Shop {
-        let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
-        let (hub, lan) = (internet.add(Machine::boot("hub", Some(&image)), 2), internet.add_lan(10));
+        let internet = SimulatedInternet::with_names(&[]);
+        let image = disk_image_with_lictor();
+        let hub = internet.add(Machine::boot("hub", Some(&image)), 2);
+        let lan = internet.add_lan(10);
         hub.run_ok(&format!("lictor init -start -datacenter=hub; {SET_TOKEN_ENV_COMMAND}"));
         let invitation = hub.run_ok("lictor invite -site -clients=2 -label=ring=1");
         let key = hub.run_ok("lictor release keygen -out=key");
@@ -137,7 +139,8 @@ fn reboot(machine: &Machine, script: &str) {
 fn for_each_data_file(machine: &Machine, damage: impl Fn(&str)) -> Vec<String> {
     let list =
         format!("cd {DATA}; find . -type f ! -path '*damaged*' ! -name 'agent.[lp][oi][gd]' ! -name '*.corrupt'");
-    let (mut done, kind) = (Vec::new(), |file: &str| file.split("snapshot").next().unwrap_or(file).to_owned());
+    let mut done = Vec::new();
+    let kind = |file: &str| file.split("snapshot").next().unwrap_or(file).to_owned();
     // The record comes last: its loss puts the release on trial again, and further damage would then postpone it.
     let order = |file: &&str| (file.ends_with("releases/record.json"), file.to_string());
     while let Some(file) = machine.run_ok(&list).lines().filter(|file| !done.contains(&kind(file))).min_by_key(order) {

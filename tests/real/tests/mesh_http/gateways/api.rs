@@ -59,8 +59,10 @@ fn an_api_gateway_forwards_requests_according_to_the_rules_of_its_routes() {
 
 #[test]
 fn a_listener_selects_its_certificate_by_sni() {
-    let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
-    let (_backend, hosts) = (mesh.add_instance("api", "api"), ["a.test", "b.test"]);
+    let mesh = Mesh::with_gateways("");
+    let directory = tempfile::tempdir().unwrap();
+    let _backend = mesh.add_instance("api", "api");
+    let hosts = ["a.test", "b.test"];
     mesh.register_gateway("api-gateway", 0);
     mesh.write_config_entry(&https_gateway("inline-certificate", &hosts));
     mesh.write_config_entry(&http_route(json!([{"Services": [{"Name": "api"}]}])));
@@ -91,7 +93,8 @@ fn a_gateway_reloads_key_files_and_rejects_files_outside_the_key_directory() {
     let files = |chain: &Path, key: &Path| json!({"Kind": "file-system-certificate", "Name": "files", "Certificate": chain, "PrivateKey": key});
 
     write_self_signed_certificate(other.path(), "a.test");
-    let (chain, link) = (other.path().join("a.test.pem"), allowed.path().join("link.key"));
+    let chain = other.path().join("a.test.pem");
+    let link = allowed.path().join("link.key");
     std::os::unix::fs::symlink(other.path().join("a.test.key"), &link).unwrap();
     mesh.write_config_entry(&files(&chain, &link));
     poll_until(AGENT_TIMEOUT, "the listener", || mesh.open_connection(TLS_GATEWAY_PORT).ok());
@@ -111,11 +114,13 @@ fn reading_a_private_key_requires_mesh_write_permission_or_the_gateway_token() {
     let acl = format!(
         r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT_TOKEN}" default = "{ROOT_TOKEN}" }} }}"#
     );
-    let (mut mesh, directory) = (Mesh::with_gateways(&acl), tempfile::tempdir().unwrap());
+    let mut mesh = Mesh::with_gateways(&acl);
+    let directory = tempfile::tempdir().unwrap();
     let certificate = inline_certificate(directory.path(), "a.test");
     mesh.write_config_entry(&certificate);
     mesh.write_config_entry(&https_gateway("inline-certificate", &["a.test"]));
-    let (address, key) = (mesh.agent.address, text(&certificate["PrivateKey"]).lines().nth(1).unwrap());
+    let address = mesh.agent.address;
+    let key = text(&certificate["PrivateKey"]).lines().nth(1).unwrap();
     let token = |name: &str, rules: &str| -> Value {
         mesh.send_api_write("PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules}));
         let created =
@@ -126,8 +131,8 @@ fn reading_a_private_key_requires_mesh_write_permission_or_the_gateway_token() {
         "reader",
         r#"operator = "read" service_prefix "" { policy = "read" } service "web" { policy = "write" }"#,
     );
-    let (writer, gateway) =
-        (token("writer", r#"mesh = "write""#), token("gateway", r#"service "gw" { policy = "write" }"#));
+    let writer = token("writer", r#"mesh = "write""#);
+    let gateway = token("gateway", r#"service "gw" { policy = "write" }"#);
     for (path, expected) in [
         ("config/inline-certificate/a.test", [(200, false), (200, true), (403, false)]),
         ("config/inline-certificate", [(200, false), (200, true), (200, false)]),
@@ -206,7 +211,8 @@ fn a_gateway_logs_each_listener_that_it_opens_or_closes() {
 
 #[test]
 fn config_commands_explain_why_a_route_or_listener_does_not_work() {
-    let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
+    let mesh = Mesh::with_gateways("");
+    let directory = tempfile::tempdir().unwrap();
     let config = |verb: &str, kind: &str, name: &str| {
         let (succeeded, output) =
             mesh.agent.run_cli(&["config", verb, &format!("-kind={kind}"), &format!("-name={name}")]);
@@ -230,9 +236,11 @@ fn config_commands_explain_why_a_route_or_listener_does_not_work() {
         assert!(output.contains(expected) && output.contains("Warning") != expected.is_empty(), "{output}");
     }
 
-    let (key, mut expired) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut expired = rcgen::CertificateParams::default();
     expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
-    let (chain, key) = (expired.self_signed(&key).unwrap().pem(), key.serialize_pem());
+    let chain = expired.self_signed(&key).unwrap().pem();
+    let key = key.serialize_pem();
     mesh.write_config_entry(
         &json!({"Kind": "inline-certificate", "Name": "old", "Certificate": chain, "PrivateKey": key}),
     );

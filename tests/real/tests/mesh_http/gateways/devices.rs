@@ -18,7 +18,8 @@ const API_GATEWAY_PORT: u16 = 8082;
 /// Answers one request, and closes the connection without reading the rest of the request.
 fn serve_one_device_request(mut stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let (mut reader, mut echo) = (BufReader::new(stream.try_clone()?), String::new());
+    let mut reader = BufReader::new(stream.try_clone()?);
+    let mut echo = String::new();
     while reader.read_line(&mut echo)? > 2 {}
     let head = match echo.split(' ').nth(1).unwrap_or_default() {
         "/reject" => "HTTP/1.1 413 Too Large",
@@ -122,7 +123,8 @@ fn start_mesh_with_device() -> Mesh {
 
 #[test]
 fn a_client_receives_an_upload_rejection_even_if_it_sends_the_whole_body_first() {
-    let (mesh, upload) = (start_mesh_with_device(), "x".repeat(16 << 20));
+    let mesh = start_mesh_with_device();
+    let upload = "x".repeat(16 << 20);
     for port in DEVICE_ACCESS_PORTS {
         let response = mesh.send_to(port, "PUT /reject", "", &upload).unwrap();
         assert_eq!((response.status, response.header("connection")), (413, Some("close")), "{port}");
@@ -131,7 +133,8 @@ fn a_client_receives_an_upload_rejection_even_if_it_sends_the_whole_body_first()
 
 #[test]
 fn an_http2_client_receives_a_413_when_a_device_rejects_an_upload() {
-    let (mesh, upload) = (start_mesh_with_device(), tempfile::NamedTempFile::new().unwrap());
+    let mesh = start_mesh_with_device();
+    let upload = tempfile::NamedTempFile::new().unwrap();
     upload.as_file().set_len(16 << 20).unwrap();
     for port in DEVICE_ACCESS_PORTS.repeat(5) {
         let mut curl = Command::new("curl");
@@ -236,7 +239,8 @@ fn x_forwarded_prefix_is_set_by_routes_and_cannot_be_forged_by_clients() {
 
 #[test]
 fn an_http2_upload_gets_100_continue_or_the_whole_rejection() {
-    let (mesh, upload) = (start_mesh_with_device(), tempfile::NamedTempFile::new().unwrap());
+    let mesh = start_mesh_with_device();
+    let upload = tempfile::NamedTempFile::new().unwrap();
     upload.as_file().set_len(16 << 20).unwrap();
     for port in DEVICE_ACCESS_PORTS {
         for (path, flags, status) in [

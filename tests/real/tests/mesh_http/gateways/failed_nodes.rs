@@ -28,12 +28,14 @@ struct TwoNodes {
 }
 
 fn start_two_nodes() -> TwoNodes {
-    let (mesh, data) = (Mesh::with_gateways(""), tempfile::tempdir().expect("a temporary directory"));
+    let mesh = Mesh::with_gateways("");
+    let data = tempfile::tempdir().expect("a temporary directory");
     let sidecars = ["-hcl=connect { sidecars = true }"];
     let mut agent = Agent::start_member(data.path(), "c1", unique_address(), &[mesh.agent.address], &sidecars);
     agent.wait_for_line("Adding server");
     let other = Mesh { agent };
-    let (api, external) = (other.add_instance("api", "api"), Backend::start(other.agent.address, "external"));
+    let api = other.add_instance("api", "api");
+    let external = Backend::start(other.agent.address, "external");
     other.send_api_write("PUT", "/v1/agent/service/register", &json!({"Name": "external", "Port": external.port}));
     mesh.register_caller(&[
         mesh.upstream_definition("api", UPSTREAM_PORT),
@@ -90,7 +92,8 @@ impl TwoNodes {
 fn in_flight_requests_survive_node_maintenance_but_are_aborted_when_the_node_fails() {
     let nodes = start_two_nodes();
     let start = |port| nodes.start_request(port, "POST /hang HTTP/1.1\r\nHost: api\r\n\r\n");
-    let (requests, mut tcp) = (HTTP_PORTS.map(start), start(TCP_GATEWAY_PORT));
+    let requests = HTTP_PORTS.map(start);
+    let mut tcp = start(TCP_GATEWAY_PORT);
     poll_until(AGENT_TIMEOUT, "all requests at the services", || {
         (nodes.api.request_count("POST /hang") + nodes.external.request_count("POST /hang") == 4).then_some(())
     });
@@ -142,7 +145,8 @@ fn streaming_responses_and_upgraded_connections_end_when_their_node_fails() {
 fn a_request_to_an_offline_site_fails_without_waiting() {
     let hub = Mesh::start_with_flags(&["-datacenter=hub"]);
     let (_, invitation) = hub.agent.run_cli(&["invite", "-site"]);
-    let (invitation, keep_alive) = (invitation.lines().next().unwrap(), r#"-hcl=wan { keep_alive = "5s" }"#);
+    let invitation = invitation.lines().next().unwrap();
+    let keep_alive = r#"-hcl=wan { keep_alive = "5s" }"#;
     let site = Mesh::start_with_flags(&["-datacenter=shop", "-retry-join-wan", invitation, keep_alive]);
     let _backend = site.add_instance("api", "api");
     let mut upstream = hub.upstream_definition("api", UPSTREAM_PORT);

@@ -115,8 +115,10 @@ fn a_listener_enforces_its_connection_limit() {
 
 #[test]
 fn the_gateway_certificate_covers_the_currently_configured_hosts() {
-    let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
-    let (_backend, ca) = (mesh.add_instance("api", "api"), directory.path().join("ca.pem"));
+    let mesh = Mesh::with_gateways("");
+    let directory = tempfile::tempdir().unwrap();
+    let _backend = mesh.add_instance("api", "api");
+    let ca = directory.path().join("ca.pem");
     fs::write(&ca, text(&get(mesh.agent.address, "/v1/connect/ca/roots")["Roots"][0]["RootCert"])).unwrap();
     mesh.register_gateway("ingress-gateway", 0);
     for (host, hosts) in [("api.ingress.dc1.consul", json!([])), ("api.test", json!(["api.test"]))] {

@@ -31,7 +31,8 @@ impl Mesh {
 
     /// Starts an agent like [`Mesh::with_gateways`], but runs the binary through `command`.
     fn with_gateways_using_command(command: std::process::Command, hcl: &str) -> Mesh {
-        let (usual, hcl) = ("-hcl=connect { sidecars = true gateways = true }", format!("-hcl={hcl}"));
+        let usual = "-hcl=connect { sidecars = true gateways = true }";
+        let hcl = format!("-hcl={hcl}");
         let mut agent = Agent::spawn(
             command,
             real::address::unique_address(),

@@ -126,7 +126,8 @@ fn a_terminating_gateway_uses_mutual_tls_and_verifies_the_service_certificate() 
 
 #[test]
 fn a_gateway_stops_sending_plaintext_on_open_connections_once_a_service_requires_tls() {
-    let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
+    let mesh = Mesh::with_gateways("");
+    let directory = tempfile::tempdir().unwrap();
     let backend = Backend::start(mesh.agent.address, "bank");
     register_external_service(&mesh, "bank", (mesh.agent.address, backend.port).into());
     mesh.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);

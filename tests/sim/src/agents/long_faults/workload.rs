@@ -73,7 +73,8 @@ impl Workload {
         self.put("/v1/catalog/register", json!({"Node": "outside", "Address": "192.0.2.1"})).await;
         self.put("/v1/kv/unchanged", json!(1)).await;
         let expiring_token = text_field(&self.put("/v1/acl/token", json!({"ExpirationTTL": "1h"})).await, "AccessorID");
-        let (renewed_session, abandoned_session) = (self.create_session().await, self.create_session().await);
+        let renewed_session = self.create_session().await;
+        let abandoned_session = self.create_session().await;
         for agent in 0..self.agents {
             tokio::spawn(self.clone().keep_renewing(agent, renewed_session.clone()));
         }
@@ -114,11 +115,13 @@ impl Workload {
     /// Takes the lock again and again. Each time, it destroys its session or lets the session expire.
     async fn contend(self) {
         loop {
-            let (mut renewed, session) = (Instant::now(), self.create_session().await);
+            let mut renewed = Instant::now();
+            let session = self.create_session().await;
             let mut rounds_to_hold = 2;
             while rounds_to_hold > 0 {
                 self.scene.pause(700, 1_700).await;
-                let (sent, agent) = (Instant::now(), self.scene.random_below(self.agents));
+                let sent = Instant::now();
+                let agent = self.scene.random_below(self.agents);
                 match self
                     .send(agent, "PUT", &format!("/v1/session/renew/{session}"), &Value::Null)
                     .await
@@ -166,8 +169,8 @@ impl Workload {
             for agent in (0..self.agents).filter(|_| deleted.as_ref().is_some_and(|response| response.status == 200)) {
                 let (method, path) =
                     [("PUT", "/v1/kv/late"), ("GET", "/v1/kv/unchanged?consistent")][self.scene.random_below(2)];
-                let (this, mut client) =
-                    (self.clone(), self.scene.client("deleted", agent).with_token(&text_field(&token, "SecretID")));
+                let this = self.clone();
+                let mut client = self.scene.client("deleted", agent).with_token(&text_field(&token, "SecretID"));
                 tokio::spawn(async move {
                     let response = request_with_timeout(&mut client, method, path, "", LONG_TIMEOUT).await;
                     this.require(

@@ -133,8 +133,11 @@ pub fn run(seed: u64) -> Report {
 /// Rolls out a revision with a plugin, and then a release, to the only server of a site. Uses the default timeouts.
 pub(in crate::fleet) fn deliver_plugin_and_release(fleet: &mut Fleet, node: Node) -> Result<(), String> {
     let noise = |bytes: usize| Vec::from_iter((0..bytes).map(|_| fleet.random.below(256) as u8));
-    let (plugin, package) = ([b"\0asm\x0d\0\x01\0".to_vec(), noise(300_000)].concat(), noise(500_000));
-    let (hub, blob, file) = (fleet.hub_servers()[0], BlobRef::of(&package), BlobRef::of(&plugin));
+    let plugin = [b"\0asm\x0d\0\x01\0".to_vec(), noise(300_000)].concat();
+    let package = noise(500_000);
+    let hub = fleet.hub_servers()[0];
+    let blob = BlobRef::of(&package);
+    let file = BlobRef::of(&plugin);
     let installation = Arc::new(SimulatedInstallation { package: Some(blob), ..SimulatedInstallation::default() });
     let mut run =
         ReleaseScenario { fleet, devices: vec![Device { node, installation, launch: LaunchParameters::default() }] };
@@ -321,7 +324,8 @@ impl ReleaseScenario<'_> {
 
     /// Kills a node's agent, and starts the release that the node's supervisor selects.
     fn restart(&mut self, index: usize) {
-        let (fleet, Device { node, installation, launch }) = (&mut *self.fleet, &mut self.devices[index]);
+        let fleet = &mut *self.fleet;
+        let Device { node, installation, launch } = &mut self.devices[index];
         fleet.cut_power(&[*node]);
         installation.must_restart.store(false, Ordering::Relaxed);
         *launch = Supervisor::new(INSTALLED_VERSION).next_launch(&mut installation.record());

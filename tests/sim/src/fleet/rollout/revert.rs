@@ -152,8 +152,8 @@ impl Fleet {
     }
 
     fn slow_down_updated_site(&mut self, seed: u64) {
-        let (UplinkConditions { link, flush }, server) =
-            (UplinkConditions::from_seed(seed), self.servers_of_updated_site()[0]);
+        let UplinkConditions { link, flush } = UplinkConditions::from_seed(seed);
+        let server = self.servers_of_updated_site()[0];
         self.ground.net.set_link(&[self.hub_servers()[0].ip()], &[server.ip()], link);
         self.host(server).disks.set_flush_latency(flush);
     }
@@ -190,8 +190,12 @@ impl Fleet {
         cause: OutageCause,
         power_cut_delay: Duration,
     ) -> Result<u32, String> {
-        let (end_us, servers) = (self.ground.clock.deadline_us(OBSERVATION_TIME), self.servers_of_updated_site());
-        let (mut attempts, mut revision, mut outage_end_us, mut power_cut_us) = (0, OLD_REVISION, 0, None);
+        let end_us = self.ground.clock.deadline_us(OBSERVATION_TIME);
+        let servers = self.servers_of_updated_site();
+        let mut attempts = 0;
+        let mut revision = OLD_REVISION;
+        let mut outage_end_us = 0;
+        let mut power_cut_us = None;
         while self.ground.clock.elapsed_us() < end_us {
             let current = self.applied_revision_state().map_or(revision, |(applied, _)| applied);
             if std::mem::replace(&mut revision, current) != current && current == NEW_REVISION {

@@ -140,7 +140,8 @@ impl InvariantTracker {
     /// - after a restore of the hub, before the operator has confirmed a revision
     /// - outside the site's maintenance window
     pub fn observe_site(&mut self, site: usize, seen: ObservedSite, now_us: u64) -> Result<(), String> {
-        let (before, after) = (std::mem::replace(&mut self.shops[site], seen).keys, seen.keys);
+        let before = std::mem::replace(&mut self.shops[site], seen).keys;
+        let after = seen.keys;
         if let Some(version) = seen.till {
             self.client_agent_runs_us.entry((version, site)).or_insert(now_us..now_us).end = now_us;
         }

@@ -66,7 +66,8 @@ impl StrandingScenario<'_> {
 
     /// Repeats a request at the hub until it succeeds, and returns the response.
     pub(super) fn send_management_request(&mut self, request: &str, body: Value) -> Result<Value, String> {
-        let (hub, body) = (self.wait_for_hub()?, if body.is_null() { String::new() } else { body.to_string() });
+        let hub = self.wait_for_hub()?;
+        let body = if body.is_null() { String::new() } else { body.to_string() };
         let response = match self.request(hub, "", request, body.clone()) {
             // The hub lost power during the request, and stayed down until the retries ran out. Wait for the hub and
             // try again.
@@ -96,10 +97,8 @@ impl StrandingScenario<'_> {
         flaw: Option<RevisionFlaw>,
         stages: FirstRolloutStage,
     ) -> Result<RevisionId, String> {
-        let (version, directories) = (
-            self.ledger.new_version(flaw),
-            Vec::from_iter((0..SITE_COUNT).map(|site| self.shops.template_output_directory(site))),
-        );
+        let version = self.ledger.new_version(flaw);
+        let directories = Vec::from_iter((0..SITE_COUNT).map(|site| self.shops.template_output_directory(site)));
         let blobs = Blobs::for_revision(version, flaw, &directories);
         let base = self.send_management_request("GET fleet/rollout", Value::Null)?["Stable"].take();
         self.send_management_request("PUT fleet/blobs", blobs.0.iter().map(|blob| STANDARD.encode(blob)).collect())?;

@@ -261,7 +261,8 @@ impl Story<'_> {
             Episode::PausedLeader => {
                 let leader = self.fleet.nodes(|node| node.site() == Some(0) && self.is_leader(*node))[0];
                 let position = self.fleet.hosts.iter().position(|host| host.node == leader).expect("a known host");
-                let (paused, pause) = (self.fleet.hosts[position].life.take(), Duration::from_secs(400));
+                let paused = self.fleet.hosts[position].life.take();
+                let pause = Duration::from_secs(400);
                 self.fleet.set_offline_servers(Vec::new());
                 self.fleet.run_for(pause)?;
                 paused.iter().for_each(|life| life.advance_clock(pause));
@@ -283,7 +284,8 @@ impl Story<'_> {
         let taken = std::mem::take(&mut *self.taken.lock().expect("no holder panics"));
         let arrived = self.wait_until_caught_up()?;
         for (site, before) in before.iter().enumerate() {
-            let (after, nodes) = (self.view(site)?, self.fleet.nodes(|node| node.site() == Some(site)));
+            let after = self.view(site)?;
+            let nodes = self.fleet.nodes(|node| node.site() == Some(site));
             let growth =
                 |field: &str| after[field].as_u64().unwrap_or(0).saturating_sub(before[field].as_u64().unwrap_or(0));
             let lost: u64 = nodes.iter().map(|node| count_lost(&taken, *node, &arrived[&node.name()])).sum();

@@ -51,8 +51,8 @@ async fn a_hub_disconnects_a_site_that_sends_an_oversized_request() {
 #[tokio::test]
 async fn full_buffers_of_one_site_do_not_block_large_messages_of_other_sites() {
     let (hub, invitation) = start_hub(false).await;
-    let (full, other) =
-        (CompromisedSite::join(&hub, &invitation, "a").await, CompromisedSite::join(&hub, &invitation, "b").await);
+    let full = CompromisedSite::join(&hub, &invitation, "a").await;
+    let other = CompromisedSite::join(&hub, &invitation, "b").await;
     let policy = json!({"Rules": r#"key "large" { policy = "read" }"#});
     hub.call("", Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
     hub.call("", Method::PUT, "/v1/kv/large", "x".repeat(9_000).into()).await.unwrap();
@@ -71,7 +71,8 @@ async fn full_buffers_of_one_site_do_not_block_large_messages_of_other_sites() {
 #[tokio::test]
 async fn all_sites_share_128_mib_of_buffers() {
     let (hub, invitation) = start_hub(false).await;
-    let (other, mut stalled) = (CompromisedSite::join(&hub, &invitation, "other").await, Vec::new());
+    let other = CompromisedSite::join(&hub, &invitation, "other").await;
+    let mut stalled = Vec::new();
     for number in 0..32 {
         assert_eq!(list_nodes_with_padded_body(&other, 9_000).await, 200, "after {number} sites");
         let site = CompromisedSite::join(&hub, &invitation, &format!("shop-{number}")).await;
@@ -128,8 +129,8 @@ async fn send_request_to_silent_site(from: &CompromisedSite, silent: &Compromise
 #[tokio::test]
 async fn a_hub_forwards_at_most_64_concurrent_requests_from_each_site() {
     let (hub, invitation, silent) = hub_with_a_silent_site().await;
-    let (busy, other) =
-        (CompromisedSite::join(&hub, &invitation, "a").await, CompromisedSite::join(&hub, &invitation, "b").await);
+    let busy = CompromisedSite::join(&hub, &invitation, "a").await;
+    let other = CompromisedSite::join(&hub, &invitation, "b").await;
 
     let open = fill_forwarding_quota(&busy, &silent).await;
 

@@ -10,7 +10,9 @@ use agent_runtime::env::Stream;
 use super::*;
 
 fn report_with_failing_check(detail: &str) -> Report {
-    let (node, service, name) = ("box".to_owned(), String::new(), "disk".to_owned());
+    let node = "box".to_owned();
+    let service = String::new();
+    let name = "disk".to_owned();
     let problem = Problem { kind: ProblemKind::Check, node, service, name, detail: detail.to_owned() };
     Report { problems: vec![problem], ..Report::default() }
 }
@@ -27,9 +29,12 @@ async fn send_report_delta(stream: &mut Box<dyn Stream>, request: u64, old: &Rep
 
 #[tokio::test]
 async fn a_hub_sanitizes_site_reports_and_limits_their_rate_and_size() {
-    let ((hub, invitation), empty) = (start_hub(false).await, Report::default());
-    let (site, fleet) = (CompromisedSite::join(&hub, &invitation, "shop").await, &hub.api().fleet);
-    let (mut stream, mut changes) = (open_report_stream(&site).await, fleet.connections.site_changes());
+    let (hub, invitation) = start_hub(false).await;
+    let empty = Report::default();
+    let site = CompromisedSite::join(&hub, &invitation, "shop").await;
+    let fleet = &hub.api().fleet;
+    let mut stream = open_report_stream(&site).await;
+    let mut changes = fleet.connections.site_changes();
     let started = tokio::time::Instant::now();
     for applied in 1..=31 {
         send_report_delta(&mut stream, applied, &empty, &Report { applied, ..report_with_failing_check("a\x1b[2J") })

@@ -19,7 +19,8 @@ pub(in crate::fleet::site) async fn add_broken_servers(
     site: &str,
     from_leader: Option<&Response>,
 ) -> Result<Option<Vec<NodeDiagnostics>>, ApiError> {
-    let (mut broken, wanted) = (api.fleet.connections.broken_servers(site), request.parameter("node"));
+    let mut broken = api.fleet.connections.broken_servers(site);
+    let wanted = request.parameter("node");
     let Ok((caller, _)) = api.access.caller_permissions_in_datacenter(&api.store, request.authorizer.token(), site)
     else {
         return Ok(None);
@@ -30,7 +31,8 @@ pub(in crate::fleet::site) async fn add_broken_servers(
     if broken.is_empty() {
         return if is_only_source { Err(ApiError::denied()) } else { Ok(None) };
     }
-    let (subject, bytes_max) = (parse_diagnostics_kind(request)?, RESPONSE_BYTES_MAX / broken.len());
+    let subject = parse_diagnostics_kind(request)?;
+    let bytes_max = RESPONSE_BYTES_MAX / broken.len();
     let query = RequestToServer::Diagnostics(DiagnosticsQuery { id: 0, subject, limits: caller.limits, bytes_max });
     let replies = Vec::from_iter(broken.iter().map(|it| api.fleet.ask_broken_server(site, &it.server.node, &query)));
     let others = NodeDiagnostics {

@@ -67,12 +67,14 @@ pub(super) async fn collect_diagnostics(api: &Arc<ServerApi>, request: &mut Requ
         .resolved_token()
         .ok_or_else(|| permission_denied_error("only the hub can request the diagnostics of a site"))?;
     let limits: Vec<AclRuleSet> = caller.rights.intersection_parts().iter().map(AclRuleSet::from).collect();
-    let (subject, nodes) = (parse_diagnostics_kind(request)?, select_nodes(api, request)?);
+    let subject = parse_diagnostics_kind(request)?;
+    let nodes = select_nodes(api, request)?;
     let Ok(_slot) = api.diagnostics.requests.try_acquire() else {
         let message = "the site is already serving several diagnostic requests: retry later";
         return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, message));
     };
-    let (mut queries, bytes_max) = (Vec::new(), RESPONSE_BYTES_MAX / nodes.len());
+    let mut queries = Vec::new();
+    let bytes_max = RESPONSE_BYTES_MAX / nodes.len();
     for (name, member) in nodes {
         let query = DiagnosticsQuery { id: api.env.random.u64(), subject, limits: limits.clone(), bytes_max };
         queries.push(diagnose_node(api, request, name, member, query));
@@ -93,7 +95,8 @@ fn parse_diagnostics_kind(request: &Request) -> Result<DiagnosticsKind, ApiError
 /// Returns the node that `?node=` names, or else all of the site's nodes that are visible to the caller. Each node
 /// comes with its gossip member, if any. The list is never empty.
 fn select_nodes(api: &ServerApi, request: &Request) -> Result<Vec<(String, Option<Member>)>, ApiError> {
-    let (state, roster) = (api.store.snapshot(), api.gossip.roster());
+    let state = api.store.snapshot();
+    let roster = api.gossip.roster();
     // Start with the agents in the catalog, because after a restart the gossip member list lacks the agents that have
     // not rejoined.
     let agents = state.nodes.iter().filter(|(folded, _)| state.checks.find(folded, SERF_HEALTH).is_some());

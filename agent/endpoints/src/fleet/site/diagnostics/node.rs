@@ -51,7 +51,8 @@ pub async fn run(api: Arc<Api>) {
 }
 
 async fn answer_queries(api: &Api) {
-    let (mut reply, mut backoff) = (Bytes::new(), POLL_BACKOFF);
+    let mut reply = Bytes::new();
+    let mut backoff = POLL_BACKOFF;
     loop {
         let request = Box::pin(poll_for_next_query(api, std::mem::take(&mut reply)));
         let Ok(response) = timeout(POLL_REQUEST_LIFETIME, request).await else { continue };
@@ -105,7 +106,8 @@ pub(super) fn authorize(limits: Vec<AclRuleSet>, node: &str) -> Option<Authorize
 /// Sends `reply`, this node's reply to the leader's previous query, and waits for the leader's next query. `reply` is
 /// empty if there is nothing to reply to.
 async fn poll_for_next_query(api: &Api, reply: Bytes) -> PollResult {
-    let (node, token) = (&api.identity.node_name, api.access.token(TokenPurpose::Agent));
+    let node = &api.identity.node_name;
+    let token = api.access.token(TokenPurpose::Agent);
     let servers = match api {
         Api::Server(server) => return long_poll_at_leader(server, node, &token, reply, false).await,
         Api::Client(client) => &client.servers,

@@ -37,7 +37,8 @@ async fn forward_port(api: &Api, request: &Request) -> Result<Response, ApiError
     let Some(upgrade) = &request.upgrade else {
         return Err(ApiError::bad_request("the request needs an Upgrade header: use `lictor site forward`"));
     };
-    let (order, token) = (decode_forward_request(request)?, request.authorizer.token());
+    let order = decode_forward_request(request)?;
+    let token = request.authorizer.token();
     let handler: UpgradeHandler = match api {
         Api::Server(server) => {
             let session = ForwardSession::open(Arc::clone(server), order, token.to_owned()).await.map_err(api_error)?;

@@ -209,7 +209,9 @@ impl<'a> AssignmentDraft<'a> {
     }
 
     fn read_keys_block(&mut self, prefix: &str, mut block: Block) -> Result<(), LineError> {
-        let (source, values, line) = (block.take_string("source")?, block.take_string_map("values")?, block.line);
+        let source = block.take_string("source")?;
+        let values = block.take_string_map("values")?;
+        let line = block.line;
         let is_sensitive = block.take_bool("sensitive")?;
         block.reject_remaining_fields("source, values or sensitive")?;
         let empty = self.contents.add(Vec::new());
@@ -273,7 +275,8 @@ impl<'a> AssignmentDraft<'a> {
     ///
     /// Placeholders in the manifest are not expanded, because it is signed.
     fn read_release_field(&mut self, node: Node) -> Result<(), LineError> {
-        let (line, empty) = (node.line, self.contents.add(Vec::new()));
+        let line = node.line;
+        let empty = self.contents.add(Vec::new());
         for path in decode_release_paths(node)? {
             let failed = |reason: String| error(line, format!("release {path:?}: {reason}"));
             let Release { text, parts } = self.contents.releases.read(self.tree, &path).map_err(failed)?;
@@ -290,8 +293,9 @@ impl<'a> AssignmentDraft<'a> {
     }
 
     fn read_policy_block(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
-        let (description, rules, source) =
-            (block.take_string("description")?, block.take_string("rules")?, block.take_string("source")?);
+        let description = block.take_string("description")?;
+        let rules = block.take_string("rules")?;
+        let source = block.take_string("source")?;
         let line = block.line;
         block.reject_remaining_fields("description, rules or source")?;
         let (rules_line, origin, rules) = match (rules, source) {
@@ -315,7 +319,8 @@ impl<'a> AssignmentDraft<'a> {
     fn read_definition_block(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {
         block.reject_repeated_attributes()?;
         self.use_reader.read_definition(kind, &mut block.fields)?;
-        let (nodes, is_template) = (block.take_label_selector("nodes")?, kind == ItemKind::Template);
+        let nodes = block.take_label_selector("nodes")?;
+        let is_template = kind == ItemKind::Template;
         let source = if is_template { block.take_string("source")? } else { None };
         let is_sensitive = block.take_bool("sensitive")?;
         let mut definition = Definition { nodes, body: block.remaining_fields_as_value(), ..Definition::default() };
@@ -362,7 +367,8 @@ impl<'a> AssignmentDraft<'a> {
 
     fn read_plugin_block(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
         block.reject_repeated_attributes()?;
-        let (nodes, source) = (block.take_label_selector("nodes")?, block.take_string("source")?);
+        let nodes = block.take_label_selector("nodes")?;
+        let source = block.take_string("source")?;
         let definition = Definition { nodes, body: block.remaining_fields_as_value(), ..Definition::default() };
         let parsed = self.parse_definition(ItemKind::Plugin, &definition, block.line)?;
         let checked = parsed.validate(|definition| content::check_plugin(name, definition, source.is_some()));
@@ -387,7 +393,8 @@ impl<'a> AssignmentDraft<'a> {
         if let Some(package) = self.contents.plugins.get(path) {
             return Ok(*package);
         }
-        let (plugin, release) = (self.read_signed_file(path, None)?, format!("{path}.release"));
+        let plugin = self.read_signed_file(path, None)?;
+        let release = format!("{path}.release");
         let release =
             self.tree.exists(&release).then(|| self.read_signed_file(&release, Some(plugin.0))).transpose()?;
         self.contents.plugins.insert(path.to_owned(), (plugin, release));
@@ -397,7 +404,8 @@ impl<'a> AssignmentDraft<'a> {
     /// Reads a file and its `.sig` file. If the file is a plugin release, pass the plugin's WebAssembly file as
     /// `component`.
     fn read_signed_file(&mut self, path: &str, component: Option<BlobRef>) -> Result<SignedBlob, String> {
-        let (file, beside) = (self.tree.read(path, item_bytes_max(ItemKind::PluginFile))?, format!("{path}.sig"));
+        let file = self.tree.read(path, item_bytes_max(ItemKind::PluginFile))?;
+        let beside = format!("{path}.sig");
         let signature =
             self.tree.exists(&beside).then(|| self.tree.read_text(&beside, item_bytes_max(ItemKind::PluginSignature)));
         let signature = signature.transpose()?.map(|text| format!("{}\n", text.trim()).into_bytes());

@@ -272,10 +272,8 @@ impl DirectoryReader {
         let items = items.into_iter().map(|((kind, name), (content, _))| Item { kind, name, content }).collect();
         sensitive.sort();
         let expanded = expanded.into_iter().map(|(kind, name)| ExpandedItem::new(kind, name)).collect();
-        let (key, origin) = (
-            (heading.tier, heading.name.clone()),
-            AssignmentLocations { location: location.clone(), lines, used_plugins },
-        );
+        let key = (heading.tier, heading.name.clone());
+        let origin = AssignmentLocations { location: location.clone(), lines, used_plugins };
         self.blocks.insert(key, (Assignment { items, sensitive, expanded, ..heading }, origin));
     }
 }
@@ -292,7 +290,8 @@ fn misplaced_field_error(name: &str, node: &Node) -> LineError {
 fn parse_assignment_header(is_site: bool, name: String, block: &mut Block) -> Result<Assignment, LineError> {
     let mut assignment = Assignment { name, tier: AssignmentTier::Site, ..Assignment::default() };
     if !is_site {
-        let (is_override, sites) = (block.take_bool("override"), block.take_label_selector("sites"));
+        let is_override = block.take_bool("override");
+        let sites = block.take_label_selector("sites");
         assignment.tier = if is_override? { AssignmentTier::Override } else { AssignmentTier::Ordinary };
         assignment.sites = sites?;
     }

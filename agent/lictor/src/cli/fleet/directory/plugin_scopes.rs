@@ -54,7 +54,8 @@ impl Directory {
     /// equal. An override without a block inherits the block of the definition that it replaces.
     fn block_owners(&self, position: usize, (kind, name): &ItemName, plugin: &str) -> Vec<usize> {
         let contents = |of: &Assignment| Some((of.content_of(ItemKind::Plugin, plugin)?, of.content_of(*kind, name)?));
-        let (own, shared) = (contents(&self.revision.assignments[position]), self.revision.shared_assignments());
+        let own = contents(&self.revision.assignments[position]);
+        let shared = self.revision.shared_assignments();
         let is_owner =
             |other: &usize| contents(&shared[*other]).is_some_and(|other| own.is_none_or(|own| own == other));
         (0..shared.len()).filter(is_owner).collect()
@@ -63,7 +64,8 @@ impl Directory {
     /// Warns about each override that declares a plugin for a definition of its own. Its author probably means to add
     /// grants, but the block also replaces those of other definitions.
     pub(super) fn replaced_grant_warnings(&self) -> Vec<Diagnostic> {
-        let (assignments, mut warnings) = (&self.revision.assignments, Vec::new());
+        let assignments = &self.revision.assignments;
+        let mut warnings = Vec::new();
         for (assignment, origin) in assignments.iter().zip(&self.origins) {
             for plugin in origin.used_plugins.values().flatten().collect::<BTreeSet<_>>() {
                 let Some(block) = assignment.content_of(ItemKind::Plugin, plugin) else { continue };

@@ -104,7 +104,8 @@ impl Block {
     /// message names, or else the line of the block.
     pub(super) fn to_line_error(&self, message: &str) -> LineError {
         let words = message.strip_prefix("invalid config key ").unwrap_or(message);
-        let (mut line, mut scope) = (self.line, self.fields.iter().collect::<Vec<_>>());
+        let mut line = self.line;
+        let mut scope = self.fields.iter().collect::<Vec<_>>();
         for word in words.split(|c: char| !c.is_alphanumeric() && c != '_') {
             let mut found = Vec::new();
             scope.iter().for_each(|field| find_fields(field, word, &mut found));
@@ -161,7 +162,8 @@ pub(super) fn list_elements(node: Node) -> Vec<Node> {
 
 /// The names and bodies of blocks such as `plugin "NAME" {}`.
 pub(super) fn labeled_blocks(node: Node, what: &str) -> Result<Vec<(String, Block)>, LineError> {
-    let (line, mut blocks) = (node.line, Vec::new());
+    let line = node.line;
+    let mut blocks = Vec::new();
     let unnamed = || error(line, format!("the block needs a name, as in {what} \"NAME\" {{ ... }}"));
     for node in list_elements(node) {
         for (name, body) in Block::from_node_keeping_case(node, what)?.fields {

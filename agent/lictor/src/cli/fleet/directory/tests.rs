@@ -307,7 +307,8 @@ fn a_template_must_pass_a_valid_policy_name_to_the_policy_token_function() {
 /// Writes the release directory `name`, with `manifest` signed by `keys` and the files that `sample_manifest` lists.
 /// Returns the content of its `release.json`.
 fn write_release(root: &TempDir, name: &str, manifest: &Manifest, keys: &[SigningKey]) -> String {
-    let (directory, text) = (root.path().join(name), SignedRelease::sign(manifest, keys).unwrap());
+    let directory = root.path().join(name);
+    let text = SignedRelease::sign(manifest, keys).unwrap();
     fs::create_dir_all(directory.join("files")).unwrap();
     fs::write(directory.join("release.json"), &text).unwrap();
     for content in ["whole binary", "delta", "fragment"] {
@@ -321,7 +322,8 @@ fn the_agent_and_config_parts_of_a_release_are_stored_in_separate_kv_keys() {
     let fleet = br#"
         assignment "all" { release = "releases/0.11.1" }
         site "shop" { release = ["binary", "fragment/"] }"#;
-    let (root, keys) = (temp_dir_with_files(&[("fleet.hcl", fleet)]), [SigningKey::from_seed(&[1; 32]).0]);
+    let root = temp_dir_with_files(&[("fleet.hcl", fleet)]);
+    let keys = [SigningKey::from_seed(&[1; 32]).0];
     let both = write_release(&root, "releases/0.11.1", &sample_manifest(1), &keys);
     let binary = write_release(&root, "binary", &Manifest { config: None, ..sample_manifest(2) }, &keys);
     let fragment = write_release(&root, "fragment", &Manifest { builds: BTreeMap::new(), ..sample_manifest(3) }, &keys);
@@ -337,7 +339,8 @@ fn the_agent_and_config_parts_of_a_release_are_stored_in_separate_kv_keys() {
 
 #[test]
 fn an_unsigned_altered_or_incomplete_release_is_an_error() {
-    let (root, keys) = (temp_dir_with_files(&[]), [SigningKey::from_seed(&[1; 32]).0]);
+    let root = temp_dir_with_files(&[]);
+    let keys = [SigningKey::from_seed(&[1; 32]).0];
     let delta = |name: &str| root.path().join(name).join("files").join(Digest::of(b"delta").hex());
     for name in ["good", "missing", "damaged"] {
         write_release(&root, name, &sample_manifest(1), &keys);
@@ -385,7 +388,8 @@ fn a_site_gets_a_scoped_block_only_while_it_has_two_blocks_that_no_override_repl
         ("", &["camera", "ups"], json!({"script": "http://ups.lan", "script/camera": "http://camera.lan"})),
         (replaced, &["camera", "ups"], json!({"script": "http://shop"})),
     ] {
-        let (directory, sites) = (load(&two_devices(more)), shop_with(devices));
+        let directory = load(&two_devices(more));
+        let sites = shop_with(devices);
         assert_eq!(directory.check(&sites), []);
         let (bundle, contents) =
             directory.revision.expanded_bundle(PlaceholderValues { name: "shop", labels: &sites["shop"] }).unwrap();

@@ -92,7 +92,9 @@ impl Tree {
     /// Returns the sorted paths of the files below `directory`, relative to `directory`. Omits hidden names,
     /// Windows metadata files, and the subdirectory `except`.
     pub(super) fn list(&self, directory: &str, except: Option<&str>) -> Result<Vec<String>, String> {
-        let (mut files, mut pending, mut visited) = (Vec::new(), vec![(String::new(), 0)], 0);
+        let mut files = Vec::new();
+        let mut pending = vec![(String::new(), 0)];
+        let mut visited = 0;
         while let Some((below, depth)) = pending.pop() {
             let path = Path::new(directory).join(&below).display().to_string();
             let failed = |error| format!("{path}: {}", format_io_error(&error));

@@ -72,7 +72,8 @@ pub(super) struct Descriptor {
 
 impl Descriptor {
     pub(super) fn of(media_type: &str, bytes: &[u8]) -> Descriptor {
-        let (media_type, digest) = (media_type.to_owned(), Digest::of(bytes).to_string());
+        let media_type = media_type.to_owned();
+        let digest = Digest::of(bytes).to_string();
         Descriptor { media_type, digest, size: bytes.len() as u64, annotations: Annotations::new() }
     }
 }
@@ -100,7 +101,8 @@ pub(super) fn read_component_interfaces(component: &[u8]) -> Result<Option<Compo
     if !matches!(kind, FileKind::Component | FileKind::Module) {
         return Err("the file is not a .wasm component".to_owned());
     }
-    let (mut found, mut depth) = (ComponentInterfaces::default(), 0);
+    let mut found = ComponentInterfaces::default();
+    let mut depth = 0;
     for payload in Parser::new(0).parse_all(component) {
         match payload.map_err(invalid)? {
             Payload::Version { .. } => depth += 1,
@@ -134,10 +136,12 @@ pub(super) async fn upload(
     package: &Package,
     interfaces: Option<&ComponentInterfaces>,
 ) -> Result<PublishedArtifact, String> {
-    let (mut annotations, mut release) = (Annotations::new(), None);
+    let mut annotations = Annotations::new();
+    let mut release = None;
     if let Some(file) = &package.release {
         // Give the release its own tag, which protects it from the registry's garbage collection.
-        let (tag, name) = (format!("sha256-{}.release", file.digest.hex()), release_file_path(name));
+        let tag = format!("sha256-{}.release", file.digest.hex());
+        let name = release_file_path(name);
         let manifest =
             upload_artifact(registry, &tag, &RELEASE_MEDIA_TYPES, b"{}", (&name, file), Annotations::new()).await?;
         annotations.insert(RELEASE_ANNOTATION.to_owned(), manifest.digest.clone());

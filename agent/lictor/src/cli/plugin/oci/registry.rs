@@ -95,7 +95,8 @@ impl Registry {
         let started = self.send(&self.request(Method::POST, "blobs/uploads/")?).await?;
         let mut url = self.require_success(started, "start an upload")?.location()?;
         url.query_pairs_mut().append_pair("digest", &digest.to_string());
-        let (header, body) = (Some((CONTENT_TYPE, "application/octet-stream")), Bytes::copy_from_slice(bytes));
+        let header = Some((CONTENT_TYPE, "application/octet-stream"));
+        let body = Bytes::copy_from_slice(bytes);
         let response = self.send(&Request { header, body, ..Request::new(Method::PUT, url) }).await?;
         self.require_success(response, "upload a blob").map(drop)
     }
@@ -121,7 +122,8 @@ impl Registry {
         manifest: Vec<u8>,
     ) -> Result<bool, String> {
         let request = self.request(Method::PUT, &format!("manifests/{reference}"))?;
-        let (header, body) = (Some((CONTENT_TYPE, media_type)), manifest.into());
+        let header = Some((CONTENT_TYPE, media_type));
+        let body = manifest.into();
         let response = self.send(&Request { header, body, ..request }).await?;
         Ok(self.require_success(response, "upload the manifest")?.headers.contains_key("oci-subject"))
     }
@@ -179,7 +181,9 @@ impl Registry {
             (401 | 403, Some(_)) => ": check the credentials and their permissions for this repository",
             _ => "",
         };
-        let (origin, status, detail) = (origin(&response.url), response.status, detail.unwrap_or_default());
+        let origin = origin(&response.url);
+        let status = response.status;
+        let detail = detail.unwrap_or_default();
         Err(format!("could not {operation}: {origin} responded with {status}{detail}{remedy}"))
     }
 }

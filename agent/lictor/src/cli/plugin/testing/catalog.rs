@@ -32,7 +32,8 @@ fn parse_instance(block: &Value) -> ParseResult<Instance> {
     let string_or = |key: &str, default: &str| {
         fields.string(key).map(|text| if text.is_empty() { default.to_owned() } else { text })
     };
-    let (service, address) = (required_string(&fields, "service")?, string_or("address", "127.0.0.1")?);
+    let service = required_string(&fields, "service")?;
+    let address = string_or("address", "127.0.0.1")?;
     let health = match string_or("status", "passing")?.as_str() {
         "passing" => Health::Passing,
         "warning" => Health::Warning,

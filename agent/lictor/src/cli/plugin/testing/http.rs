@@ -95,7 +95,9 @@ impl HttpResponder for HttpServers {
         let matching = declared.iter_mut().filter(|response| response.matches(request));
         let Some(chosen) = matching.reduce(|earlier, later| if earlier.is_used { later } else { earlier }) else {
             if unexpected.len() < UNEXPECTED_REQUESTS_MAX {
-                let (method, url, body) = (request.method(), request.uri(), super::excerpt(request.body()));
+                let method = request.method();
+                let url = request.uri();
+                let body = super::excerpt(request.body());
                 unexpected.push(format!("No http block matches the request {method} {url} with the body {body}."));
             }
             return None;

@@ -121,7 +121,8 @@ impl Runner {
         schema.map_err(|violations| format!("config: {}", violations.messages.join("\n        ")))?;
         let peers = MockPeers::start(&case.tcp, &case.udp).await;
         let peers = peers.map_err(|error| format!("could not listen on loopback: {}", go::format_io_error(&error)))?;
-        let (network, directories) = (peers.grants(), case.directories.clone());
+        let network = peers.grants();
+        let directories = case.directories.clone();
         self.http.start_test(&case.http);
         self.tests_started += 1;
         let attempt = ConfiguredPlugin {
@@ -178,7 +179,8 @@ impl ConfiguredPlugin<'_> {
                 })
             }
             WitWorld::TemplateRenderer => {
-                let (config, template) = (config.clone(), case.template.clone());
+                let config = config.clone();
+                let template = case.template.clone();
                 let request =
                     RenderRequest { config, template, node: NODE_NAME.into(), datacenter: DATACENTER_NAME.into() };
                 let ran = plugin.render(grants, limits, subject, request, Arc::new(case.catalog.clone())).await;

@@ -43,14 +43,16 @@ impl MockExchange {
         if !address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
             return Err("address must have the form HOST:PORT".into());
         }
-        let (request, response) = (text_or_hex(&fields, "request")?, text_or_hex(&fields, "response")?);
+        let request = text_or_hex(&fields, "request")?;
+        let response = text_or_hex(&fields, "response")?;
         Ok(MockExchange { address, request, response, closes: fields.flag("close")? == Some(true) })
     }
 }
 
 /// Reads the bytes of the field `key` or `key_hex`.
 fn text_or_hex(fields: &Fields<'_>, key: &str) -> ParseResult<Vec<u8>> {
-    let (text, hex) = (fields.string(key)?, fields.string(&format!("{key}_hex"))?);
+    let text = fields.string(key)?;
+    let hex = fields.string(&format!("{key}_hex"))?;
     if hex.is_empty() {
         return Ok(text.into_bytes());
     }
@@ -144,7 +146,8 @@ impl MockPeers {
         }
         let describe = |peer: &MockPeer| {
             let dialog = peer.dialog.borrow();
-            let (request, received) = (&dialog.remaining.front()?.request, super::excerpt(&dialog.received));
+            let request = &dialog.remaining.front()?.request;
+            let received = super::excerpt(&dialog.received);
             Some(format!(
                 "{} waited for the request {}, but received {received}.",
                 peer.declared,
@@ -157,7 +160,8 @@ impl MockPeers {
 
 /// Replaces an address, except where it is a part of a longer address.
 fn replace_address(text: &str, from: &str, to: &str) -> String {
-    let (mut replaced, mut copied) = (String::new(), 0);
+    let mut replaced = String::new();
+    let mut copied = 0;
     for (start, _) in text.match_indices(from) {
         let end = start + from.len();
         let is_in_name = text[..start].ends_with(|c: char| c.is_ascii_alphanumeric() || c == '.' || c == '-');
