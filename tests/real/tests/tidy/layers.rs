@@ -49,7 +49,7 @@ fn the_cluster_and_dns_crates_build_without_wasmtime() {
 #[test]
 fn an_edit_to_a_fleet_rule_rebuilds_neither_the_lower_crates_nor_the_real_tests() {
     assert_independent(&["api", "raft", "tls", "wasm", "proxy", "cluster", "local"], &["agent-fleet-rules"]);
-    assert!(!include_str!("../../Cargo.toml").contains("agent-fleet-rules"));
+    assert!(!include_str!("../../Cargo.toml").replace("agent-fleet-records", "").contains("agent-fleet"));
 }
 
 #[test]
