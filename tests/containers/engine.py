@@ -121,7 +121,7 @@ def check_registration():
     flags = [f"-bind={HOST}", "-enable-script-checks", f'-hcl=containers {{ socket = "{SOCKET}" }}']
     docker("run", "--detach", "--name=agent", *options, IMAGE, *SERVER, *flags)
     wait_until_writable("agent")
-    run_example("containers.md", "docker run")
+    run_example("services/containers.md", "docker run")
     (web,) = until("the web service", lambda: passing("web"))
     remove(web["Service"]["Meta"]["docker-container"])
     until("the removal of the service", lambda: http("GET", f"http://{AGENT}/v1/catalog/service/web") == [])

@@ -40,7 +40,7 @@ const FUNCTION_CASES: &str = include_str!("../../../tests/cases/template/functio
 const OWN_CASES: &str = include_str!("../../../tests/cases/template/own.txt");
 const CONFD_CASES: &str = include_str!("../../../tests/cases/template/confd.txt");
 const RECORDED_CASES: &str = include_str!("../../../tests/cases/template/recorded.jsonl");
-const DIFFERENCES: &str = include_str!("../../../docs/differences.md");
+const DIFFERENCES: &str = include_str!("../../../docs/consul/differences.md");
 const RECORDED_RESPONSES_JSON: &str = include_str!("../../../tests/cases/template/answers.json");
 
 /// A template with the output of consul-template, or `None` if that fails.

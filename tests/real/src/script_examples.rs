@@ -1,4 +1,4 @@
-//! The device scripts of `docs/scripts.md`, and a lighttpd that serves the pages that they read.
+//! The device scripts of `docs/plugins/scripts.md`, and a lighttpd that serves the pages that they read.
 
 use std::fs;
 use std::path::Path;
@@ -52,7 +52,7 @@ printf 'Content-Type: application/json\n\n{"messages": 3, "consumers": 1}'
 /// # Panics
 /// If the manual has no such script, or the script has more than ten lines.
 pub fn example_script(heading: &str) -> String {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/scripts.md"));
+    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/plugins/scripts.md"));
     let page = page.expect("the manual is readable");
     let (_, section) = page.split_once(&format!("\n### {heading}")).expect("the manual has the heading");
     let script = blocks(section).remove(0).text;

@@ -57,7 +57,7 @@ fn responses_match_the_consul_api_reference() {
 fn every_ignored_api_parameter_is_documented() {
     let agent = start(&[]);
     let file = &cases::case_files("current", "txt")[0];
-    let manual = fs::read_to_string(file.with_file_name("../../../docs/differences.md")).unwrap();
+    let manual = fs::read_to_string(file.with_file_name("../../../docs/consul/differences.md")).unwrap();
     let (_, ignored) = manual.split_once("## Ignored API parameters").unwrap();
     let ignored = ignored.split("\n## ").next().unwrap();
     let mut failures = Vec::new();

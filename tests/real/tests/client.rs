@@ -276,7 +276,7 @@ fn streams_survive_a_server_restart() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (server, client) = start_server_and_client(folder.path());
     put(&server, "/v1/kv/app/a", "1");
-    let page = include_str!("../../../docs/streams.md").replace("localhost:", &format!("{}:", client.address));
+    let page = include_str!("../../../docs/services/streams.md").replace("localhost:", &format!("{}:", client.address));
     let program = blocks(&page).into_iter().find(|block| block.language == "python").expect("it is in the manual");
     let url = format!("http://{}:8500/v1/kv/app/?recurse&stream", client.address);
     let mut curl = Command::new("curl");

@@ -310,7 +310,7 @@ fn an_idle_server_writes_nothing() {
     // A linearizable read returns only after all earlier writes are applied.
     get(&agent, "/v1/kv/nothing?consistent");
     // Wait 4 seconds, because the server stores the commit index up to 2 seconds after the last write
-    // (docs/storage.md).
+    // (docs/cluster/storage.md).
     get(&agent, "/v1/kv/nothing?index=1&wait=4s&stale");
     let before = written();
     // Wait 2 seconds by the agent's own clock, with a blocking query that times out.

@@ -1,4 +1,4 @@
-//! Runs the device examples of `docs/scripts.md`, and the script functions for serial ports, Unix sockets and ping.
+//! Runs the device examples of `docs/plugins/scripts.md`, and the script functions for serial ports, Unix sockets and ping.
 
 use std::fs::File;
 use std::io::Write;

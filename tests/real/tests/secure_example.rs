@@ -1,4 +1,4 @@
-//! Runs the example in `docs/security.md` that sets up a cluster without `init`, using the commands as printed. Each
+//! Runs the example in `docs/security/security.md` that sets up a cluster without `init`, using the commands as printed. Each
 //! machine is represented by a loopback address and a directory.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use real::pool::poll_until;
 use real::tools::expect_success;
 use real::{plugins, readme, servers};
 
-const SECURITY_PAGE: &str = include_str!("../../../docs/security.md");
+const SECURITY_PAGE: &str = include_str!("../../../docs/security/security.md");
 
 struct Machines<'a> {
     directory: &'a Path,

@@ -1,5 +1,5 @@
 //! Tests which privileges a service, check or proxy definition gets, depending on where the definition came from (its
-//! origin). Add each new field to a test case or to [`UNPRIVILEGED_FIELDS`]. `docs/security.md` lists the same
+//! origin). Add each new field to a test case or to [`UNPRIVILEGED_FIELDS`]. `docs/security/security.md` lists the same
 //! privileges in a table.
 
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! A [`Disk`] accepts writes in order and reports when each write is durable. [`mod@file`] stores the writes in files,
 //! and [`memory`] keeps them in memory for `-dev`. The simulator provides a third disk, which can crash.
-//! `docs/storage.md` describes the fault model.
+//! `docs/cluster/storage.md` describes the fault model.
 //!
 //! ```text
 //! file (queue, thread) -> writer -> storage -+-> journal        the newest batches

@@ -1,5 +1,5 @@
 //! Federations that `init` sets up, starting with `docs/guide/federation.md` and the first section of
-//! `docs/federation.md` as printed.
+//! `docs/cluster/federation.md` as printed.
 
 use real::machines::{Machine, SimulatedInternet};
 use real::readme;
@@ -10,7 +10,7 @@ use super::{
 };
 
 const GUIDE: &str = include_str!("../../../../docs/guide/federation.md");
-const PAGE: &str = include_str!("../../../../docs/federation.md");
+const PAGE: &str = include_str!("../../../../docs/cluster/federation.md");
 
 const CREATE_TOKEN: &str = "lictor acl token create -policy-name=global-management | awk '/SecretID/ { print $2 }'";
 

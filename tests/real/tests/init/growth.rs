@@ -1,4 +1,4 @@
-//! A hub grows to three servers, as `docs/fleet.md` says, and loses the first.
+//! A hub grows to three servers, as `docs/fleet/fleet.md` says, and loses the first.
 
 use std::net::TcpListener;
 

@@ -48,29 +48,29 @@ pages! {
     guide_services: "docs/guide/services.md", "";
     guide_templates: "docs/guide/templates.md", "running_agent -dev";
     guide_upgrade: "docs/guide/upgrade.md", "running_agent -dev";
-    access: "docs/access.md", "agent_with_acls; signed_jwt";
-    caching: "docs/caching.md", "running_agent -dev";
-    certificates: "docs/certificates.md", "";
-    clusters: "docs/clusters.md", "";
-    gateways: "docs/gateways.md", "";
-    installation: "docs/installation.md", "";
-    peering: "docs/peering.md", "";
-    plugin_releases: "docs/plugin-releases.md", "";
-    plugin_tests: "docs/plugin-tests.md", "";
-    plugins: "docs/plugins.md", "";
-    scripts: "docs/scripts.md", "bundled_plugins; ups_script";
-    services: "docs/services.md", "running_agent -dev";
-    fleet: "docs/fleet.md", "";
-    measured_values: "docs/measured-values.md", "";
-    federation: "docs/federation.md", "";
-    storage: "docs/storage.md", "stopped_server";
-    streams: "docs/streams.md", "running_agent -dev";
-    troubleshooting: "docs/troubleshooting.md", "running_agent -dev";
+    access: "docs/security/access.md", "agent_with_acls; signed_jwt";
+    caching: "docs/services/caching.md", "running_agent -dev";
+    certificates: "docs/security/certificates.md", "";
+    clusters: "docs/cluster/clusters.md", "";
+    gateways: "docs/mesh/gateways.md", "";
+    installation: "docs/hosts/installation.md", "";
+    peering: "docs/cluster/peering.md", "";
+    plugin_releases: "docs/plugins/plugin-releases.md", "";
+    plugin_tests: "docs/plugins/plugin-tests.md", "";
+    plugins: "docs/plugins/plugins.md", "";
+    scripts: "docs/plugins/scripts.md", "bundled_plugins; ups_script";
+    services: "docs/services/services.md", "running_agent -dev";
+    fleet: "docs/fleet/fleet.md", "";
+    measured_values: "docs/fleet/measured-values.md", "";
+    federation: "docs/cluster/federation.md", "";
+    storage: "docs/cluster/storage.md", "stopped_server";
+    streams: "docs/services/streams.md", "running_agent -dev";
+    troubleshooting: "docs/monitoring/troubleshooting.md", "running_agent -dev";
 }
 
 /// The pages whose blocks that start with `# On MACHINE` run in the modules `init` and `installed`.
 const PAGES_WITH_MACHINES: [&str; 10] = [
-    "docs/federation.md",
+    "docs/cluster/federation.md",
     "docs/guide/change-fleet.md",
     "docs/guide/checks.md",
     "docs/guide/cluster.md",
@@ -85,7 +85,7 @@ const PAGES_WITH_MACHINES: [&str; 10] = [
 #[test]
 fn every_page_with_an_example_is_tested() {
     // Skip the page whose example the module `secure_example` runs.
-    for page in user_guide_pages().iter().filter(|page| *page != "docs/security.md") {
+    for page in user_guide_pages().iter().filter(|page| *page != "docs/security/security.md") {
         assert_eq!(
             TESTED_PAGES.contains(&page.as_str()),
             !extract_examples(page).is_empty(),

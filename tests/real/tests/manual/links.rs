@@ -76,7 +76,7 @@ fn the_link_checker_detects_broken_links_and_ignores_links_in_code() {
     let text = "# A `b`, c\n## A b c\n[`x`](x.md#y) `[no](no)` <img src=\"z.png\">\n```sh\n# [no](no)\n```\n[w]: w.md";
     assert_eq!(links(text), ["x.md#y", "z.png", "w.md"]);
     assert_eq!(Vec::from_iter(anchors(text)), ["a-b-c", "a-b-c-1"]);
-    assert!(link_target_exists("docs/mesh.md", "../README.md#lictor"));
-    assert!(!link_target_exists("docs/mesh.md", "#lictor"));
-    assert!(!link_target_exists("docs/mesh.md", "missing.md"));
+    assert!(link_target_exists("docs/mesh/mesh.md", "../../README.md#lictor"));
+    assert!(!link_target_exists("docs/mesh/mesh.md", "#lictor"));
+    assert!(!link_target_exists("docs/mesh/mesh.md", "missing.md"));
 }

@@ -13,7 +13,7 @@ use crate::federation::driver::{STEP_MS, SimulationDriver};
 use crate::world::Report;
 
 /// The number of requests that a site may send in one burst. With `REQUESTS_PER_SECOND` and `BYTES_PER_REQUEST`, it
-/// describes the hub's request quota for each site, as documented in `docs/fleet.md`.
+/// describes the hub's request quota for each site, as documented in `docs/fleet/fleet.md`.
 const REQUESTS_PER_BURST: u32 = 250;
 const REQUESTS_PER_SECOND: u32 = 50;
 const BYTES_PER_REQUEST: usize = 32 << 10;

@@ -1,4 +1,4 @@
-//! The operator's procedures from `docs/fleet.md`. Each request goes to a random hub server.
+//! The operator's procedures from `docs/fleet/fleet.md`. Each request goes to a random hub server.
 
 use std::time::Duration;
 

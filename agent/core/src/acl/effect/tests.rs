@@ -1,4 +1,4 @@
-//! Tests that each write requires the permissions that are listed in the "Writes" section of `docs/access.md`.
+//! Tests that each write requires the permissions that are listed in the "Writes" section of `docs/security/access.md`.
 //!
 //! Most tests have a table of writes and their required permissions. [`assert_required_permissions`] checks that the
 //! permissions are sufficient, and that each of them is necessary. The HTTP endpoints are tested against a running

@@ -9,14 +9,14 @@ use super::table;
 const INTRODUCTION: &str = "\
 # Service and check definitions
 
-These fields define [services and health checks](../services.md) in configuration files, in the files of
+These fields define [services and health checks](../services/services.md) in configuration files, in the files of
 `lictor services register`, and in `PUT /v1/agent/service/register` and `PUT /v1/agent/check/register`. Field names
 match regardless of case and underscores, so both spellings work everywhere. An unknown field is an error, except that
 the API ignores it if its value is empty.
 
 A dotted name is a field in a block: write `weights.passing` as `weights { passing = 10 }`. A duration is a string such
 as `\"30s\"`. A check needs one of the [types](#check-types) `http`, `tcp`, `udp`, `grpc`, `h2ping`, `ttl`, `args`,
-`plugin`, `alias_service` or `alias_node`. See [shared IDs and several targets](../services.md#shared-ids-and-several-targets).
+`plugin`, `alias_service` or `alias_node`. See [shared IDs and several targets](../services/services.md#shared-ids-and-several-targets).
 ";
 
 pub(super) fn page() -> String {

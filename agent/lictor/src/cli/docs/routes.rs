@@ -12,7 +12,7 @@ const INTRODUCTION: &str = "\
 # HTTP API
 
 The API listens on port 8500 by default. Routes that Consul also has use its parameters and responses, apart from the
-documented [differences](../differences.md). Send the ACL token in the `X-Consul-Token` header.
+documented [differences](../consul/differences.md). Send the ACL token in the `X-Consul-Token` header.
 
 With ACLs enabled, a permission such as `service:read` must cover the service, node or key in the request. `agent`
 permissions refer to the node name of the agent that receives it. \"Filtered\" means that the request succeeds, but the
