@@ -9,6 +9,7 @@
 //! | [`duration`], [`cidr`] | Durations such as `1h30m`, and address ranges |
 //! | [`hcl`], [`goflag`] | HCL 1 and Go's flags; `hcl-rs` and `clap` reject syntax that Consul accepts |
 //! | [`fnv`] | The hash for values that must never change |
+//! | [`host_port`] | The host and the port of an address |
 //! | [`json`] | Typed decoding of user-written JSON, with errors that name the field |
 //! | [`sort`] | Stable sorts that keep the binary small |
 //! | [`spelling`] | Suggestions for mistyped settings, commands and flags |
@@ -22,6 +23,7 @@ pub mod fnv;
 pub mod go;
 pub mod goflag;
 pub mod hcl;
+pub mod host_port;
 pub mod json;
 pub mod sort;
 pub mod spelling;

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
+use agent_compat::host_port::split_host_port;
 use agent_core::acl::rules::Rule;
 use agent_core::acl::{Access, DefaultPolicy, Permissions, Resource};
 use agent_gossip::{Member, Status};
@@ -122,9 +123,9 @@ impl Target {
     /// Parses a target of the form `HOST:PORT`. `punctuation` lists the characters that a node name may contain in
     /// addition to letters and digits.
     fn parse(text: &str, punctuation: &[u8]) -> Option<Target> {
-        let (host, port) = text.rsplit_once(':')?;
+        let (host, port) = split_host_port(text)?;
         let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
-        if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        if let Ok(address) = host.parse::<IpAddr>() {
             return Some(Target { host: TargetHost::Address(address.to_canonical()), port });
         }
         let is_name = (1..=HOST_BYTES_MAX).contains(&host.len())

@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use agent_compat::host_port::{split_host_port, split_optional_port};
 use agent_core::Instant;
 use agent_core::backoff::{Backoff, with_jitter};
 
@@ -202,8 +203,8 @@ impl AvoidedServers {
 
 /// An address in the list that has the same host as `address`, but another port.
 pub fn find_address_with_other_port<'a>(address: &str, addresses: &'a [String]) -> Option<&'a String> {
-    let host = address.rsplit_once(':')?.0;
-    let has_host = |other: &str| other.strip_prefix(host).is_some_and(|port| port.is_empty() || port.starts_with(':'));
+    let host = split_host_port(address)?.0;
+    let has_host = |other: &str| split_optional_port(other).0 == host;
     addresses.iter().find(|other| *other != address && has_host(other))
 }
 

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use agent_api::definition::Proxy;
+use agent_compat::host_port::{join_host_port, split_host_port};
 use agent_mesh_rules::routing::{ExposedPath, InboundSettings, UpstreamSettings};
 use agent_node_rules::origin::{DefinitionAuthor, Denial, Origin, OriginPolicy, PrivilegedAction};
-use agent_runtime::dial::join_host_port;
 use serde_json::Value;
 
 /// The default bind address of the inbound listener.
@@ -60,7 +60,7 @@ impl InboundListener {
         // its author. The author may be a hub, or a token that is limited to this service.
         let (paths, origin) =
             if self.exposed.is_empty() { (central, Origin::Hub) } else { (&self.exposed[..], self.origin) };
-        let own_port = self.local.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let own_port = split_host_port(&self.local).and_then(|(_, port)| port.parse().ok());
         paths.iter().map(move |path| match own_port == Some(path.local_port) {
             true => (path, Ok(())),
             false => (

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use agent_compat::host_port::join_host_port;
 use agent_mesh_rules::routing::{ExposedPath, InboundSettings};
-use agent_runtime::dial::join_host_port;
 use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use agent_compat::host_port::{join_host_port, split_host_port};
 use agent_mesh_rules::routing::{ExposedPath, Protocol};
 use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_runtime::task::SpawnBoxed;
@@ -182,13 +183,12 @@ impl Sidecar {
         central_paths: &[ExposedPath],
     ) -> Vec<(String, ListenerRole)> {
         let [bind, local] =
-            [&inbound.listen, &inbound.local].map(|address| address.rsplit_once(':').unwrap_or_default().0);
-        let local = local.trim_matches(['[', ']']);
+            [&inbound.listen, &inbound.local].map(|address| split_host_port(address).unwrap_or_default().0);
         let mut by_address: BTreeMap<String, Vec<ExposedPath>> = BTreeMap::new();
         let service = &self.context.service;
         for (path, decision) in inbound.effective_exposed_paths(service, central_paths) {
             match decision {
-                Ok(()) => by_address.entry(format!("{bind}:{}", path.listener_port)).or_default().push(path.clone()),
+                Ok(()) => by_address.entry(join_host_port(bind, path.listener_port)).or_default().push(path.clone()),
                 Err(error) => tracing::warn!(service, path = path.path, %error, "the proxy does not expose a path"),
             }
         }

@@ -4,17 +4,13 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use agent_compat::host_port::{join_host_port, split_host_port};
 use tokio::time::timeout;
 
 use crate::env::{Env, Stream};
 
 /// The connect timeout per address, for a host with several addresses.
 const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(2);
-
-/// Formats `HOST:PORT`, with brackets if the host contains colons.
-pub fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
 
 /// Opens a connection to `HOST:PORT`, whose host may be a name.
 ///
@@ -25,7 +21,7 @@ pub async fn connect(env: &Env, address: &str, limit: Duration) -> Result<Box<dy
         if let Ok(parsed) = address.parse() {
             return env.network.connect(parsed).await;
         }
-        let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+        let parts = split_host_port(address).and_then(|(host, port)| Some((host, port.parse().ok()?)));
         let (host, port) = parts.ok_or_else(|| io::Error::other("the address has no port"))?;
         connect_to_host(env, host, port).await
     };

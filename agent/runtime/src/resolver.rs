@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use agent_compat::host_port::split_host_port;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -54,9 +55,9 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 /// # Errors
 /// [`resolve`] fails, or the port is missing.
 pub async fn resolve_address(address: &str) -> io::Result<Vec<SocketAddr>> {
-    let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let parts = split_host_port(address).and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) = parts.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the address has no port"))?;
-    resolve(host.trim_matches(['[', ']']), port).await
+    resolve(host, port).await
 }
 
 /// The SRV records of `name`.

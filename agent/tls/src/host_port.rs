@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::{fmt, io};
 
+use agent_compat::host_port::split_optional_port;
 use agent_compat::sort::CompactSort;
 use agent_runtime::env::Env;
 use rustls::pki_types::ServerName;
@@ -29,13 +30,11 @@ pub struct HostPort {
 impl HostPort {
     /// Parses `HOST` or `HOST:PORT`. An IPv6 address needs brackets only if a port follows it.
     pub fn parse(text: &str, default_port: u16) -> Option<HostPort> {
-        let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) if host.ends_with(']') || !host.contains(':') => (host, port.parse().ok()?),
-            _ => (text, default_port),
-        };
-        let host = match host.strip_prefix('[') {
-            Some(rest) => rest.strip_suffix(']')?.parse::<Ipv6Addr>().ok()?.into(),
-            None => ServerName::try_from(host.to_ascii_lowercase()).ok()?,
+        let (host, port) = split_optional_port(text);
+        let port = port.map_or(Ok(default_port), str::parse).ok()?;
+        let host = match text.starts_with('[') {
+            true => host.parse::<Ipv6Addr>().ok()?.into(),
+            false => ServerName::try_from(host.to_ascii_lowercase()).ok()?,
         };
         (port != 0).then_some(HostPort { host, port })
     }
@@ -73,7 +72,7 @@ impl From<SocketAddr> for HostPort {
 
 impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&agent_runtime::dial::join_host_port(&self.host.to_str(), self.port))
+        f.write_str(&agent_compat::host_port::join_host_port(&self.host.to_str(), self.port))
     }
 }
 

@@ -15,6 +15,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use agent_compat::host_port::split_optional_port;
+
 /// How often a site checks whether its hub connection has gone silent, as long as the connection seems healthy.
 ///
 /// Each site checks at a different moment. When a hub server dies, its sites therefore notice one after another, and do
@@ -147,7 +149,7 @@ pub fn failover_address<'a>(addresses: &'a [String], dialed: &str, random: u64, 
 }
 
 fn host(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
+    split_optional_port(address).0
 }
 
 #[cfg(test)]

@@ -7,16 +7,18 @@ pub(crate) mod handler;
 mod proxy;
 mod status_line;
 
-use crate::Grants;
-use crate::failure::Denials;
-use crate::grants::{canonical_host, may_resolve_to, port_of};
-use crate::lookup::NameResolver;
-use crate::quotas::{OpenRequest, SocketQuotas};
-use crate::run_log::sanitize_line;
-use crate::sockets::PLAINTEXT_DENIAL_SUFFIX;
-use agent_runtime::dial::join_host_port;
+use std::error::Error as _;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use agent_compat::host_port::join_host_port;
 use agent_runtime::env::Stream;
-use agent_tls::plugin::{self as tls, TlsError};
+use agent_tls::plugin as tls;
+use agent_tls::plugin::TlsError;
 use agent_tls::proxy::ProxySettings;
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -25,20 +27,21 @@ use hyper::header::{HOST, HeaderName};
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
-use status_line::StatusLineNormalizer;
-use std::error::Error as _;
-use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, timeout, timeout_at};
 use wasmtime_wasi::runtime::AbortOnDropJoinHandle;
 use wasmtime_wasi_http::{
     DEFAULT_FORBIDDEN_HEADERS, Error, ForbiddenHeaderFilter, RequestOptions, WasiBody, WasiHttpHooks,
 };
+
+use crate::Grants;
+use crate::failure::Denials;
+use crate::grants::{canonical_host, may_resolve_to, port_of};
+use crate::lookup::NameResolver;
+use crate::quotas::{OpenRequest, SocketQuotas};
+use crate::run_log::sanitize_line;
+use crate::sockets::PLAINTEXT_DENIAL_SUFFIX;
+use status_line::StatusLineNormalizer;
 
 /// The maximum size of a request or response body, in bytes.
 const BODY_BYTES_MAX: u64 = 4 << 20;

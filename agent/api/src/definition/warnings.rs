@@ -1,6 +1,7 @@
 //! Warnings about accepted definitions: ignored fields, unsupported checks, durations without a unit, URLs without
 //! a scheme, and secrets in fields that cannot use them.
 
+use agent_compat::host_port::split_optional_port;
 use agent_mesh_rules::{gateway, report};
 use serde_json::Value;
 
@@ -39,8 +40,7 @@ pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<
 
 fn address_with_port_warning(service: &Value, source: Source) -> Option<String> {
     let address = Fields::open_any(service, source, "").ok()?.get("Address")?.as_str()?.to_owned();
-    let (host, port) = address.rsplit_once(':')?;
-    let has_port = port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']'));
+    let has_port = split_optional_port(&address).1?.parse::<u16>().is_ok();
     has_port.then(|| {
         let owner = quoted_id_or_name(service, source);
         format!("{owner}: the address {address:?} includes a port, so DNS cannot resolve it. Set the port separately.")

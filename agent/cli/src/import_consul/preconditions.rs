@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use agent_compat::host_port::split_host_port;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +20,7 @@ impl Writer<'_> {
         let raft = self.get("/v1/operator/raft/configuration")?;
         let is_saved = |server: &Value| {
             let address = json_field_text(server, "Address");
-            let host = address.rsplit_once(':').unwrap_or_default().0.trim_matches(['[', ']']);
+            let host = split_host_port(&address).unwrap_or_default().0;
             registrations
                 .iter()
                 .any(|node| node["ID"] == server["ID"] || node["Node"] == server["Node"] && node["Address"] == host)

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
+use agent_compat::host_port::{join_host_port, split_host_port};
 use agent_node_rules::origin::{OriginPolicy, PortRanges};
 use agent_proxy::{HttpSource, InboundListener, ProxyDependencies, ProxySpec, Upstream};
 use agent_runtime::env::{Env, SystemClock};
@@ -148,7 +149,7 @@ fn build_registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value
         return Ok(None);
     }
     let inbound = what.inbound.as_ref().ok_or_else(|| config_error("-register needs -listen"))?;
-    let (host, port) = inbound.listen.rsplit_once(':').unwrap_or_default();
+    let (host, port) = split_host_port(&inbound.listen).unwrap_or_default();
     let port: u16 = port.parse().map_err(|_| {
         config_error(format!("-listen: {:?} has no valid port: expected HOST:PORT or :PORT", inbound.listen))
     })?;
@@ -160,7 +161,7 @@ fn build_registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value
     Ok(Some(json!({
         "Kind": "connect-proxy", "ID": id, "Name": name, "Address": address, "Port": port,
         "Proxy": {"DestinationServiceName": what.service},
-        "Check": {"Name": "proxy listens", "TCP": format!("{reached}:{port}"), "Interval": "10s", "Status": "passing"},
+        "Check": {"Name": "proxy listens", "TCP": join_host_port(reached, port), "Interval": "10s", "Status": "passing"},
     })))
 }
 

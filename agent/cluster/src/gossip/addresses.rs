@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use agent_compat::host_port::split_host_port;
 use agent_node_rules::auto_join::provider_name;
 use agent_runtime::env::Network;
 
@@ -44,7 +45,7 @@ fn parse_ip_literal(text: &str, default_port: u16) -> Option<SocketAddr> {
 }
 
 async fn look_up(network: &dyn Network, host: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
-    let (name, port) = match host.rsplit_once(':') {
+    let (name, port) = match split_host_port(host) {
         Some((name, port)) => (name, port.parse().map_err(|_| format!("invalid port {port:?}"))?),
         None => (host, default_port),
     };

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use agent_compat::host_port::split_host_port;
 use agent_query_rules::dns::Recursor;
 use agent_runtime::env::ListenAddress;
 use agent_runtime::interfaces::Interface;
@@ -127,7 +128,7 @@ pub(super) fn parse_host_and_port(text: &str, default_port: u16) -> Option<Recur
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Some(address.into());
     }
-    let (host, port) = match text.rsplit_once(':') {
+    let (host, port) = match split_host_port(text) {
         Some((host, port)) => (host, port.parse().ok()?),
         None => (text, default_port),
     };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use agent_cluster::peering;
 use agent_cluster::wan::{PORT_DISABLED_ERROR, limit_untrusted_lookup};
+use agent_compat::host_port::join_host_port;
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -15,7 +16,6 @@ use agent_mesh_rules::peering::{
     ClusterLocation, DisconnectReason, PEERING_PROTOCOL, PeeringRecords, StoredPeering, Token, check_peer_name,
     delete_peering_op,
 };
-use agent_runtime::dial::join_host_port;
 use agent_wan_rules::target::RemoteTarget;
 use hyper::{HeaderMap, Method, StatusCode};
 use serde_json::{Value, json};

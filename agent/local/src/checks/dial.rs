@@ -7,6 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use agent_compat::host_port::split_optional_port;
 use agent_runtime::dial::{closed_port_message, is_local};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -95,12 +96,8 @@ fn look_up_service_port(service: &str, network: &str, list: &str) -> Option<u16>
 
 /// Splits `host:port`, ignoring surrounding whitespace. An IPv6 host must be in brackets.
 fn split_host_port(host_port: &str) -> Option<(&str, &str)> {
-    let (host, port) = host_port.trim().rsplit_once(':')?;
-    let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-    if bare.is_none() && host.contains(':') {
-        return None;
-    }
-    let host = bare.unwrap_or(host);
+    let (host, port) = split_optional_port(host_port.trim());
+    let port = port?;
     (!port.is_empty()).then_some((if host.is_empty() { "localhost" } else { host }, port))
 }
 

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use agent_compat::host_port::split_host_port;
 use agent_core::state::tables::Service;
 use agent_mesh_rules::routing::ExposedPath;
 use serde::Deserialize;
@@ -168,7 +169,7 @@ impl LocalView {
         let CheckKind::Http { url, .. } = &spec.kind else { return None };
         let origin = url_origin(url).to_ascii_lowercase();
         let (scheme, authority) = origin.split_once("://")?;
-        let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+        let (host, port) = match split_host_port(authority) {
             Some((host, port)) => (host, port.parse().ok()?),
             None => (authority, if scheme == "https" { 443 } else { 80 }),
         };

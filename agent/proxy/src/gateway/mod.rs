@@ -21,12 +21,12 @@ use std::sync::Arc;
 
 use agent_api::definition::Proxy;
 use agent_api::{BlockingQuery, Rejection};
+use agent_compat::host_port::join_host_port;
 use agent_core::state::catalog::TERMINATING_SERVICE_KIND;
 use agent_core::state::tables::Service;
 use agent_mesh_rules::gateway::{self, Snapshot};
 use agent_mesh_rules::routing::InboundSettings;
 use agent_node_rules::pressure::Level;
-use agent_runtime::dial::join_host_port;
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::SpawnBoxed;
 use serde_json::Value;

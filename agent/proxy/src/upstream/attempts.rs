@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use agent_compat::host_port::join_host_port;
 use agent_mesh_rules::routing::{
     AttemptHistory, Candidate, InstanceKey, ResolvedDestinations, SelectionInput, UpstreamSettings,
 };
-use agent_runtime::dial::join_host_port;
 
 use super::destinations::{Instance, InstanceGroup, RoutingSnapshot};
 use super::dial::MeshDialer;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use agent_api::{BlockingQuery, Error};
+use agent_compat::host_port::join_host_port;
 use agent_mesh_rules::chain::Destination;
 use agent_mesh_rules::routing::{InstanceHealth, RouteTable, stable_hash};
-use agent_runtime::dial::join_host_port;
 use agent_runtime::task::SpawnBoxed;
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_compat::host_port::join_host_port;
 use agent_mesh_rules::authority::SpiffeId;
 use agent_mesh_rules::chain::Destination;
-use agent_runtime::dial::{connect, join_host_port};
+use agent_runtime::dial::connect;
 use agent_runtime::env::{BoxFuture, Env, Stream};
 use agent_runtime::silence;
 use agent_runtime::task::spawn;

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::go::format_io_error;
+use agent_compat::host_port::split_host_port;
 use agent_node_rules::plugin::notification::RetryTiming;
 use agent_runtime::{isolated, unit_sandbox};
 use wasmtime::component::{HasSelf, Linker, Resource};
@@ -181,7 +182,7 @@ impl RunState {
 
 /// Splits `HOST:PORT` into the canonical host and the port.
 fn parse_address(address: &str) -> Result<(String, u16), Failure> {
-    let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((canonical_host(host), port.parse().ok()?)));
+    let parsed = split_host_port(address).and_then(|(host, port)| Some((canonical_host(host), port.parse().ok()?)));
     parsed.ok_or_else(|| Failure::Failed(format!("{address:?} is not an address of the form HOST:PORT")))
 }
 

@@ -1,7 +1,7 @@
 //! TLS over TCP. Connecting and the TLS handshake are separate steps, so that a plugin can negotiate the upgrade to TLS
 //! in plaintext before the handshake.
 
-use agent_runtime::dial::join_host_port;
+use agent_compat::host_port::join_host_port;
 use tokio::net::TcpStream;
 use wasmtime::component::Resource;
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use agent_compat::cidr::Cidr;
+use agent_compat::host_port::split_host_port;
 
 use super::GrantError;
 
@@ -93,10 +94,7 @@ impl NetworkGrant {
                  \"db.example.com:8000-8100\", \"[fd00::/8]:443\" or \"127.0.0.1:*\""
             ))
         };
-        let (hosts, ports) = match text.strip_prefix('[') {
-            Some(rest) => rest.split_once("]:").ok_or_else(|| wrong("the port is missing after the IPv6 address"))?,
-            None => text.rsplit_once(':').ok_or_else(|| wrong("the port is missing"))?,
-        };
+        let (hosts, ports) = split_host_port(text).ok_or_else(|| wrong("the port is missing"))?;
         if !text.starts_with('[') && hosts.contains(':') {
             return Err(wrong("an IPv6 address must be enclosed in brackets"));
         }

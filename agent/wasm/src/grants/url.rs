@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use agent_runtime::dial::join_host_port;
+use agent_compat::host_port::join_host_port;
 
 use super::network::{canonical_host, is_host};
 use super::{GrantError, Grants, NetworkGrant};

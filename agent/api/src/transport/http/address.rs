@@ -1,6 +1,7 @@
 //! The address of an agent, in the notations of `-http-addr`.
 
 use agent_compat::go::unescape_path;
+use agent_compat::host_port::split_optional_port;
 use agent_compat::url::{UrlParts, with_decoded_zone, without_zone};
 
 use crate::Error;
@@ -73,11 +74,11 @@ impl Address {
     pub(super) fn dial_target(&self) -> String {
         let port = if self.https { 443 } else { 80 };
         let host = &*with_decoded_zone(self.host());
-        let name_and_port = host.rsplit_once(':').filter(|(name, _)| !name.contains(':') || name.ends_with(']'));
-        match (&self.target, name_and_port.unwrap_or((host, ""))) {
+        match (&self.target, split_optional_port(host)) {
             (Target::Unix(path), _) => path.clone(),
-            (Target::Tcp(_), (name, "")) => format!("{name}:{port}"),
-            (Target::Tcp(_), ("", port)) => format!("127.0.0.1:{port}"),
+            (Target::Tcp(_), (_, None)) => format!("{host}:{port}"),
+            (Target::Tcp(_), (_, Some(""))) => format!("{host}{port}"),
+            (Target::Tcp(_), ("", Some(port))) => format!("127.0.0.1:{port}"),
             (Target::Tcp(_), _) => host.to_owned(),
         }
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::go;
+use agent_compat::host_port::split_host_port;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::task::{spawn, spawn_blocking};
 use agent_tls::proxy::ProxySettings;
@@ -284,7 +285,7 @@ impl HttpTransport {
             Err(cause) => return Err(Error::Connect(format!("{context}: proxyconnect tcp: {cause}"))),
         };
         let host = host_of(&address);
-        match handshake(Arc::clone(tls), stream, host.trim_matches(['[', ']']), &self.config.tls.options()).await {
+        match handshake(Arc::clone(tls), stream, host, &self.config.tls.options()).await {
             Ok(session) => Ok(Box::new(session)),
             Err(HandshakeError::NotTls) => {
                 Err(Error::Transport(format!("{context}: http: server gave HTTP response to HTTPS client")))
@@ -308,7 +309,7 @@ fn is_loopback(target: &HostPort) -> bool {
 }
 
 fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
+    split_host_port(address).map_or(address, |(host, _)| host)
 }
 
 /// Connects to `HOST:PORT`. On failure, returns the same message as Go, without Go's leading word "dial".

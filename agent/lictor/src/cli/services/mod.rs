@@ -12,6 +12,7 @@ use agent_cli::command::{COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, j
 use agent_cli::options::RequestScope;
 use agent_compat::go::{atoi, quote};
 use agent_compat::goflag::FlagSpec;
+use agent_compat::host_port::split_host_port;
 use agent_daemon::config;
 use serde_json::{Map, Value, json};
 
@@ -116,8 +117,8 @@ fn service_from_flags(run: &Invocation, name: &str) -> Result<Value, Failure> {
 
 /// Splits `host:port`. The error messages match Go's.
 fn host_and_port(address: &str) -> Result<(&str, i64), String> {
-    let (host, port) = address.rsplit_once(':').ok_or_else(|| format!("address {address}: missing port in address"))?;
-    Ok((host.trim_matches(['[', ']']), atoi(port)?))
+    let (host, port) = split_host_port(address).ok_or_else(|| format!("address {address}: missing port in address"))?;
+    Ok((host, atoi(port)?))
 }
 
 /// Runs `services deregister`.

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use agent_api::definition::Fields;
+use agent_compat::host_port::split_host_port;
 use agent_runtime::task::spawn;
 use agent_wasm::NetworkGrant;
 use serde_json::Value;
@@ -40,7 +41,7 @@ impl MockExchange {
         let fields =
             parse_block_fields(block, &["address", "request", "request_hex", "response", "response_hex", "close"])?;
         let address = required_string(&fields, "address")?;
-        if !address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
+        if !split_host_port(&address).is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
             return Err("address must have the form HOST:PORT".into());
         }
         let request = text_or_hex(&fields, "request")?;
