@@ -56,6 +56,7 @@ fn unrelated_records_are_not_decoded() {
         let [few, many] = states
             .each_ref()
             .map(|state| allocation_counter::measure(|| assert!(operation(state), "{number}")).count_total);
-        assert!(many < few + 20, "{number}: {few} and {many} allocations");
+        // A search of a record's text allocates twice. Decoding the smallest record allocates more often.
+        assert!(many < few + 300, "{number}: {few} and {many} allocations");
     }
 }

@@ -492,7 +492,7 @@ fn rollout_stages_and_gate_options_are_validated() {
 fn a_site_does_not_time_out_while_its_restart_waits_for_the_maintenance_window() {
     let mut hub = hub_with_release();
     hub.site("s0").never_converges = true;
-    hub.start(3, "ring=0", PolicyText::default());
+    hub.start(3, "name=s0", PolicyText::default());
     hub.run_for_seconds(5);
     hub.site("s0").is_outside_window = true;
     hub.run_for_seconds(1000);

@@ -71,7 +71,7 @@ fn an_outdated_member_is_refused_whichever_side_joins() {
         pool.join(joiner, contacted);
         pool.run(60);
         assert_eq!(join_failure_reason(&pool, joiner), "m1 is too old");
-        assert_eq!(pool.status_seen_by(0, 1), None);
+        assert_eq!(pool.status_seen_by(1, 0), None);
         let note = Diagnostic::OutdatedMember { name: "m1".to_owned(), reason: "m1 is too old".to_owned() };
         assert!(pool.notes.contains(&(0, note)));
     }

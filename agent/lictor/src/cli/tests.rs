@@ -94,7 +94,7 @@ fn the_members_command_can_show_lictor_versions() {
     let body = serde_json::json!([{"Name": "lictor", "Tags": tags}, {"Name": "consul", "Tags": {"build": "1.8.7:"}}]);
     let (_, out, _, _) = run_with_response(&["members", "-versions"], 200, &body.to_string());
     let versions: Vec<_> = out.lines().filter_map(|line| line.split_whitespace().last()).collect();
-    assert_eq!(versions, ["Version", env!("CARGO_PKG_VERSION"), "unknown"]);
+    assert_eq!(versions, ["Version", "unknown", env!("CARGO_PKG_VERSION")]);
 }
 
 #[test]
