@@ -139,7 +139,7 @@ pub struct HubUpdateAck {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
     /// Tests whether the other end is alive. A JSON trailer may follow the ping: an [`UpdateFromHub`] from a hub, or a
-    /// [`agent_wan_rules::keep_alive::NatProbe`] or a `ValueStreamRequest` from a site.
+    /// `agent_wan_rules::keep_alive::NatProbe` or a `ValueStreamRequest` from a site.
     Ping,
     /// A client's request, forwarded to another datacenter.
     Call(RemoteCall),

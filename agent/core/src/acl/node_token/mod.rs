@@ -212,7 +212,7 @@ pub fn delete_token_op(token: Record) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::AclToken, id: token.id, cas: None }
 }
 
-/// Returns the operations that delete the tokens of one node. There are at most [`POLICY_TOKENS_MAX`] + 3: one for each
+/// Returns the operations that delete the tokens of one node. There are at most `POLICY_TOKENS_MAX` + 3: one for each
 /// policy token, and one each for the agent, hub and DNS tokens.
 pub fn delete_node_tokens_ops(state: &State, node: &str) -> Vec<DocumentOp> {
     stored_tokens(state, node).into_iter().map(|(token, _)| delete_token_op(token)).collect()
