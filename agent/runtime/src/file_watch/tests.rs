@@ -1,3 +1,5 @@
+//! Tests of the file watcher, on real files.
+
 use std::process::Command;
 use std::time::Duration;
 

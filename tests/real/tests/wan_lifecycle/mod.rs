@@ -215,7 +215,7 @@ fn converting_a_datacenter_to_a_site_removes_it_from_the_wan_pool() {
     });
     assert!(get(&hub, "catalog/nodes?dc=east&stale").contains("\"box\""));
     assert_eq!(dns_response_code(&hub, "other.node.east.consul"), "SERVFAIL");
-    hub.run_cli_ok(&["operator", "datacenter", "remove", "east"]);
+    hub.run_cli_ok(&["site", "remove", "east"]);
     assert_eq!(get(&hub, "catalog/nodes?dc=east&stale"), "No path to datacenter");
 }
 
