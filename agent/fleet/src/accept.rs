@@ -105,7 +105,7 @@ pub(super) async fn handshake(
         Ok(AcceptedSite { presence: None, .. }) | Err(AdmitError::NeedsFingerprint(_)) => HandshakeResponse::Pending,
         Ok(site) => HandshakeResponse::Accepted(Box::new(build_welcome(fleet, site))),
         Err(AdmitError::Rejected(reason)) => HandshakeResponse::Rejected(*reason),
-        // The site could not decode a new `Rejection`, but it shows the reason with which its connection is closed.
+        // The site could not decode a new `Rejection`, so the refusal is the reason for closing the connection.
         Err(AdmitError::Outdated(refusal)) => return Err(failed(refusal.to_string())),
         Err(AdmitError::Unavailable(_)) => HandshakeResponse::Unavailable,
     };
@@ -141,15 +141,10 @@ async fn admit_site(
     // Catch up with the leader first, because a lagging server may not know that the site was removed.
     fleet.context.server().barrier().await?;
     let ca = fleet.authenticate(uplink, hello).ok_or(Rejection::Certificate)?;
-    let faults = &fleet.context.env.faults;
-    let version = Some(hello.server.version.as_str());
-    // Anyone can present a CA of their own, so only a registered device becomes a finding.
-    match fleet.registry.site(name).is_some_and(|site| site.device.as_ref().is_some_and(|device| device.ca == ca)) {
-        true => faults.check_peer_version(&format!("site {name}"), version)?,
-        false => check_peer_version(&format!("site {name}"), version)?,
-    }
     let is_name_reserved = fleet.is_name_reserved(links, name);
-    let is_admitted = fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await?;
+    let applicant = Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved };
+    fleet.check_site_version(applicant)?;
+    let is_admitted = fleet.register(applicant).await?;
     let ca = Box::pin(fleet.pin_rotated_site_ca(uplink, hello, ca)).await?;
     if !is_admitted {
         return Ok(AcceptedSite {
@@ -198,6 +193,19 @@ fn build_welcome(fleet: &Fleet, site: &AcceptedSite) -> Welcome {
 }
 
 impl Fleet {
+    /// Anyone can present a CA of their own, so only a registered or invited device becomes a finding.
+    fn check_site_version(&self, applicant: Applicant<'_>) -> Result<(), OutdatedPeer> {
+        let env = &self.context.env;
+        let name = format!("site {}", applicant.hello.site);
+        let version = Some(applicant.hello.server.version.as_str());
+        match check_peer_version(&name, version) {
+            Err(refusal) if self.context.store.read(|state| decide(state, applicant, env.clock.wall_ms())).is_err() => {
+                Err(refusal)
+            }
+            _ => env.faults.check_peer_version(&name, version),
+        }
+    }
+
     pub(super) fn is_name_reserved(&self, links: &Links, name: &str) -> bool {
         name == self.context.identity.datacenter
             || name == self.context.access.settings.primary

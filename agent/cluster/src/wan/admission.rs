@@ -5,11 +5,13 @@ use std::time::Duration;
 use agent_core::acl::secondary_tokens::SecondaryTokens;
 use agent_core::ca::enrollment::{AdmissionError, DatacenterApplicant, admit_datacenter};
 use agent_core::digest::Digest;
+use agent_core::peer_version::VERSION_TAG;
 use agent_core::sites::WanPoolExclusionReason;
 use agent_core::state::State;
 use agent_runtime::silence;
 use agent_runtime::task::SpawnBoxed;
 use agent_uplink::Uplink;
+use agent_wan_rules::Server;
 use agent_wan_rules::pool::Status;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -48,12 +50,12 @@ pub(super) async fn admit(
     let is_unused =
         stored.is_some_and(|stored| stored.used_by.is_none() && links.env.clock.wall_ms() <= stored.until_ms);
     if !is_member {
-        redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, is_trusted, None).await?;
+        redeem_invitation(links, &verified.datacenter, Some(&handshake.server), invitation, is_trusted, None).await?;
     } else if is_unused {
         // An already federated datacenter needs no invitation, but mark its invitation as used anyway. Otherwise the
         // datacenter could use that invitation to rejoin after it is removed.
         let redeemed =
-            redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, true, None).await;
+            redeem_invitation(links, &verified.datacenter, Some(&handshake.server), invitation, true, None).await;
         redeemed.unwrap_or_else(|error| tracing::debug!(%error, "could not mark a WAN invitation as used"));
     }
     Ok(verified)
@@ -75,14 +77,14 @@ pub(super) async fn enroll(
     let tokens =
         kept.unwrap_or_else(|| SecondaryTokens { replication: links.env.uuid(), management: links.env.uuid() });
     let is_trusted = trusted.is_ok_and(|server| server.datacenter == name);
-    redeem_invitation(links, &name, "", invitation, is_trusted, Some(tokens)).await?;
+    redeem_invitation(links, &name, None, invitation, is_trusted, Some(tokens)).await?;
     links.deps.store.read(|state| SecondaryTokens::find(state, &name)).ok_or_else(|| AdmissionError::Used.to_string())
 }
 
 async fn redeem_invitation(
     links: &Links,
     name: &str,
-    node_id: &str,
+    presenter: Option<&Server>,
     invitation: &WanInvitation,
     is_trusted: bool,
     tokens: Option<SecondaryTokens>,
@@ -101,7 +103,8 @@ async fn redeem_invitation(
         secret: invitation.secret,
         tokens,
         is_trusted,
-        is_name_in_use: !namesakes.is_empty() && namesakes.iter().all(|(member, _)| *member.id != *node_id),
+        is_name_in_use: !namesakes.is_empty()
+            && namesakes.iter().all(|(member, _)| presenter.is_none_or(|it| it.id != member.id)),
     };
     server.barrier().await.map_err(|error| error.to_string())?;
     loop {
@@ -109,6 +112,10 @@ async fn redeem_invitation(
         let ops = ops.map_err(|error| error.to_string())?;
         if ops.is_empty() {
             return Ok(());
+        }
+        if let Some(Server { name, tags, .. }) = presenter {
+            let version = tags.get(VERSION_TAG).map(String::as_str);
+            links.env.faults.check_peer_version(name, version).map_err(|refusal| refusal.to_string())?;
         }
         require_name_unused_by_sites(links, name).await?;
         if server.write_documents(links.fleet.with_history_events(ops)).await.map_err(|error| error.to_string())? {

@@ -64,7 +64,7 @@ pub(super) fn check_addresses(facts: &Facts, findings: &mut Findings<'_>) {
         findings.of(FindingKind::OutdatedPeer).about(subject).add(
             Critical,
             format!("A peer is refused: {cause}."),
-            "Upgrade its package. A device that has fallen back to its installed binary gets no release until then.",
+            "Upgrade the installed binary or package on its host.",
         );
     }
     let strangers = [

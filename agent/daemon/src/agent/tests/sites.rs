@@ -251,16 +251,19 @@ async fn a_hub_sends_no_token_to_a_site_and_filters_its_response_headers() {
 }
 
 #[tokio::test]
-async fn a_site_that_falls_back_to_an_old_version_is_told_so_and_becomes_a_finding() {
+async fn an_invited_or_registered_site_of_an_old_version_is_refused_and_becomes_a_finding() {
     let (hub, invitation) = start_hub(false).await;
     let files = Files::new();
     let tls = tls_with_certificate(&files, "server.shop.consul");
     let refusal = "site shop runs lictor 0.10, which is too old: upgrade it to lictor 0.11 first";
     let findings = || Vec::from_iter(hub.api().env.faults.lasting().into_iter().map(|fault| fault.cause));
-    for expected in [&[][..], &[refusal]] {
+    let forged = Invitation { secret: [0; 16], ..invitation.clone() };
+    assert!(CompromisedSite::connect_with_version(&hub, &forged, "shop", &tls, "0.10.2").await.is_err());
+    assert!(findings().is_empty());
+    for device in ["invited", "registered"] {
         let refused = CompromisedSite::connect_with_version(&hub, &invitation, "shop", &tls, "0.10.2").await;
         assert!(refused.err().unwrap().contains(refusal));
-        assert_eq!(findings(), expected, "only a registered device counts");
+        assert_eq!(findings(), [refusal], "{device}");
         CompromisedSite::connect(&hub, &invitation, "shop", &tls).await.uplink.close("done");
         assert!(findings().is_empty());
     }
