@@ -224,11 +224,11 @@ fn a_persisted_check_runs_after_a_restart_only_if_its_token_may_use_the_plugin()
         (agent, root)
     };
     let (agent, root) = start(r#"usable_by = ["api"]"#);
-    for name in ["admin", "web"] {
+    let admin_rules = format!(r#"{WRITE_WEB_RULES} agent "agent" {{ policy = "write" }}"#);
+    for (name, rules) in [("admin", admin_rules.as_str()), ("web", WRITE_WEB_RULES)] {
         let service = json!({"Name": "web", "ID": name, "Check": {"Plugin": "db", "Interval": "1s"}});
-        root.create_token_with_policy(name, WRITE_WEB_RULES).call_ok(&format!("PUT agent/service/register {service}"));
+        root.create_token_with_policy(name, rules).call_ok(&format!("PUT agent/service/register {service}"));
     }
-    root.set_rules("admin", &format!(r#"{WRITE_WEB_RULES} agent "agent" {{ policy = "write" }}"#));
     agent.kill();
 
     let (_agent, root) = start("");

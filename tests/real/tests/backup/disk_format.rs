@@ -1,4 +1,4 @@
-//! A restore keeps the way back to the previous version open, unless the snapshot needs a newer disk format.
+//! A restore keeps the way back to the previous version open.
 
 use rand::Rng;
 
@@ -10,7 +10,7 @@ fn disk_format(lab: &Lab, name: &str) -> u8 {
 }
 
 #[test]
-fn a_restore_raises_the_disk_format_only_to_that_of_the_snapshot() {
+fn a_cluster_has_the_disk_format_of_0_11_before_and_after_a_restore() {
     let mut lab = Lab::new();
     let old = lab.bootstrap("old", &[]);
     let new = lab.bootstrap("new", &[]);
@@ -22,16 +22,10 @@ fn a_restore_raises_the_disk_format_only_to_that_of_the_snapshot() {
         assert_eq!(real::http::request(old.address, "PUT", &format!("/v1/kv/{key}"), &noise).status, 200);
     }
     lab.run(&old, "snapshot save large.snap");
-    // The first chunk of a plugin file above 16 MiB raises the feature level.
-    let chunk = format!("/v1/plugin/chunk/sha256:{}?offset=0&size={}", "0".repeat(64), 17 << 20);
-    assert_eq!(real::http::request(old.address, "PUT", &chunk, &noise[..256 << 10]).status, 200);
-    lab.run(&old, "snapshot save format-6.snap");
 
+    eventually("format 6", || disk_format(&lab, "new") == 6);
     for file in ["small.snap", "large.snap"] {
         lab.run(&new, &format!("snapshot restore {file}"));
-        assert!(disk_format(&lab, "new") <= 5, "{file}");
+        assert_eq!(disk_format(&lab, "new"), 6, "{file}");
     }
-
-    lab.run(&new, "snapshot restore format-6.snap");
-    eventually("format 6", || disk_format(&lab, "new") == 6);
 }
