@@ -18,6 +18,9 @@ use crate::tools::{binaries_dir, third_party_cache_dir};
 /// The timeout for an agent to become leader, exit, or log an expected line.
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How much of each agent's log a failed test prints.
+const FAILURE_LOG_LINES: usize = 12;
+
 /// Which agent to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Binary {
@@ -245,7 +248,13 @@ impl Agent {
 }
 
 impl Drop for Agent {
+    #[expect(clippy::print_stderr, reason = "the log explains a failed test")]
     fn drop(&mut self) {
+        if thread::panicking() {
+            let address = self.address;
+            let lines = self.output_lines();
+            eprintln!("--- {address}\n{}", lines[lines.len().saturating_sub(FAILURE_LOG_LINES)..].join("\n"));
+        }
         // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();

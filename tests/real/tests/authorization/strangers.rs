@@ -8,6 +8,7 @@ use real::agent::{Agent, Binary};
 use real::http::Connection;
 use real::namespaces::{Host, Network};
 use real::tools::expect_success;
+use rustix::process::Signal;
 use serde_json::json;
 
 use super::api::{Api, ROOT_TOKEN, default_deny_acl_flag, eventually, json_str_or_empty, start_default_deny_server};
@@ -84,6 +85,14 @@ fn a_new_server_needs_a_token_once_acls_are_bootstrapped() {
     eventually("a withdrawn credential", || !root.call("GET agent/members").text().contains("credential"));
 }
 
+/// Stops a server once it has the key `password`, and so the token that has written it. A killed server may not have
+/// recorded that its last entries are committed, and would then start without any token.
+fn stop_with_stored_password(root: &Api, server: Agent) {
+    eventually("a copy of the key", || root.for_agent(&server).call("GET kv/password?raw&stale").text() == "tulip");
+    server.signal(Signal::TERM);
+    server.wait();
+}
+
 #[test]
 fn a_member_moves_without_a_token_but_a_stranger_cannot_take_its_node_id() {
     let folder = tempfile::tempdir().unwrap();
@@ -98,8 +107,7 @@ fn a_member_moves_without_a_token_but_a_stranger_cannot_take_its_node_id() {
     first.wait_for_line("ACLs are not bootstrapped");
     let root = Api::of(&first, json_str_or_empty(&Api::of(&first, "").call_ok("PUT acl/bootstrap")["SecretID"]));
     root.call_ok("PUT kv/password tulip");
-    root.for_agent(&third).call_ok("GET kv/password");
-    third.kill();
+    stop_with_stored_password(&root, third);
     eventually("a failed member", || root.call("GET agent/members").text().contains(r#""Status":4"#));
 
     let id = std::fs::read_to_string(folder.path().join("s3/node-id")).unwrap();
@@ -144,8 +152,7 @@ fn members_return_without_a_token_after_one_has_left_and_after_all_have_moved() 
     let third = start(2, &addresses);
     wait_for_members(&root, &addresses);
 
-    root.for_agent(&second).call_ok("GET kv/password");
-    [first, second, third].into_iter().for_each(Agent::kill);
+    [first, second, third].into_iter().for_each(|server| stop_with_stored_password(&root, server));
     let addresses = [(); 3].map(|()| unique_address());
     let mut moved = [0, 1, 2].map(|place| start(place, &addresses));
     moved[0].wait_for_line("agent running!");
