@@ -8,8 +8,9 @@ use agent_core::ca::invitation::{INVITATION_PREFIX, Invitation, ServerEndpoint};
 use super::client::Call;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
 use super::table::format_columns;
-use crate::fleet::site::{
-    FORMAT, format_labels, only_positional_argument, parse_label_flag, print_in_selected_format, request_json,
+use crate::command::FORMAT;
+use crate::resource::{
+    format_labels, only_positional_argument, parse_label_flag, print_in_selected_format, request_json,
 };
 
 /// This module's entries in the command table.

@@ -45,6 +45,7 @@ mod ordered_json;
 mod process_tree;
 mod progress;
 mod reload;
+mod resource;
 mod revoke;
 mod rtt;
 pub mod signals;

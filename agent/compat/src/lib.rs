@@ -10,6 +10,7 @@
 //! | [`hcl`], [`goflag`] | HCL 1 and Go's flags; `hcl-rs` and `clap` reject syntax that Consul accepts |
 //! | [`fnv`] | The hash for values that must never change |
 //! | [`host_port`] | The host and the port of an address |
+//! | [`http1`] | The malformed HTTP/1 responses of embedded devices, for checks, plugins and proxies |
 //! | [`json`] | Typed decoding of user-written JSON, with errors that name the field |
 //! | [`sort`] | Stable sorts that keep the binary small |
 //! | [`spelling`] | Suggestions for mistyped settings, commands and flags |
@@ -24,6 +25,7 @@ pub mod go;
 pub mod goflag;
 pub mod hcl;
 pub mod host_port;
+pub mod http1;
 pub mod json;
 pub mod sort;
 pub mod spelling;

@@ -9,8 +9,8 @@ use agent_cluster::gossip::key_transfer::KeyTransfer;
 use agent_core::acl::node_token::DNS_TOKEN_ACCESSOR_ID;
 use agent_core::ca::revocation::{Enforcement, KeyRotations, RevocationError, is_known_agent};
 use agent_core::ca::rotation::{CaDependents, FormerCa};
+use agent_core::state::State;
 use agent_core::state::tables::Collection;
-use agent_fleet_records::former_ca::FormerCaDependents;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
@@ -76,8 +76,9 @@ async fn rotate(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 async fn remove_former_ca(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
-    let is_connected = |site: &str| api.fleet.connections.is_connected(site);
-    prepare_ca_operations(api).await?.remove_former_ca(request.path_after_route(), &is_connected).await?;
+    let dependents =
+        |state: &State, former: &FormerCa| api.fleet.dependents_of_former_ca(state, former, api.env.clock.wall_ms());
+    prepare_ca_operations(api).await?.remove_former_ca(request.path_after_route(), &dependents).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
@@ -212,8 +213,7 @@ fn ca_list(api: &ServerApi) -> CaList {
     let nodes = state.nodes_with_certificate_from(&ca);
     let current = CaView { fingerprint, status: "current".to_owned(), nodes, ..CaView::default() };
     let view = |former: FormerCa| {
-        let CaDependents { nodes, sites, invitations } =
-            state.dependents_of_former_ca(&former, now_ms, &|site| api.fleet.connections.is_connected(site));
+        let CaDependents { nodes, sites, invitations } = api.fleet.dependents_of_former_ca(&state, &former, now_ms);
         let is_trusted = former.is_trusted(now_ms);
         CaView {
             fingerprint: former.ca().fingerprint(),

@@ -20,7 +20,7 @@ use agent_core::migration::IMPORT_PENDING_MESSAGE;
 use agent_core::state::Command;
 use agent_dns::{DnsResponder, RemoteLookup, remote_query};
 use agent_fleet_records::forward::ForwardRequest;
-use agent_http::message::{ApiError, Request, RequestOrigin, Response};
+use agent_http::message::{ApiError, Request, Response, Sender};
 use agent_local::sync::RaftCatalog;
 use agent_mesh_rules::peering::{PeerHandshake, PeerInfo};
 use agent_raft::{Consensus, Rpc, RpcRejection};
@@ -48,19 +48,19 @@ pub struct ServerRpcHandlers {
 }
 
 impl ServerRpcHandlers {
-    /// Serves a forwarded HTTP request. If the request comes from outside this datacenter, the `set_origin` callback
+    /// Serves a forwarded HTTP request. If the request comes from outside this datacenter, the `set_sender` callback
     /// records that in the request.
     fn serve_http(
         &self,
         head: HttpHead<'_>,
         body: Bytes,
-        set_origin: impl FnOnce(Request) -> Request,
+        set_sender: impl FnOnce(Request) -> Request,
     ) -> BoxFuture<'static, Response> {
         audit::serve_forwarded_request(&self.api, head, |head| {
             let id = head.request_id().or_else(RequestId::generate);
             match head.into_http_request(body) {
                 Ok(request) => {
-                    with_request_id(id, respond_to_forwarded_request(Arc::clone(&self.api), set_origin(request)))
+                    with_request_id(id, respond_to_forwarded_request(Arc::clone(&self.api), set_sender(request)))
                 }
                 Err(error) => Box::pin(std::future::ready(error.response())),
             }
@@ -116,9 +116,13 @@ impl RpcHandlers for ServerRpcHandlers {
         head: HttpHead<'_>,
         body: Bytes,
     ) -> BoxFuture<'static, Response> {
-        // A hub, site or peer names no agent, even when it forwards a client's request.
-        let origin = RequestOrigin::Forwarded;
-        self.serve_http(head, body, |request| Request { origin, is_remote_origin: true, of_peer: peer, ..request })
+        let client = head.peer;
+        let agent = head.agent.into();
+        let sender = match peer {
+            Some(name) => Sender::Peer { client, agent, name },
+            None => Sender::Datacenter { client, agent },
+        };
+        self.serve_http(head, body, |request| Request { sender, ..request })
     }
 
     fn catalog(

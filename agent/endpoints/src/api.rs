@@ -23,21 +23,16 @@ use agent_cluster::wan::Wan;
 use agent_core::state::{ApplyResult, Command};
 use agent_core::store::Store;
 use agent_fleet::Fleet;
-use agent_fleet_rules::release::ReleaseUpdateStatus;
 use agent_http::message::ApiError;
 use agent_local::plugin::Plugins;
 use agent_local::sync::LocalHandle;
 use agent_monitor_rules::doctor::ConfigSummary;
-use agent_monitor_rules::node_status::NodeApplyProgress;
-use agent_node_rules::crash_guard::CrashSeries;
 use agent_raft::Consensus;
 use agent_runtime::control::ControlHandle;
 use agent_runtime::env::Env;
-use agent_runtime::release_files::FileStore;
 use agent_runtime::telemetry::{LogStream, Metrics};
 use agent_tls::{AgentTls, PortTls};
 use arc_swap::{ArcSwap, ArcSwapOption};
-use tokio::sync::watch;
 
 use super::snapshot::status::BackupStatus;
 use super::stream::shared::InFlightFetches;
@@ -116,20 +111,10 @@ pub struct AgentApi {
     pub plugins: Option<Arc<Plugins>>,
     /// The status of the agent's templates.
     pub templates: Arc<TemplateStates>,
-    /// The status of the templates from a hub.
-    pub hub_templates: Arc<TemplateStates>,
-    /// This node's progress in applying the definitions from a hub.
-    pub hub_progress: watch::Sender<NodeApplyProgress>,
-    /// The recent crashes of this agent.
-    pub crashes: watch::Sender<CrashSeries>,
-    /// This node's progress in installing the releases from a hub; `None` if it has no updater.
-    pub update_status: watch::Sender<Option<ReleaseUpdateStatus>>,
-    /// The store for downloaded release files.
-    pub release_files: FileStore,
+    /// What this agent keeps as a node of a site.
+    pub site_node: crate::fleet::SiteNode,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
-    /// The state for serving `lictor site logs` and `lictor site doctor` requests from a hub.
-    pub diagnostics: crate::DiagnosticsState,
     /// The audit log, if it is enabled.
     pub audit: Option<Arc<AuditLog>>,
     /// The certificates for TLS between agents.

@@ -199,7 +199,7 @@ pub(crate) fn certificate_gauges(api: &Api) -> Vec<Gauge> {
 /// destination has an error, and 0 otherwise.
 pub(crate) fn template_gauges(api: &Api) -> Vec<Gauge> {
     let mut failing = BTreeMap::<String, bool>::new();
-    for state in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
+    for state in api.templates.all().iter().chain(api.site_node.templates.all().iter()) {
         *failing.entry(state.destination.clone()).or_default() |= !state.all_errors().is_empty();
     }
     let gauge = |(destination, is_failing): (String, bool)| Gauge {

@@ -7,6 +7,7 @@
 //! # The path of a request
 //!
 //! 1. [`routes`] finds the endpoint, and applies blocked endpoints, source restrictions and rate limits.
+//!    `routes/dispatch.rs` lists all stages.
 //! 2. The route's [`routes::ServingLocation`] decides where it is served. A client agent forwards the whole HTTP
 //!    request to a server, and a server forwards it to the leader, another datacenter or a peer, so each handler exists
 //!    once.
@@ -108,13 +109,6 @@ pub use agent::top::LoadMeter;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
 pub use audit::AuditLog;
 pub use body_cache::{BodyCache, cache_key_with_token as question_of};
-pub use fleet::site::diagnostics::DiagnosticsState;
-pub use fleet::site::diagnostics::broken::diagnose_stopped_server;
-pub use fleet::site::diagnostics::node::answer_query as diagnose_running_node;
-pub use fleet::site::diagnostics::node::run as answer_diagnostic_queries;
-pub use fleet::site::forward::at_site::SiteEnd;
-pub use fleet::site::node_status::run as report_node_status;
-pub use fleet::site::node_values::run as report_node_values;
 pub use keyring::{has_leader, key_transfer, replace_gossip_key_after_revocations};
 pub use limits::{ApiLimits, MeshSettings};
 pub use lists::ListCache;
@@ -171,6 +165,7 @@ pub fn respond_to_forwarded_request(api: Arc<ServerApi>, mut request: Request) -
             fleet::site::pass_through::serve_hub_request(api, request).await.unwrap_or_else(|error| error.response())
         });
     }
+    let api = Api::Server(api);
     if api.shedding.is_sheddable(&request) {
         return Box::pin(async move {
             let response = api.shedding.run_sheddable(pin!(dispatch_within_budget(&api, &mut request))).await;
@@ -186,7 +181,7 @@ pub fn respond_to_forwarded_request(api: Arc<ServerApi>, mut request: Request) -
     })
 }
 
-async fn dispatch_within_budget(api: &ServerApi, request: &mut Request) -> Response {
+async fn dispatch_within_budget(api: &Api, request: &mut Request) -> Response {
     let budget = &api.shedding.responses;
     let mut admission = response_memory::ResponseAdmission::default();
     loop {
@@ -202,7 +197,7 @@ async fn dispatch_within_budget(api: &ServerApi, request: &mut Request) -> Respo
 }
 
 fn log_forwarded_request_finished(request: &Request) {
-    tracing::debug!(method = %request.method, url = %request.url_for_log(), from = %request.client_address_label(), agent = request.agent.as_deref(), "Forwarded request finished");
+    tracing::debug!(method = %request.method, url = %request.url_for_log(), from = %request.client_address_label(), agent = request.sender.forwarding_agent(), "Forwarded request finished");
 }
 
 #[cfg(test)]

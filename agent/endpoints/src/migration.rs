@@ -12,7 +12,7 @@ use agent_core::migration::{
     must_client_wait, progress,
 };
 use agent_http::message::authorize::{Access, Resource};
-use agent_http::message::{ApiError, Request, RequestOrigin, Response};
+use agent_http::message::{ApiError, Request, Response, Sender};
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use serde_json::json;
@@ -153,8 +153,7 @@ async fn announce(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 /// If that client must wait on its own, it gets 409.
 async fn expect_import(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     // A site gets its data from its hub.
-    if request.origin == RequestOrigin::Agent && api.fleet.hubs().is_empty() && api.store.read(import_status).is_none()
-    {
+    if request.sender == Sender::Agent && api.fleet.hubs().is_empty() && api.store.read(import_status).is_none() {
         api.server().barrier().await?;
         if !api.store.is_import_pending() && api.store.read(must_client_wait) {
             return Ok(Response::text(StatusCode::CONFLICT, CLIENT_WAITS_MESSAGE));

@@ -72,7 +72,11 @@ fn may_be_delayed(request: &Request) -> bool {
 pub(crate) async fn reserve(budget: &ResponseBudget, request: &Request, bytes: usize) -> Result<Charge, ApiError> {
     match request.delivery {
         Delivery::InProcess => Ok(Charge::default()),
-        _ => budget.reserve(bytes, if request.agent.is_some() { FORWARDED_WAIT } else { CLIENT_WAIT }).await,
+        _ => {
+            budget
+                .reserve(bytes, if request.sender.forwarding_agent().is_some() { FORWARDED_WAIT } else { CLIENT_WAIT })
+                .await
+        }
     }
 }
 

@@ -7,6 +7,8 @@
 pub(crate) mod criteria;
 mod dispatch;
 pub(crate) mod failures;
+mod outdated_server;
+mod place;
 mod staleness;
 
 use std::collections::BTreeMap;
@@ -25,9 +27,8 @@ use super::{
     migration, notify, operator, plugin, query, session, snapshot, status, subscription, txn, ui, wan,
 };
 pub use dispatch::dispatch;
-pub(crate) use dispatch::{
-    check_route_access, dispatch_forwarded_request, named_peer, no_path_to_datacenter, remote_datacenter,
-};
+pub(crate) use dispatch::{check_route_permission, dispatch_forwarded_request};
+pub(crate) use place::{named_peer, no_path_to_datacenter, remote_datacenter};
 
 /// The future that a handler returns.
 pub type HandlerFuture<'a> = BoxFuture<'a, Result<Response, ApiError>>;

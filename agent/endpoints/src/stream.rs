@@ -135,7 +135,7 @@ fn parse_streamed_queries(request: &Request, last: &str) -> Result<Vec<StreamedQ
 /// Streams events until the client disconnects. If a query fails initially, its error is returned as a regular
 /// response.
 pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -> Response {
-    let asker = ClientIdentity { token: request.authorizer.token().to_owned(), peer: request.peer };
+    let asker = ClientIdentity { token: request.authorizer.token().to_owned(), peer: request.sender.client_address() };
     let mut questions = match parse_streamed_queries(request, last) {
         Ok(questions) => questions,
         Err(error) => return error.response(),

@@ -3,22 +3,21 @@
 //! A token must be as new as the state that the request uses. A server therefore catches up before it resolves the
 //! token of a write. For a read, the handler decides how new the state must be, and the token is checked again afterward.
 
+use std::sync::Arc;
+
 use agent_cluster::acl::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
 use agent_core::acl::resolve::permission_change_topics;
 use agent_core::digest::Digest;
 use agent_core::forwarding::Urgency;
 use agent_core::state::tables::Index;
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::{ApiError, Request, Response};
+use agent_http::message::{ApiError, Request};
 use agent_runtime::telemetry::Timer;
 use hyper::{Method, StatusCode};
 use tokio::time::Instant;
 
 use super::read::{Consistency, barrier};
-use super::routes::{
-    Handler, LocalHandler, Route, RouteKind, RoutePermission, ServerHandler, ServingLocation, check_route_access,
-    named_peer, remote_datacenter,
-};
+use super::routes::{Handler, Route, RouteKind, RoutePermission, named_peer, remote_datacenter};
 use super::{Api, ServerApi};
 
 /// The text that appears in the error message when a token cannot be resolved during an outage. Callers recognize that
@@ -65,63 +64,56 @@ pub(super) fn permissions_check(api: &ServerApi, request: &Request) -> Option<im
     Some(move || access.resolve_cached(&store, &token).is_ok_and(|now| now.is_none_or(|now| now.mark == before)))
 }
 
-/// Resolves the token again after a read that began at the Raft index `index`. Returns whether the permissions have
-/// changed, so that the read must be repeated.
-pub(super) async fn must_repeat_read(
+/// Whether the request's token has changed after a read that began at the Raft index `index`.
+pub(super) async fn has_token_changed_since(
     api: &ServerApi,
-    request: &mut Request,
-    route: &Route,
+    request: &Request,
     index: Index,
     was_denied: bool,
-) -> Result<bool, ApiError> {
+) -> bool {
+    if request.authorizer.resolved_token().is_none() {
+        return false;
+    }
     if was_denied && !request.has_parameter("stale") && api.consensus.has_leader() {
         // The permission may be newer than this server's state. The denial stands if the server cannot catch up.
-        let _ = barrier(api, Consistency::Default).await;
+        let _ = Box::pin(barrier(api, Consistency::Default)).await;
     }
-    if api.store.read(|state| state.index) == index || require_unchanged_permissions(api, request).is_ok() {
-        return Ok(false);
-    }
-    let before = permissions_fingerprint(&request.authorizer);
-    Box::pin(resolve_token_on_server(api, request, route)).await?;
-    remove_blocking_parameters(request);
-    Ok(permissions_fingerprint(&request.authorizer) != before)
+    api.store.read(|state| state.index) != index && require_unchanged_permissions(api, request).is_err()
 }
 
-/// Resolves the token of a request that this agent answers itself.
-pub(super) async fn resolve_token_for_local_request(
+/// Resolves the token of a request that this datacenter authorizes.
+pub(super) async fn resolve_token(api: &Api, request: &mut Request, route: &Route) -> Result<(), ApiError> {
+    match (route.handler, api) {
+        (Handler::Server(_), Api::Server(server)) => resolve_token_on_server(server, request, route).await,
+        _ => resolve_token_on_any_agent(api, request, route).await,
+    }
+}
+
+/// Resolves a token for work that needs no replicated state. That also succeeds with the recovery token, on a client
+/// agent, and while this server's disk keeps its state outdated.
+pub(super) async fn resolve_token_on_any_agent(
     api: &Api,
     request: &mut Request,
     route: &Route,
 ) -> Result<(), ApiError> {
-    if !api.access.settings.enabled {
-        return Ok(());
-    }
-    let found = match (api.access.resolve_recovery_token(request.authorizer.token()), api) {
-        (Some(recovery), _) => Ok(Some(recovery)),
-        (None, Api::Server(server)) => return resolve_token_with_leader_fallback(server, request, route).await,
-        (None, Api::Client(client)) => Box::pin(client.permissions(request.authorizer.token())).await,
+    let token = request.authorizer.token();
+    let found = match api {
+        _ if !api.access.settings.enabled => None,
+        _ if let Some(recovery) = api.access.resolve_recovery_token(token) => Some(Ok(Some(recovery))),
+        Api::Client(client) => Some(Box::pin(client.permissions(token)).await),
+        Api::Server(server) if server.consensus.leader_if_local_disk_is_faulty().is_some() => {
+            Box::pin(server.fetch_permissions_from_leader(token)).await
+        }
+        Api::Server(_) => None,
     };
-    apply_token_permissions(request, route, found)
-}
-
-/// Resolves the token of a request as [`resolve_token_on_server`] does, for a handler that does not read the replicated
-/// state. Such a handler works even while the state is outdated.
-pub(super) async fn resolve_token_with_leader_fallback(
-    api: &ServerApi,
-    request: &mut Request,
-    route: &Route,
-) -> Result<(), ApiError> {
-    if api.access.settings.enabled
-        && api.consensus.leader_if_local_disk_is_faulty().is_some()
-        && let Some(found) = Box::pin(api.fetch_permissions_from_leader(request.authorizer.token())).await
-    {
-        return apply_token_permissions(request, route, found);
+    match (found, api) {
+        (Some(found), _) => apply_token_permissions(request, route, found),
+        (None, Api::Server(server)) => resolve_token_on_server(server, request, route).await,
+        (None, Api::Client(_)) => Ok(()),
     }
-    resolve_token_on_server(api, request, route).await
 }
 
-/// Resolves the token of a request on a server. Skips a request for another datacenter, because that datacenter
-/// authorizes it.
+/// Resolves a token with this server's state.
 pub(super) async fn resolve_token_on_server(
     api: &ServerApi,
     request: &mut Request,
@@ -132,9 +124,7 @@ pub(super) async fn resolve_token_on_server(
         Box::pin(barrier(api, if request.has_parameter("stale") { Consistency::Stale } else { Consistency::Default }))
             .await?;
     }
-    if !api.access.requires_authorization(request.authorizer.token())
-        || route.reach != ServingLocation::Here && remote_datacenter(api, request).is_some()
-    {
+    if !api.access.requires_authorization(request.authorizer.token()) {
         return Ok(());
     }
     if route.kind == RouteKind::Status {
@@ -168,7 +158,7 @@ pub(super) async fn resolve_authorizer(api: &ServerApi, token: &str) -> Result<A
 }
 
 /// Returns the authorizer for `token`, on a server or a client agent. The lookup is the same as in
-/// [`resolve_token_for_local_request`], but needs no HTTP request. Fails if the token is unknown.
+/// [`resolve_token_on_any_agent`], but needs no HTTP request. Fails if the token is unknown.
 pub(super) async fn resolve_authorizer_on_any_agent(api: &Api, token: &str) -> Result<Authorizer, ApiError> {
     let mut local = Authorizer::new(token.to_owned());
     if api.access.settings.enabled {
@@ -221,10 +211,9 @@ fn reject_unresolved_token(api: &ServerApi, found: &Result<TokenPermissions, Unk
 
 /// Whether the response or its authorization depends on this server's replicated state.
 fn depends_on_replicated_state(api: &ServerApi, request: &Request, route: &Route) -> bool {
-    let is_remote = route.reach != ServingLocation::Here && remote_datacenter(api, request).is_some();
     let reads_state = matches!(route.handler, Handler::Server(_)) && !request.path.starts_with("/v1/operator/");
     let needs_token = api.access.settings.enabled && route.right != RoutePermission::Nothing;
-    !is_remote && route.kind != RouteKind::Status && (reads_state || needs_token)
+    route.kind != RouteKind::Status && (reads_state || needs_token)
 }
 
 fn apply_token_permissions(
@@ -244,62 +233,26 @@ fn apply_token_permissions(
 /// permissions but carry the new index. A client that continues from that index would miss the records that became
 /// readable.
 pub(super) fn needs_reauthorization(request: &Request) -> bool {
-    request.method == Method::GET
-        && (request.has_parameter("since") || BLOCKING_PARAMETERS.iter().any(|name| request.has_parameter(name)))
+    is_blocking_query(request) || request.method == Method::GET && request.has_parameter("since")
 }
 
-/// Runs a blocking query of the replicated state. The query returns as soon as its token's permissions change.
-pub(super) async fn run_server_blocking_query(
-    api: &ServerApi,
-    request: &mut Request,
-    route: &Route,
-    handler: ServerHandler,
-) -> Result<Response, ApiError> {
-    let mut before = permissions_fingerprint(&request.authorizer);
-    let mut result = tokio::select! {
-        biased;
-        result = handler(api, request) => Some(result),
-        () = wait_for_permission_change(api, &request.authorizer) => None,
-    };
-    // Run the handler again if the token's permissions have changed. They can change during the rerun too, so loop
-    // until they are stable.
-    loop {
-        Box::pin(resolve_token_on_server(api, request, route)).await?;
-        if let Some(result) = result.filter(|_| permissions_fingerprint(&request.authorizer) == before) {
-            return result;
-        }
-        before = permissions_fingerprint(&request.authorizer);
-        remove_blocking_parameters(request);
-        check_route_access(api, request, route)?;
-        result = Some(handler(api, request).await);
-    }
-}
-
-/// Runs a blocking query of this agent's own state.
-pub(super) async fn run_local_blocking_query(
-    api: &Api,
-    request: &mut Request,
-    route: &Route,
-    handler: LocalHandler,
-) -> Result<Response, ApiError> {
-    let before = permissions_fingerprint(&request.authorizer);
-    let result = handler(api, request).await;
-    Box::pin(resolve_token_for_local_request(api, request, route)).await?;
-    if permissions_fingerprint(&request.authorizer) == before {
-        return result;
-    }
-    remove_blocking_parameters(request);
-    check_route_access(api, request, route)?;
-    handler(api, request).await
+/// Whether a read waits for a change.
+pub(super) fn is_blocking_query(request: &Request) -> bool {
+    request.method == Method::GET && BLOCKING_PARAMETERS.iter().any(|name| request.has_parameter(name))
 }
 
 /// Resolves when a token's permissions differ from those in its authorizer.
-pub(super) async fn wait_for_permission_change(api: &ServerApi, authorizer: &Authorizer) {
-    let Some(before) = authorizer.resolved_token() else { return std::future::pending().await };
-    let mut changed = api.store.watch(&permission_change_topics(Some(&before.accessor)));
-    while matches!(api.access.resolve_cached(&api.store, authorizer.token()), Ok(Some(now)) if now.mark == before.mark)
-    {
-        (&mut changed).await;
+pub(super) fn wait_for_permission_change<'a>(
+    api: &'a ServerApi,
+    authorizer: &Authorizer,
+) -> impl Future<Output = ()> + use<'a> {
+    let resolved = authorizer.resolved_token().map(|before| (authorizer.token().to_owned(), Arc::clone(before)));
+    async move {
+        let Some((token, before)) = resolved else { return std::future::pending().await };
+        let mut changed = api.store.watch(&permission_change_topics(Some(&before.accessor)));
+        while matches!(api.access.resolve_cached(&api.store, &token), Ok(Some(now)) if now.mark == before.mark) {
+            (&mut changed).await;
+        }
     }
 }
 
@@ -308,6 +261,7 @@ pub(super) fn permissions_fingerprint(authorizer: &Authorizer) -> Option<Digest>
     authorizer.resolved_token().map(|token| token.mark)
 }
 
-fn remove_blocking_parameters(request: &mut Request) {
+/// Makes a blocking query return at once when it is repeated.
+pub(super) fn remove_blocking_parameters(request: &mut Request) {
     request.query.retain(|(name, _)| !BLOCKING_PARAMETERS.contains(&name.as_str()));
 }

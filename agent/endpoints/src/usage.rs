@@ -51,7 +51,7 @@ async fn show_usage(api: &ServerApi, request: &Request) -> Result<Response, ApiE
     };
     let found = read(api, &options, || vec![Topic::Nodes, Topic::Services], ask).await?;
     let mut usage = BTreeMap::from([(api.identity.datacenter.clone(), json!(found.value))]);
-    if request.is_parameter_enabled("global") && !request.is_remote_origin {
+    if request.is_parameter_enabled("global") && !request.sender.is_remote() {
         for (datacenter, _) in api.wan.datacenters() {
             let remote = Box::pin(remote_usage(api, request, &datacenter)).await.map_err(|why| {
                 ApiError::internal(format!("could not read the usage of datacenter {datacenter:?}: {why}"))
@@ -69,7 +69,7 @@ async fn remote_usage(api: &ServerApi, request: &Request, datacenter: &str) -> R
     } else {
         "/v1/operator/usage"
     });
-    let mut query = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.peer)?;
+    let mut query = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.sender.client_address())?;
     query.authorizer = Authorizer::new(request.authorizer.token().to_owned());
     let Response { status, body, .. } = api.forward_to_datacenter(datacenter, &query).await?;
     let body = body.collect_limited(REMOTE_RESPONSE_BYTES_MAX).await.map_err(ApiError::internal)?;

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::ServerApi;
 use super::routes::{Route, ServingLocation, route};
-use crate::fleet::site::update_documents_with_retry;
+use crate::write::update_documents_with_retry;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/operator/links" => list_wan_connections)
@@ -113,7 +113,7 @@ async fn list_wan_connections(api: &ServerApi, request: &Request) -> Result<Resp
 
 /// Answers a DNS query that another datacenter has forwarded. The request carries the DNS token of that datacenter.
 async fn answer_forwarded_dns_query(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    if !request.is_remote_origin {
+    if !request.sender.is_remote() {
         return Err(permission_denied_error("this route is only for other datacenters"));
     }
     let query = encoding::from_bytes(&request.body);

@@ -4,6 +4,7 @@ use agent_cluster::ServerError;
 use agent_cluster::leader::propose::propose_checked;
 use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::acl::{Access, Resource};
+use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, Reply, State};
 use agent_http::message::{ApiError, Request};
 
@@ -54,5 +55,19 @@ impl ServerApi {
             }
         }
         Ok(Ok(self.write(command).await?.reply))
+    }
+}
+
+/// Computes a change from the current state and writes it. After a concurrent write, computes the change again.
+pub(crate) async fn update_documents_with_retry<Ops: IntoIterator<Item = DocumentOp>>(
+    api: &ServerApi,
+    change: impl Fn(&State) -> Result<Ops, ApiError>,
+) -> Result<(), ApiError> {
+    api.server().barrier().await?;
+    loop {
+        let ops: Vec<DocumentOp> = api.store.read(&change)?.into_iter().collect();
+        if ops.is_empty() || api.server().write_documents(ops).await? {
+            return Ok(());
+        }
     }
 }

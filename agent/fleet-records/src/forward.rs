@@ -13,6 +13,7 @@ use std::time::Duration;
 use agent_compat::host_port::split_host_port;
 use agent_core::acl::rules::Rule;
 use agent_core::acl::{Access, DefaultPolicy, Permissions, Resource};
+use agent_core::sites::NON_DEFAULT_AGENT_PORTS_TAG;
 use agent_gossip::{Member, Status};
 use serde::{Deserialize, Serialize};
 
@@ -33,10 +34,6 @@ const DEFAULT_AGENT_PORTS: [u16; 8] = [8300, 8301, 8302, 8500, 8501, 8502, 8503,
 
 /// The gossip tags in which an agent advertises ports.
 const PORT_TAGS: [&str; 3] = ["port", "wan_join_port", NON_DEFAULT_AGENT_PORTS_TAG];
-
-/// The gossip tag that lists the non-default ports on which an agent listens, separated by commas. See
-/// [`non_default_agent_ports`].
-pub const NON_DEFAULT_AGENT_PORTS_TAG: &str = "ports";
 
 const HOST_BYTES_MAX: usize = 255;
 

@@ -17,7 +17,6 @@ pub mod desired;
 pub mod evidence;
 pub mod former_ca;
 pub mod forward;
-pub mod handshake_limit;
 pub mod history;
 pub mod hub;
 pub mod invitation;

@@ -1,7 +1,6 @@
 //! The site registry: the hub's record of each site name, and the operator's changes to those records.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use agent_core::ca::enrollment::{VersionedRecord, delete_datacenter_ca_op};
 use agent_core::ca::pinned::PinnedCa;
@@ -251,9 +250,6 @@ pub trait SiteRecords {
     /// [`site_record_topic`].
     fn site(&self, name: &str) -> Option<VersionedRecord<Site>>;
 
-    /// Returns the undecoded record of a site.
-    fn site_document(&self, name: &str) -> Option<Arc<Document>>;
-
     /// Returns the name of the site whose device has the CA `ca`. The lookup ignores CAs that come from a site's
     /// `ca_file` setting, because several sites may share such a CA.
     fn site_with_ca(&self, ca: &PinnedCa) -> Option<String>;
@@ -262,10 +258,6 @@ pub trait SiteRecords {
 impl SiteRecords for State {
     fn site(&self, name: &str) -> Option<VersionedRecord<Site>> {
         load_record(self, &document_id(name))
-    }
-
-    fn site_document(&self, name: &str) -> Option<Arc<Document>> {
-        self.document(Collection::Site, &document_id(name)).value
     }
 
     fn site_with_ca(&self, ca: &PinnedCa) -> Option<String> {

@@ -16,10 +16,6 @@ use serde::{Deserialize, Serialize};
 use super::delivery::{BundleVersion, ChunkId};
 use super::forward::ForwardRequest;
 
-/// The close reason that a site sends if it opened the connection only to test its uplink. Such a connection has no
-/// [`Hello`].
-pub const UPLINK_TEST_CLOSE_REASON: &str = "the site only tested its uplink";
-
 /// A server's description of itself, sent to the other end of the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]

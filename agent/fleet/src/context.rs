@@ -19,11 +19,11 @@ use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::history::{self, ChangeOrigin};
 use agent_raft::Consensus;
 use agent_runtime::env::Env;
-use agent_runtime::release_files::FileStore;
 use agent_runtime::telemetry::Metrics;
 
 use crate::periodic_tasks::LEADER_CONTACT_TIMEOUT;
 use crate::quota::BufferQuota;
+use crate::release_files::FileStore;
 use crate::tunnel_quota::TotalWindowGrowth;
 use crate::{FleetDeps, FleetSettings};
 

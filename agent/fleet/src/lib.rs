@@ -42,36 +42,36 @@
 //!
 //! # Paths through several crates
 //!
-//! **Connections.** A site leaves a silent hub server only for one that responds (`core::fleet::failover`). A hub
+//! **Connections.** A site leaves a silent hub server only for one that responds (`wan_rules::failover`). A hub
 //! server that has lost contact with the leader closes and refuses site connections, and sites then try it last
 //! (`fleet_rules::dial`). The hub's periodic work visits only the sites that have changed (`fleet::changed_sites`).
 //!
 //! **A site's client agent.** The agent signs an application with its device key, and binds it to the certificate of a
 //! server that it found on the LAN. The server relays the application, and issues a certificate if the hub admits the
-//! key. The hub's signature authenticates that server (`core::fleet::clients`). `cluster::ca::reenrollment` applies
+//! key. The hub's signature authenticates that server (`fleet_records::clients`). `cluster::ca::reenrollment` applies
 //! again when the servers have another CA.
 //!
 //! **Desired state.** `fleet apply` stores a revision and its content-addressed blobs at the hub.
 //! `fleet_rules::rollout` decides which revision each site gets. The hub sends the site the difference on one stream.
 //! The site's leader stores the blobs, validates the bundle against the site's own limits, and applies it with one
-//! command (`core::fleet::applied`). Each node then runs its definitions (`daemon::agent::fleet`). The hub expands a
+//! command (`fleet_records::applied`). Each node then runs its definitions (`daemon::agent::fleet`). The hub expands a
 //! site's name and labels when it computes the bundle, and never stores the result. Outside its maintenance window
-//! (`core::fleet::window`), a site gets only a list of blobs to download ahead. If several assignments declare one
-//! plugin, the bundle has a block for each (`core::fleet::desired::plugin_scope`), and a node runs the additional
+//! (`fleet_records::window`), a site gets only a list of blobs to download ahead. If several assignments declare one
+//! plugin, the bundle has a block for each (`fleet_records::desired::plugin_scope`), and a node runs the additional
 //! blocks as aliases of one loaded plugin.
 //!
 //! **Revert.** A new bundle is unconfirmed until a new connection to the hub works. Otherwise the site's leader applies
 //! the previous bundle again, and the last confirmed one if that fails too. A node that crashes repeatedly or reaches
 //! no leader runs its previous definitions, and restores the files that they had rendered from keys
-//! (`core::fleet::applied::confirmation`). A revision that the hub has undone is only a last resort, after hours
+//! (`fleet_records::applied::confirmation`). A revision that the hub has undone is only a last resort, after hours
 //! without the hub. `template::ledger` records each write and command of a hub's template beforehand, so that the files
 //! of a removed template can be reverted.
 //!
 //! **Reported state.** Nodes send their status to the site's leader, which sends the hub a bounded report when it
-//! changes (`core::fleet::report`). Hub servers share reports in memory, and answer fleet queries without contacting
-//! any site. A site reports whether a running node has tested its revision (`core::fleet::evidence::RevisionCoverage`).
+//! changes (`fleet_records::report`). Hub servers share reports in memory, and answer fleet queries without contacting
+//! any site. A site reports whether a running node has tested its revision (`fleet_records::evidence::RevisionCoverage`).
 //! From successive reports, the hub works out which problems started with a revision
-//! (`core::fleet::report::attribution`). If the members of a rollout have tested only a part of the revision, the
+//! (`fleet_records::report::attribution`). If the members of a rollout have tested only a part of the revision, the
 //! controller adds a stage for the rest (`fleet_rules::rollout::revision_parts`).
 //!
 //! **Values.** Each node samples the metrics that its site's `values` blocks select, keeps them in its backlog, and
@@ -80,7 +80,7 @@
 //! that received a batch forwards it by remote write, and only then lets the nodes forget it. A block travels as a key
 //! of the bundle.
 //!
-//! **Release.** A signed manifest travels as a key of the bundle, and each node verifies it (`core::fleet::release`).
+//! **Release.** A signed manifest travels as a key of the bundle, and each node verifies it (`fleet_records::release`).
 //! Its files travel by digest, outside Raft and snapshots: from a quorum of hub servers to the site's leader, then to
 //! its other servers, and from the servers to client agents (`fleet::releases`). `daemon::release` installs them in the
 //! data directory, and restarts the agent. The installed binary then supervises the release's agent as its child, and
@@ -90,7 +90,7 @@
 //!
 //! **Forwarded port.** An HTTP upgrade at any hub agent becomes a flow-controlled tunnel of the site connection. The
 //! hub authorizes the token for as long as the connection lasts. The site resolves the target through gossip, within
-//! `fleet.forward`, and refuses the ports of agents (`core::fleet::forward`). Both ends audit it and limit its time.
+//! `fleet.forward`, and refuses the ports of agents (`fleet_records::forward`). Both ends audit it and limit its time.
 //!
 //! # Decisions that affect other crates
 //!
@@ -121,6 +121,7 @@ mod periodic_tasks;
 mod quota;
 mod records;
 mod rejected;
+pub mod release_files;
 mod releases;
 pub mod repair;
 mod reply;
@@ -153,11 +154,11 @@ use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::clients::relay_limit::RelayRateLimiter;
 use agent_fleet_rules::rejected_devices::RejectedDevices;
 use agent_raft::Consensus;
-use agent_runtime::release_files::FileStore;
 use agent_runtime::telemetry::Metrics;
 use agent_uplink::{KEEP_ALIVE_DEFAULT, ProxySettings};
 use tokio::sync::watch;
 
+use crate::release_files::FileStore;
 use context::Context;
 use delivery::BundleSender;
 use dialer::HubDialer;

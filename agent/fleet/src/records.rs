@@ -8,7 +8,7 @@ use agent_core::sites::policy::{self, CompiledPolicies};
 use agent_core::state::State;
 use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::{Document, Index};
-use agent_fleet_records::registry::{self, Site, SiteRecords};
+use agent_fleet_records::registry::{self, Site};
 use agent_fleet_records::rollout::TargetRevisions;
 use parking_lot::Mutex;
 

@@ -9,9 +9,11 @@ use agent_cluster::ServerError;
 use agent_cluster::wan::site_connections::{Links, verify_against_pinned_ca};
 use agent_core::backoff::with_jitter;
 use agent_core::ca::pinned::PinnedCa;
-use agent_core::ca::rotation::current_ca_topic;
+use agent_core::ca::rotation::{CaDependents, FormerCa, current_ca_topic};
 use agent_core::digest::Digest;
 use agent_core::state::State;
+use agent_core::state::tables::UnixMs;
+use agent_fleet_records::former_ca::FormerCaDependents;
 use agent_fleet_records::wire::{Hello, HubUpdateAck, UpdateFromHub};
 use agent_fleet_rules::ca_rotation;
 use agent_uplink::Uplink;
@@ -130,5 +132,12 @@ impl Fleet {
             }
         }
         Ok(known)
+    }
+}
+
+impl crate::Fleet {
+    /// Returns the nodes, sites and invitations that still depend on a former CA.
+    pub fn dependents_of_former_ca(&self, state: &State, former: &FormerCa, now_ms: UnixMs) -> CaDependents {
+        state.dependents_of_former_ca(former, now_ms, &|site| self.connections.is_connected(site))
     }
 }

@@ -14,7 +14,7 @@ use agent_cluster::wan::{DialFailureView, RemoteError};
 use agent_core::ca::invitation::Invitation;
 use agent_core::labels::is_valid_name;
 use agent_core::state::tables::{Check, DocumentOp};
-use agent_fleet_records::report::SiteOverview;
+use agent_fleet_records::alerts::FleetAlertSource;
 use agent_http::message::{Request, Response};
 use agent_monitor_rules::node_status::SharedFinding;
 use agent_runtime::env::{BoxFuture, Stream};
@@ -144,12 +144,14 @@ impl SiteConnections for Fleet {
 }
 
 impl SiteSource for Fleet {
+    type Alerts = FleetAlertSource;
+
     fn site_changes(&self) -> watch::Receiver<u64> {
         self.connections.site_changes()
     }
 
-    fn site_overviews(&self) -> Vec<SiteOverview> {
-        self.reports.site_overviews()
+    fn refresh_sites(&self, alerts: &mut FleetAlertSource, watches_sites: bool) {
+        alerts.set_sites(if watches_sites { self.reports.site_overviews() } else { Vec::new() });
     }
 
     fn node_status_changes(&self) -> watch::Receiver<()> {

@@ -14,7 +14,8 @@
 //!   of [`resolver`].
 //! - [`isolated`] accesses paths that may hang, without the threads that other work needs.
 //! - [`faults`] counts recurring failures, for the findings of `doctor`.
-//! - [`release_files`] stores the downloads of releases, and [`disk_space`] measures free space.
+//! - [`disk_space`] measures free space.
+//! - [`repaired_stream`] reads the malformed HTTP responses of embedded devices.
 //! - [`silence`] has the timeout for work between agents, which does not expire while the work makes progress.
 //! - [`task`] spawns tasks without compiling Tokio's task code for each of them.
 //! - [`exhaustion`] notices a lack of descriptors or threads.
@@ -51,7 +52,7 @@ pub mod notify;
 pub mod open_files;
 pub mod process_group;
 pub mod reexec;
-pub mod release_files;
+pub mod repaired_stream;
 pub mod resolver;
 pub mod shortages;
 pub mod silence;

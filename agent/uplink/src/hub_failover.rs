@@ -6,13 +6,15 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use agent_fleet_records::wire::UPLINK_TEST_CLOSE_REASON;
 use agent_runtime::silence;
 use agent_wan_rules::failover::{Action, Failover};
 use tokio::time::{sleep, timeout};
 
 use crate::Uplink;
 use crate::connection::SILENCE_CLOSE_REASON;
+
+/// The close reason of a connection that was opened only to test the path, and so has had no handshake of its own.
+pub const UPLINK_TEST_CLOSE_REASON: &str = "the site only tested its uplink";
 
 /// How long a keepalive may stay unanswered. QUIC retransmits the keepalive several times during this period.
 const KEEPALIVE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

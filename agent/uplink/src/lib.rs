@@ -37,7 +37,7 @@
 //!   with a trusted server. An untrusted one gets a total limit, from [`Uplink::extend_timeout_for_rtt`].
 //! - **WAN connections are tuned for radio links.** CUBIC congestion control slows down after every lost packet, so
 //!   lictor sets a minimum congestion window. Slow reads are sent again; writes are not. The dialing side sends
-//!   keepalives, which keep NAT mappings open. It probes how long its NAT keeps them (`core::fleet::keep_alive`).
+//!   keepalives, which keep NAT mappings open. It probes how long its NAT keeps them (`wan_rules::keep_alive`).
 
 mod acknowledgments;
 mod address;
@@ -64,10 +64,12 @@ mod transport_choice;
 mod tunnel;
 
 pub use agent_tls::proxy::{ProxyError, ProxySettings};
+
 pub use config::{INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, WAN_POOL_INITIAL_STREAM_LIMIT};
 pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, DialOptions, Dialer};
 pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};
+pub use hub_failover::UPLINK_TEST_CLOSE_REASON;
 pub use priority::{TUNNEL_WINDOW_MIN, TrafficClass};
 pub use quic::{IncomingConnection, QuicEndpoint};
 pub use stall::StallError;

@@ -27,6 +27,7 @@ pub mod cache;
 pub mod dialing;
 pub mod directory;
 pub mod failover;
+pub mod handshake_limit;
 pub mod keep_alive;
 mod member;
 mod message;

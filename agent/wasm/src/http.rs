@@ -5,7 +5,6 @@
 
 pub(crate) mod handler;
 mod proxy;
-mod status_line;
 
 use std::error::Error as _;
 use std::io;
@@ -17,6 +16,7 @@ use std::time::Duration;
 
 use agent_compat::host_port::join_host_port;
 use agent_runtime::env::Stream;
+use agent_runtime::repaired_stream::RepairedStream;
 use agent_tls::plugin as tls;
 use agent_tls::plugin::TlsError;
 use agent_tls::proxy::ProxySettings;
@@ -41,7 +41,6 @@ use crate::lookup::NameResolver;
 use crate::quotas::{OpenRequest, SocketQuotas};
 use crate::run_log::sanitize_line;
 use crate::sockets::PLAINTEXT_DENIAL_SUFFIX;
-use status_line::StatusLineNormalizer;
 
 /// The maximum size of a request or response body, in bytes.
 const BODY_BYTES_MAX: u64 = 4 << 20;
@@ -234,9 +233,11 @@ async fn exchange(
     denials: Arc<Denials>,
 ) -> SendResult {
     let stream = open_connection(&to, waits.connect, &grants, &denials).await?;
-    let (reader, writer) = tokio::io::split(stream);
-    let stream = TokioIo::new(tokio::io::join(StatusLineNormalizer::new(reader), writer));
-    let (mut sender, connection) = lenient_client().handshake::<_, WasiBody>(stream).await?;
+    let stream = TokioIo::new(RepairedStream::for_one_request(stream, HEAD_BYTES_MAX));
+    let mut client = hyper::client::conn::http1::Builder::new();
+    // Some embedded devices treat header names as case-sensitive.
+    client.max_buf_size(HEAD_BYTES_MAX).title_case_headers(true);
+    let (mut sender, connection) = client.handshake::<_, WasiBody>(stream).await?;
     let driver = wasmtime_wasi::runtime::spawn(connection);
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse().map_err(|_| Error::HttpRequestUriInvalid)?;
@@ -257,20 +258,6 @@ async fn exchange(
         LimitedBody { connection: Some((driver, open)), ..body }.boxed_unsync()
     });
     Ok((response, Box::new(std::future::ready(Ok(())))))
-}
-
-/// Returns a client that is compatible with the HTTP servers of embedded devices. Some of those servers treat header
-/// names as case-sensitive, or send malformed header lines. A connection carries only one request, so lenient parsing
-/// cannot affect another response.
-fn lenient_client() -> hyper::client::conn::http1::Builder {
-    let mut client = hyper::client::conn::http1::Builder::new();
-    client
-        .max_buf_size(HEAD_BYTES_MAX)
-        .title_case_headers(true)
-        .allow_spaces_after_header_name_in_responses(true)
-        .allow_obsolete_multiline_headers_in_responses(true)
-        .ignore_invalid_headers_in_responses(true);
-    client
 }
 
 /// Converts an error in reading a response body to a `wasi:http` error. A malformed chunked body is a protocol error.

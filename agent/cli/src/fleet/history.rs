@@ -4,8 +4,8 @@ use agent_api::history::EventView;
 use agent_compat::goflag::FlagSpec;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
-use crate::fleet::site::{FORMAT, add_flag_to_query, print_in_selected_format, request_json};
+use crate::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation};
+use crate::resource::{add_flag_to_query, print_in_selected_format, request_json};
 use crate::table::format_columns;
 
 /// The maximum number of sites that the table lists for one event. The limit does not apply if `-site` is set.

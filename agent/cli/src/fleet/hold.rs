@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use agent_api::hold::{ConfirmEffect, HeldSite, HoldView};
 use agent_api::rollout::RevisionId;
 
-use super::site::{only_positional_argument, request_json};
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use crate::resource::{only_positional_argument, request_json};
 use crate::table::format_columns;
 
 /// The maximum number of site names in one row of the table from `format_effects_table`.

@@ -4,8 +4,8 @@ use agent_api::site::SiteClientView;
 use agent_compat::goflag::FlagSpec;
 
 use crate::command::{Failure, Invocation};
-use crate::fleet::site::{add_flag_to_query, build_call_with_name, only_positional_argument, request_json};
 use crate::fleet::site_rejected;
+use crate::resource::{add_flag_to_query, build_call_with_name, only_positional_argument, request_json};
 use crate::table::format_columns;
 
 const SITE_CLIENTS_PATH: &str = "/v1/sites/clients";

@@ -7,11 +7,10 @@ use agent_monitor_rules::diagnostics::{Crash, NodeDiagnostics};
 use agent_monitor_rules::doctor::Report;
 
 use crate::client::Call;
-use crate::command::{Command, Failure, Invocation};
+use crate::command::{Command, FORMAT, Failure, Invocation};
 use crate::doctor::{self, EXIT_UNKNOWN};
-use crate::fleet::site::{
-    COMMAND_WITH_NAME_ARGUMENT, FORMAT, add_flag_to_query, only_positional_argument, print_in_selected_format,
-};
+use crate::fleet::site::COMMAND_WITH_NAME_ARGUMENT;
+use crate::resource::{add_flag_to_query, only_positional_argument, print_in_selected_format};
 
 const NODE: FlagSpec = FlagSpec::value("node", "name", "Query only this node of the site.");
 

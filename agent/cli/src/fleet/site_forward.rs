@@ -19,9 +19,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use super::site::build_call_with_name;
 use crate::client::Client;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use crate::resource::build_call_with_name;
 use crate::signals::Signals;
 
 const INPUT_CHUNK_BYTES: usize = 16 << 10;

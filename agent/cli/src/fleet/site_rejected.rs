@@ -2,9 +2,9 @@
 
 use agent_api::site::{RejectedDeviceList, RejectedDeviceView};
 
-use super::site::{print_in_selected_format, request_json};
 use crate::client::Call;
 use crate::command::{Failure, Invocation};
+use crate::resource::{print_in_selected_format, request_json};
 use crate::table::format_columns;
 
 const PATH: &str = "/v1/sites/rejected";

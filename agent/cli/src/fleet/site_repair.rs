@@ -7,12 +7,10 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::Value;
 
 use super::confirmation::{YES, ask_to_continue};
-use super::site::{
-    COMMAND_WITH_NAME_ARGUMENT, FORMAT, build_call_with_name, only_positional_argument, print_in_selected_format,
-    request_json,
-};
+use super::site::COMMAND_WITH_NAME_ARGUMENT;
 use crate::client::Call;
-use crate::command::{Command, Failure, Invocation};
+use crate::command::{Command, FORMAT, Failure, Invocation};
+use crate::resource::{build_call_with_name, only_positional_argument, print_in_selected_format, request_json};
 
 const PATH: &str = "/v1/sites/repair";
 const ACTIONS: [&str; 4] = ["salvage", "recover", "reset", "rejoin"];

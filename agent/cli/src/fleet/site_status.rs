@@ -10,14 +10,15 @@ use agent_compat::goflag::FlagSpec;
 use serde::Serialize;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
-use crate::fleet::site::{
-    COMMAND_WITH_NAME_ARGUMENT, FORMAT, add_flag_to_query, build_call_with_name, format_labels,
-    only_positional_argument, parse_label_flag, print_in_selected_format, request_json,
-};
+use crate::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation};
+use crate::fleet::site::COMMAND_WITH_NAME_ARGUMENT;
 use crate::fleet::site_clients;
 use crate::fleet::window::{describe_site_window, site_window_note};
 use crate::monitor;
+use crate::resource::{
+    add_flag_to_query, build_call_with_name, format_labels, only_positional_argument, parse_label_flag,
+    print_in_selected_format, request_json,
+};
 use crate::table::{format_columns, format_pairs};
 
 /// This module's entries in the command table.

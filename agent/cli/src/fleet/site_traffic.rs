@@ -7,7 +7,7 @@ use agent_compat::sort::CompactSort;
 
 use crate::client::Call;
 use crate::command::{Failure, Invocation};
-use crate::fleet::site::{print_in_selected_format, request_json};
+use crate::resource::{print_in_selected_format, request_json};
 use crate::table::format_columns;
 
 pub(super) fn list_traffic(run: &mut Invocation) -> Result<(), Failure> {

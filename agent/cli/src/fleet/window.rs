@@ -8,10 +8,11 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::json;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
-use crate::fleet::site::{
-    COMMAND_WITH_NAME_ARGUMENT, FORMAT, build_call_with_name, format_labels, only_positional_argument,
-    parse_label_flag, print_in_selected_format, request_json,
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation};
+use crate::fleet::site::COMMAND_WITH_NAME_ARGUMENT;
+use crate::resource::{
+    build_call_with_name, format_labels, only_positional_argument, parse_label_flag, print_in_selected_format,
+    request_json,
 };
 use crate::table::format_columns;
 

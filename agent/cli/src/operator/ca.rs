@@ -5,8 +5,8 @@ use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
-use crate::fleet::site::{FORMAT, only_positional_argument, print_in_selected_format, request_json};
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation};
+use crate::resource::{only_positional_argument, print_in_selected_format, request_json};
 use crate::table::format_columns;
 
 /// The maximum number of names in one line of output.

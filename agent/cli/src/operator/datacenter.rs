@@ -3,10 +3,8 @@
 use agent_api::federation::DatacenterView;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
-use crate::fleet::site::{
-    FORMAT, build_call_with_name, only_positional_argument, print_in_selected_format, request_json,
-};
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation};
+use crate::resource::{build_call_with_name, only_positional_argument, print_in_selected_format, request_json};
 use crate::table::format_columns;
 
 /// This module's entries in the command table.

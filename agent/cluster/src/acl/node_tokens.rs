@@ -9,12 +9,10 @@ use std::time::Duration;
 
 use agent_core::acl::node_token::{NodeTokenRequest, NodeTokens};
 use agent_core::labels::Labels;
-use agent_core::state::tables::Index;
-use agent_fleet_records::node_tokens::HubGrants;
 use agent_runtime::durable_file;
 use agent_runtime::task::spawn_blocking;
 use arc_swap::ArcSwap;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 
 use super::{AccessControl, TokenPurpose};
 
@@ -38,7 +36,6 @@ pub(super) struct NodeTokenState {
     pub demand: watch::Sender<NodeTokenRequestParams>,
     /// The sequence number of the last finished refresh.
     refreshed: watch::Sender<u64>,
-    grants: Mutex<Option<(Index, Arc<HubGrants>)>>,
 }
 
 impl AccessControl {
@@ -144,25 +141,6 @@ impl AccessControl {
             self.refresh_node_tokens().await;
         }
         self.token(TokenPurpose::Agent) != rejected
-    }
-
-    /// On a server, returns the permissions that nodes get from the hub's current bundle. `index` is the Raft index at
-    /// which the site applied that bundle.
-    ///
-    /// `derive` computes the permissions. The result is cached for `index`, so that the requests of all nodes share one
-    /// computation.
-    pub async fn get_or_derive_hub_grants(
-        &self,
-        index: Index,
-        derive: impl Future<Output = HubGrants>,
-    ) -> Arc<HubGrants> {
-        let mut cached = self.issued.grants.lock().await;
-        if let Some((_, grants)) = cached.as_ref().filter(|(cached_at, _)| *cached_at == index) {
-            return Arc::clone(grants);
-        }
-        let grants = Arc::new(derive.await);
-        *cached = Some((index, Arc::clone(&grants)));
-        grants
     }
 }
 

@@ -7,12 +7,11 @@ use agent_core::acl::node_token;
 use agent_core::ca::enrollment::revoke_node_op;
 use agent_core::ca::node_keys::{ServerRemovalError, check_quorum_after_removal, expel_node_ops};
 use agent_core::ca::revocation::request_key_rotation_op;
-use agent_core::ca::rotation::{self, RotationError, check_can_rotate};
+use agent_core::ca::rotation::{self, CaDependents, FormerCa, RotationError, check_can_rotate};
 use agent_core::leader::reconcile::GossipPresence;
 use agent_core::state::State;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::{DocumentOp, UnixMs};
-use agent_fleet_records::former_ca::FormerCaDependents;
 use agent_http::message::ApiError;
 use agent_raft::{Change, ChangeError};
 use agent_tls::AgentTls;
@@ -170,20 +169,17 @@ impl CaOperations<'_> {
         node_token::replace_dns_secret_op(state, || self.server.env.uuid()).filter(|_| !self.is_secondary)
     }
 
-    /// Deletes a former CA. `is_connected` says whether a site is connected now.
+    /// Deletes a former CA. `dependents` finds what still needs it.
     ///
     /// # Errors
     /// See [`CaOperationError`].
     pub async fn remove_former_ca(
         &self,
         fingerprint: &str,
-        is_connected: &(dyn Fn(&str) -> bool + Sync),
+        dependents: &(dyn Fn(&State, &FormerCa) -> CaDependents + Sync),
     ) -> Result<(), CaOperationError> {
-        let remove = |state: &State| {
-            rotation::remove_former_ca(state, fingerprint, &|former| {
-                state.dependents_of_former_ca(former, self.server.env.clock.wall_ms(), is_connected)
-            })
-        };
+        let remove =
+            |state: &State| rotation::remove_former_ca(state, fingerprint, &|former| dependents(state, former));
         self.server.read(remove)?;
         self.write_with_retries(remove).await
     }

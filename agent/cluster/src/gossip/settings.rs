@@ -12,7 +12,7 @@ use agent_core::ca::rotation::CA_GOSSIP_TAG;
 use agent_core::leader::autopilot::CLUSTER_TAG;
 use agent_core::level::{LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
 use agent_core::peer_version::{VERSION_TAG, check_peer_version};
-use agent_fleet_records::forward::NON_DEFAULT_AGENT_PORTS_TAG;
+use agent_core::sites::NON_DEFAULT_AGENT_PORTS_TAG;
 use agent_gossip as gossip;
 use agent_gossip::config::RECONNECT_TIMEOUT;
 use agent_gossip::{Key, KeyRing, NodeId, Tags, Timing};

@@ -8,10 +8,9 @@ use std::time::Duration;
 use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
-use agent_fleet_records::alerts::FleetAlertSource;
-use agent_monitor_rules::alert::Notifier;
 use agent_monitor_rules::alert::repetition::RepeatAlertsResult;
 use agent_monitor_rules::alert::settings::NotifierSettings;
+use agent_monitor_rules::alert::{AlertSource, Notifier};
 use agent_node_rules::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
 use agent_raft::ReadMode;
 use agent_runtime::task::SpawnBoxed;
@@ -20,7 +19,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::remote::{Delivery, deliver_on_any_server};
-use super::supervisor::{Deps, RAFT_RETRY_DELAY};
+use super::supervisor::{Deps, RAFT_RETRY_DELAY, SiteSource};
 use crate::leader::Leader;
 
 /// The minimum time between two passes over all sites.
@@ -43,32 +42,33 @@ async fn wait_for_site_change(sites: &mut watch::Receiver<u64>, records: &mut Wa
 }
 
 /// Runs the notifier `name` on the leader until the task is aborted.
-pub(super) async fn run(
+pub(super) async fn run<S: SiteSource>(
     deps: Arc<Deps>,
+    source: Arc<S>,
     name: String,
     mut reloaded: watch::Receiver<NotifierSettings>,
     leader: Leader,
 ) {
     let settings = reloaded.borrow_and_update().clone();
-    let mut machine = Notifier::<FleetAlertSource>::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
+    let mut machine = Notifier::<S::Alerts>::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
     let mut changed =
         deps.store.watch(&[Topic::Checks, Topic::documents(Collection::Alert), Topic::documents(Collection::Rollout)]);
-    let mut sites = deps.fleet.site_changes();
+    let mut sites = source.site_changes();
     let mut records = deps.store.watch(&[Topic::documents(Collection::Site)]);
     let mut has_sites = settings.sources.watches_sites();
     let mut sites_read_at = None;
-    let mut statuses = deps.fleet.node_status_changes();
-    machine.set_withdrawn_checks(deps.fleet.withdrawn_checks());
+    let mut statuses = source.node_status_changes();
+    machine.set_withdrawn_checks(source.withdrawn_checks());
     let mut delivery = JoinSet::new();
     let mut repetition = JoinSet::new();
     let mut next_findings = settings.sources.findings.then(Instant::now);
     loop {
         if next_findings.is_some_and(|due| due <= Instant::now()) {
-            machine.set_findings(deps.fleet.findings());
+            machine.set_findings(source.findings());
             next_findings = Some(Instant::now() + FINDINGS_SCAN_INTERVAL);
         }
         let next_sites = *sites_read_at.get_or_insert_with(|| {
-            machine.source_mut().set_sites(if has_sites { deps.fleet.site_overviews() } else { Vec::new() });
+            source.refresh_sites(machine.source_mut(), has_sites);
             Instant::now()
         }) + SITE_SCAN_INTERVAL_MIN;
         let now = deps.env.now();
@@ -103,7 +103,7 @@ pub(super) async fn run(
             () = sleep_until(next_findings.unwrap_or(next_sites)), if next_findings.is_some() => {}
             () = wait_for_site_change(&mut sites, &mut records, next_sites), if has_sites => sites_read_at = None,
             () = &mut changed => {}
-            Ok(()) = statuses.changed() => machine.set_withdrawn_checks(deps.fleet.withdrawn_checks()),
+            Ok(()) = statuses.changed() => machine.set_withdrawn_checks(source.withdrawn_checks()),
             () = sleep_until(deps.env.to_tokio_instant(deadline.unwrap_or(now))), if deadline.is_some() => {}
         }
     }
@@ -146,7 +146,7 @@ async fn repeat_alerts(
 fn finish_delivery(
     deps: &Deps,
     name: &str,
-    machine: &mut Notifier<FleetAlertSource>,
+    machine: &mut Notifier<impl AlertSource>,
     task: Result<Result<(), DeliveryError>, JoinError>,
 ) {
     let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED_MESSAGE)));
@@ -166,7 +166,7 @@ fn finish_delivery(
 fn finish_alert_repetition(
     deps: &Deps,
     name: &str,
-    machine: &mut Notifier<FleetAlertSource>,
+    machine: &mut Notifier<impl AlertSource>,
     task: Result<RepeatAlertsResult, JoinError>,
 ) {
     let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED_MESSAGE)));

@@ -9,7 +9,7 @@ use agent_core::state::alerts::NOTIFIER_LIST_DOCUMENT_ID;
 use agent_core::state::tables::{Check, Collection, DocumentOp};
 use agent_core::store::{Store, Watch};
 use agent_core::watch::Topic;
-use agent_fleet_records::report::SiteOverview;
+use agent_monitor_rules::alert::AlertSource;
 use agent_monitor_rules::alert::declared_notifiers::{self, UnusedNotifierCleanup};
 use agent_monitor_rules::alert::settings::NotifierDeclarations;
 use agent_monitor_rules::node_status::SharedFinding;
@@ -35,12 +35,15 @@ pub(super) const RAFT_RETRY_DELAY: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What notifiers watch besides the replicated state: a hub's sites, and the statuses of this datacenter's nodes.
-pub trait SiteSource: Send + Sync {
+pub trait SiteSource: Send + Sync + 'static {
+    /// The rules that turn the states of sites into alerts.
+    type Alerts: AlertSource + Send;
+
     /// Returns a receiver that is notified when a site's report or connection changes.
     fn site_changes(&self) -> watch::Receiver<u64>;
 
-    /// Returns an overview of every site, sorted by name.
-    fn site_overviews(&self) -> Vec<SiteOverview>;
+    /// Gives `alerts` the current state of every site, or of none unless `watches_sites`.
+    fn refresh_sites(&self, alerts: &mut Self::Alerts, watches_sites: bool);
 
     /// Returns a receiver that is notified when the status of a node changes.
     fn node_status_changes(&self) -> watch::Receiver<()>;
@@ -56,8 +59,6 @@ pub trait SiteSource: Send + Sync {
 pub struct Deps {
     /// The notifiers.
     pub notifiers: Arc<Notifiers>,
-    /// The hub's fleet of sites. Notifiers read the sites' states from it.
-    pub fleet: Arc<dyn SiteSource>,
     /// This server's node ID.
     pub node_id: String,
     /// This server's node name.
@@ -86,12 +87,12 @@ impl Deps {
 }
 
 /// Supervises this server's notifiers until the future is dropped.
-pub async fn run(deps: Deps) {
+pub async fn run(deps: Deps, sites: Arc<impl SiteSource>) {
     let scope = LeaderScope::new(&deps.consensus, &deps.levels, &deps.metrics);
     let deps = Arc::new(deps);
     let lead = async {
         loop {
-            scope.run_for_one_term(|leader| run_notifiers(&deps, leader)).await;
+            scope.run_for_one_term(|leader| run_notifiers(&deps, &sites, leader)).await;
             deps.notifiers.activity().progress.clear();
         }
     };
@@ -145,7 +146,7 @@ async fn record_names(deps: &Deps, declared: &NotifierDeclarations) -> Result<()
 }
 
 /// Runs one task for each `notify` block, and deletes the state of notifiers that no server declares.
-async fn run_notifiers(deps: &Arc<Deps>, leader: Leader) {
+async fn run_notifiers(deps: &Arc<Deps>, sites: &Arc<impl SiteSource>, leader: Leader) {
     let mut reloaded = deps.notifiers.declared.subscribe();
     let mut recorded = watch_recorded_names(deps);
     let mut runners = BTreeMap::new();
@@ -163,7 +164,13 @@ async fn run_notifiers(deps: &Arc<Deps>, leader: Leader) {
                 let (current, _task) = runners.entry(name.clone()).or_insert_with(|| {
                     let current = watch::Sender::new(settings.clone());
                     let mut task = JoinSet::new();
-                    task.spawn_boxed(runner::run(Arc::clone(deps), name, current.subscribe(), leader.clone()));
+                    task.spawn_boxed(runner::run(
+                        Arc::clone(deps),
+                        Arc::clone(sites),
+                        name,
+                        current.subscribe(),
+                        leader.clone(),
+                    ));
                     (current, task)
                 });
                 if is_reloaded || *current.borrow() != settings {

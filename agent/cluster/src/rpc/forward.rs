@@ -11,7 +11,7 @@ use agent_core::forwarding::{Policy, Urgency};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::request::{Delivery, format_wait};
 use agent_http::message::response::{Chunks, Content, names};
-use agent_http::message::{ApiError, Request, RequestOrigin, Response};
+use agent_http::message::{ApiError, Request, Response, Sender};
 use agent_query_rules::dns::MESSAGE_BYTES_MAX;
 use agent_runtime::telemetry::RequestId;
 use bytes::Bytes;
@@ -60,8 +60,8 @@ impl<'a> HttpHead<'a> {
             method: request.method.as_str(),
             uri: uri.into(),
             token: request.authorizer.token(),
-            agent: request.agent.as_deref().unwrap_or(agent),
-            peer: request.peer,
+            agent: request.sender.forwarding_agent().unwrap_or(agent),
+            peer: request.sender.client_address(),
         }
         .with_request_id()
     }
@@ -129,9 +129,12 @@ impl<'a> HttpHead<'a> {
         let method = Method::from_bytes(method.as_bytes()).map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let uri: Uri = uri.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
         let request = Request::new(method, &uri, &HeaderMap::new(), body, peer)?;
-        let origin = if agent.is_empty() && peer.is_none() { RequestOrigin::Agent } else { RequestOrigin::Forwarded };
+        let sender = match (agent, peer) {
+            ("", None) => Sender::Agent,
+            _ => Sender::Forwarded { client: peer, agent: agent.into() },
+        };
         let authorizer = Authorizer::new(token.to_owned());
-        Ok(Request { authorizer, agent: Some(agent.into()), origin, delivery, ..request })
+        Ok(Request { authorizer, sender, delivery, ..request })
     }
 }
 

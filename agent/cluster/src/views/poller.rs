@@ -8,7 +8,7 @@ use agent_core::backoff::{Backoff, with_jitter};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::request::Delivery;
 use agent_http::message::response::{Content, names};
-use agent_http::message::{Request, Response};
+use agent_http::message::{Request, Response, Sender};
 use agent_query_rules::subscription::cache_control::CACHE_TTL;
 use agent_query_rules::subscription::status::SubscriptionState;
 use agent_query_rules::subscription::view::{UpdateError, View};
@@ -250,8 +250,8 @@ impl Poller {
         let request =
             Request::new(Method::GET, &uri, &HeaderMap::new(), body, None).map_err(PollError::lasting_rejection)?;
         let authorizer = Authorizer::new(self.key.token.clone());
-        let agent = Some(self.views.node.as_str().into());
-        let request = Request { authorizer, agent, delivery: Delivery::Streamed, ..request };
+        let sender = Sender::Forwarded { client: None, agent: self.views.node.as_str().into() };
+        let request = Request { authorizer, sender, delivery: Delivery::Streamed, ..request };
         let limit = wait + self.upstream.poll_timeout(&request);
         let Response { status, headers, body } =
             self.upstream.send(&self.key.datacenter, &request, limit, &self.views.budget).await?;

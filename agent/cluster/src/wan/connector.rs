@@ -9,14 +9,15 @@ use std::time::Duration;
 use agent_core::ca::invitation::{Invitation, InvitationError};
 use agent_core::digest::Digest;
 use agent_core::state::State;
-use agent_fleet_records::handshake_limit::HandshakeLimit;
-use agent_fleet_records::wire::UPLINK_TEST_CLOSE_REASON;
 use agent_runtime::accept::{ConnectionSlot, ConnectionsPerAddress};
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_tls::{ConfigError, WanTls};
 use agent_uplink::reset_key::{self, ResetKeyError};
-use agent_uplink::{Dialer, EndpointError, IncomingConnection, QuicEndpoint, Transport, Uplink};
+use agent_uplink::{
+    Dialer, EndpointError, IncomingConnection, QuicEndpoint, Transport, UPLINK_TEST_CLOSE_REASON, Uplink,
+};
 use agent_wan_rules::dialing::{Knock, NO_ANSWER_ERROR, RemoteDatacenter};
+use agent_wan_rules::handshake_limit::HandshakeLimit;
 use agent_wan_rules::{DialOutcome, DialReason, DialSchedule, DialStep, DialTarget, Server, datacenter_of};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

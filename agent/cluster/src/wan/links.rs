@@ -10,7 +10,6 @@ use std::time::Duration;
 use agent_compat::sort::CompactSort;
 use agent_core::sites::WanPoolExclusionReason;
 use agent_core::state::tables::Index;
-use agent_fleet_records::registry::SiteRecords;
 use agent_runtime::env::{Env, Stream};
 use agent_runtime::silence::ReportingStream;
 use agent_uplink::{Dialer, StreamError, Uplink};

@@ -10,7 +10,6 @@ use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
-use agent_fleet_records::hub::HubRecords;
 use agent_uplink::QuicEndpoint;
 
 use super::WanSettings;
@@ -52,7 +51,7 @@ impl TcpPort {
     }
 
     fn is_outbound_only_site(&self, state: &State, now_ms: u64) -> bool {
-        (self.is_configured_as_site || state.hubs().next().is_some()) && !state.expects_inbound_wan_connections(now_ms)
+        (self.is_configured_as_site || state.has_hub()) && !state.expects_inbound_wan_connections(now_ms)
     }
 }
 

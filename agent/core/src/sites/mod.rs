@@ -30,6 +30,10 @@ pub const INVITATION_DOCUMENT_PREFIX: &str = "invitation/";
 /// The ID of the key with which a hub signs admission tickets.
 pub const ADMISSION_KEY_DOCUMENT_ID: &str = "ticket-key";
 
+/// The gossip tag that lists the non-default ports on which an agent listens, separated by commas. A hub may not reach
+/// them.
+pub const NON_DEFAULT_AGENT_PORTS_TAG: &str = "ports";
+
 /// Why a name cannot be a site's.
 pub const INVALID_SITE_NAME: &str =
     "a site's name must have 1 to 63 lowercase letters, digits, dashes or underscores: change -datacenter";
@@ -93,6 +97,11 @@ impl State {
     /// site.
     pub fn is_hub(&self) -> bool {
         self.document(Collection::Site, ADMISSION_KEY_DOCUMENT_ID).value.is_some()
+    }
+
+    /// The undecoded record of the site `name`.
+    pub fn site_document(&self, name: &str) -> Option<Arc<Document>> {
+        self.document(Collection::Site, &format!("{SITE_DOCUMENT_PREFIX}{name}")).value
     }
 
     /// The undecoded records of all sites, sorted by site name.

@@ -49,8 +49,8 @@ impl BackgroundTasks {
         self.tasks.spawn_boxed(agent_endpoints::monitor_findings(Arc::clone(api), data_dir, stopped));
         self.spawn_until_stopped(agent_endpoints::acl::node_tokens::run(Arc::clone(api)));
         self.spawn_until_stopped(gossip_keys::keep_current(settings, Arc::clone(api)));
-        self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
-        self.spawn_until_stopped(agent_endpoints::answer_diagnostic_queries(Arc::clone(api)));
+        self.spawn_until_stopped(agent_endpoints::fleet::report_node_status(Arc::clone(api)));
+        self.spawn_until_stopped(agent_endpoints::fleet::answer_diagnostic_queries(Arc::clone(api)));
         self.watch_containers(&settings.config.containers, &api.local);
         self.spawn_subscriptions_task(api);
         if let Some(plugins) = api.plugins.clone() {

@@ -150,7 +150,7 @@ impl Agent {
 
     /// The recent crashes that this agent knows of.
     pub fn crash_series(&self) -> CrashSeries {
-        *self.api.crashes.borrow()
+        *self.api.site_node.crashes.borrow()
     }
 
     /// The LAN pool.
@@ -189,7 +189,7 @@ impl Agent {
     /// Stops updating rendered files. Otherwise a leaving agent would render them again with its own services missing.
     pub(crate) fn freeze_templates(&self) {
         self.api.templates.freeze();
-        self.api.hub_templates.freeze();
+        self.api.site_node.templates.freeze();
         self.hub.ledger.begin_shutdown();
     }
 

@@ -131,7 +131,7 @@ impl Agent {
     }
 
     async fn set_diagnostics_allowed(&self, is_allowed: bool) {
-        self.api.diagnostics.set_allowed(is_allowed);
+        self.api.site_node.diagnostics.set_allowed(is_allowed);
         if let Some(data_dir) = self.api.access.settings.data_dir.clone().filter(|_| is_allowed) {
             // The task logs its own failure.
             let _ = spawn_blocking(move || crash_log::start(&data_dir, true)).await;

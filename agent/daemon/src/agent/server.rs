@@ -298,7 +298,7 @@ fn fleet_deps(
         levels,
         metrics,
         access,
-        release_files: agent.release_files.clone(),
+        release_files: agent.site_node.release_files.clone(),
         responses: agent.shedding.responses.clone(),
     }
 }
@@ -318,10 +318,9 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
     running.spawn_until_stopped(Arc::clone(&api.fleet.receiver).apply_desired_state());
     running.spawn_until_stopped(Arc::clone(&api.fleet.releases).maintain_release_files());
     running.spawn_until_stopped(Arc::clone(&api.replication).run(api.leader_scope(), copying));
-    running.spawn_until_stopped(notify::run(notify::Deps {
+    let notifiers = notify::Deps {
         notifiers: Arc::clone(&api.notifiers),
         servers: api.servers.clone(),
-        fleet: api.fleet.clone(),
         node_id: api.identity.node_id.clone(),
         node_name: api.identity.node_name.clone(),
         datacenter: api.identity.datacenter.clone(),
@@ -330,7 +329,8 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
         consensus: api.consensus.clone(),
         levels: Arc::clone(&api.levels),
         metrics: Arc::clone(&api.metrics),
-    }));
+    };
+    running.spawn_until_stopped(notify::run(notifiers, Arc::clone(&api.fleet)));
     running.tasks.spawn(Arc::clone(&api.wan).persist_cache(running.until_stopped()));
 }
 

@@ -11,6 +11,7 @@ use agent_cluster::last_known::LastKnownResults;
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::views::Views;
 use agent_dns::{ClientAgentResolver, DnsOptions, DnsServer, EncryptedDns, LastKnownDns};
+use agent_endpoints::fleet::SiteNode;
 use agent_endpoints::last_known_dns::save_dns_data;
 use agent_endpoints::{AgentApi, Api, AuditLog, InFlightFetches, Sessions, Subscriptions};
 use agent_local::checks::Prober;
@@ -20,7 +21,6 @@ use agent_local::sync::{self, LocalHandle};
 use agent_node_rules::local::Definitions;
 use agent_runtime::control::{self, ControlHandle};
 use agent_runtime::env::Env;
-use agent_runtime::release_files::FileStore;
 use agent_runtime::task::{SpawnBoxed, spawn, spawn_blocking};
 use agent_runtime::telemetry::Metrics;
 use agent_tls::{AgentTls, PortTls};
@@ -174,13 +174,13 @@ impl Subsystems {
             metrics,
             plugins: parts.plugins.clone(),
             templates: Arc::default(),
-            hub_templates: Arc::default(),
-            hub_progress: watch::Sender::default(),
-            crashes: watch::Sender::new(settings.crashes),
-            update_status: watch::Sender::new(parts.updates.as_ref().map(|_| Default::default())),
-            release_files: FileStore::new(settings.config.data_dir.as_deref()),
+            site_node: SiteNode::new(
+                settings.config.data_dir.as_deref(),
+                settings.crashes,
+                parts.updates.is_some(),
+                settings.config.fleet.allow_diagnostics,
+            ),
             log: parts.log.clone(),
-            diagnostics: agent_endpoints::DiagnosticsState::new(settings.config.fleet.allow_diagnostics),
             audit,
             agent_tls,
             https_tls,
@@ -213,7 +213,7 @@ fn start_hub_tasks(
     let selections = hub.value_selection.subscribe();
     let data_dir = settings.config.data_dir.clone();
     let stopped = running.until_stopped();
-    running.tasks.spawn_boxed(agent_endpoints::report_node_values(
+    running.tasks.spawn_boxed(agent_endpoints::fleet::report_node_values(
         Arc::clone(api),
         checks,
         selections,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::acl::{Access, Resource};
+use agent_fleet::release_files::FileStore;
 use agent_fleet::repair::RepairLink;
 use agent_fleet_records::applied::confirmation::ConfirmationTimeout;
 use agent_fleet_records::applied::limits::HubPermissions;
@@ -14,7 +15,6 @@ use agent_fleet_records::release::ReleasePart;
 use agent_fleet_rules::release::{ConnectionTestResponse, ReleaseAssignment, RestartLockResult, UpdateAction, Updater};
 use agent_fleet_rules::repair::OfferedReleases;
 use agent_runtime::env::Env;
-use agent_runtime::release_files::FileStore;
 use agent_runtime::task::spawn_blocking;
 use tokio::sync::Notify;
 use tokio::time::sleep_until;

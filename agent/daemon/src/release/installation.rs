@@ -129,7 +129,7 @@ impl ReleaseInstaller for DiskReleaseInstaller {
                 return;
             }
             if matches!(&**api, Api::Client(_)) {
-                api.release_files.remove(|_| true).await;
+                api.site_node.release_files.remove(|_| true).await;
             }
             if let Err(error) = self.run_file_operation(move |directory| directory.keep_only(&releases)).await {
                 tracing::warn!(%error, "release: could not delete the files of an unused release");

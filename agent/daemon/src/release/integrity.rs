@@ -6,9 +6,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use agent_core::state::blob::BlobRef;
+use agent_fleet::release_files::compute_blob_ref;
 use agent_fleet_records::release::{ReleaseFile, ReleasePart, ReleaseRef, SelectedReleases};
 use agent_runtime::durable_file::{self, read_bounded, replace_secret};
-use agent_runtime::release_files::compute_blob_ref;
 
 use super::directory::ReleaseDirectory;
 

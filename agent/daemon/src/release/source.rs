@@ -8,9 +8,9 @@ use agent_core::digest::Digest;
 use agent_core::state::blob::BlobRef;
 use agent_endpoints::Api;
 use agent_endpoints::fleet::release::{DownloadError, download};
+use agent_fleet::release_files::FileStore;
 use agent_fleet::repair::RepairLink;
 use agent_fleet_rules::release::StagingError;
-use agent_runtime::release_files::FileStore;
 
 /// The way to the hub's files.
 #[derive(Clone, Copy)]
@@ -24,7 +24,7 @@ pub(super) enum PackageSource<'a> {
 impl PackageSource<'_> {
     pub fn store(&self) -> &FileStore {
         match self {
-            PackageSource::Site(api) => &api.release_files,
+            PackageSource::Site(api) => &api.site_node.release_files,
             PackageSource::Hub(_, store) => store,
         }
     }

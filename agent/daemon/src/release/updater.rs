@@ -261,7 +261,7 @@ impl UpdaterTask {
             server.fleet.receiver.set_settled_releases(assigned.filter(|_| status.is_settled).map(|it| it.revision));
         }
         let status = Some(status);
-        self.api.update_status.send_if_modified(|last| {
+        self.api.site_node.update_status.send_if_modified(|last| {
             let [old, new] = [&*last, &status].map(|status| status.as_ref().and_then(|it| it.problem.as_ref()));
             if let Some((_, detail)) = new.filter(|_| old != new) {
                 tracing::warn!(reason = detail, "release: the node cannot run its assigned releases");

@@ -127,7 +127,7 @@ impl Repair {
         let mut config = self.config.subscribe();
         loop {
             let is_permitted = self.permission() != RepairPermission::Nobody;
-            server.diagnostics.allows_repair.send_replace(Some(is_permitted));
+            server.site_node.diagnostics.allows_repair.send_replace(Some(is_permitted));
             tokio::select! {
                 biased;
                 _ = config.changed() => {}

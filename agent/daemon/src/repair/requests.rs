@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use agent_cluster::wan::site_connections::until_closed;
 use agent_core::sites::caller::AclRuleSet;
-use agent_endpoints::{AuditLog, SiteEnd, diagnose_running_node, diagnose_stopped_server};
+use agent_endpoints::AuditLog;
+use agent_endpoints::fleet::{SiteEnd, diagnose_running_node, diagnose_stopped_server};
 use agent_fleet::forward::write_reply;
 use agent_fleet::repair::{HubRequest, RepairLink, respond};
 use agent_fleet_records::forward::{ForwardPolicy, ForwardRequest, Refusal};

@@ -104,7 +104,7 @@ pub fn forwarding_target<'a>(
     request: &Request,
     route: &Route,
 ) -> Result<Option<&'a str>, ApiError> {
-    let Some(primary) = api.access.settings.token_lookup_datacenter().filter(|_| !request.is_remote_origin) else {
+    let Some(primary) = api.access.settings.token_lookup_datacenter().filter(|_| !request.sender.is_remote()) else {
         return Ok(None);
     };
     let (collection, id) = match route.kind {

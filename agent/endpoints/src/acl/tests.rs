@@ -8,7 +8,7 @@ use agent_cluster::acl::{AccessControl, AccessSettings, TokenOverrides};
 use agent_core::acl::DefaultPolicy as ByDefault;
 use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::{Request, RequestOrigin, Response};
+use agent_http::message::{Request, Response, Sender};
 use agent_runtime::env::Env;
 use bytes::Bytes;
 use hyper::Method;
@@ -151,25 +151,25 @@ async fn no_request_without_a_token_writes_whatever_its_origin() {
     let index = server.store.snapshot().index;
     let address = "127.0.0.1:4000".parse().ok();
     let senders = [
-        (RequestOrigin::InProcess, None),
-        (RequestOrigin::Tcp, address),
-        (RequestOrigin::UnixSocket, None),
-        (RequestOrigin::Forwarded, address),
-        (RequestOrigin::Forwarded, None),
+        Sender::InProcess { client: None },
+        Sender::Client { client: address, session: None },
+        Sender::Client { client: None, session: None },
+        Sender::Forwarded { client: address, agent: "c1".into() },
+        Sender::Forwarded { client: None, agent: "c1".into() },
     ];
     for route in routes::all_routes().filter(|route| route.right == RoutePermission::Nothing) {
-        for (origin, peer) in senders {
+        for sender in &senders {
             let uri = route.pattern.parse().expect("patterns are paths");
             let body = Bytes::from_static(br#"{"Node": "n2", "Address": "10.0.0.2"}"#);
             let request = || {
-                let request = Request::new(route.method.clone(), &uri, &HeaderMap::new(), body.clone(), peer);
-                Request { origin, ..request.expect("a good request") }
+                let request = Request::new(route.method.clone(), &uri, &HeaderMap::new(), body.clone(), None);
+                Request { sender: sender.clone(), ..request.expect("a good request") }
             };
 
             respond_by_value(&world.api, request()).await;
             crate::respond_to_forwarded_request(Arc::clone(server), request()).await;
 
-            assert_eq!(server.store.snapshot().index, index, "{} {} from {origin:?}", route.method, route.pattern);
+            assert_eq!(server.store.snapshot().index, index, "{} {} from {sender:?}", route.method, route.pattern);
         }
     }
 }

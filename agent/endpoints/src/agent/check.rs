@@ -80,7 +80,7 @@ pub(super) fn reject_command_from_stranger(
     spec: &CheckSpec,
 ) -> Result<(), ApiError> {
     let runs_command = matches!(spec.kind, CheckKind::Script { .. } | CheckKind::Docker { .. });
-    let is_remote = request.peer.is_some_and(|peer| !peer.ip().to_canonical().is_loopback());
+    let is_remote = request.sender.client_address().is_some_and(|peer| !peer.ip().to_canonical().is_loopback());
     let acls = &api.access.settings;
     let has_token = !matches!(request.authorizer.explicit_token(), "" | ANONYMOUS_SECRET);
     let is_identified = acls.enabled && (has_token || acls.default == DefaultPolicy::Deny);

@@ -9,11 +9,11 @@ use agent_wan_rules::datacenter_of;
 use hyper::StatusCode;
 
 use crate::Api;
-use crate::fleet::site::update_documents_with_retry;
 use crate::migration::force_unmigrated_node_to_leave;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 use crate::view::MemberView;
+use crate::write::update_documents_with_retry;
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/members" => members),

@@ -75,7 +75,13 @@ async fn serve_server_measurements(api: &ServerApi, request: &Request) -> Result
     let uri = format!("{}?forwarded&node={}&check={}", request.path, escape_query(node), escape_query(check));
     let token = request.authorizer.token();
     let agent = request.receiving_agent_name(&api.identity.node_name);
-    let head = RequestHead::Http(HttpHead { method: "GET", uri: uri.into(), token, agent, peer: request.peer });
+    let head = RequestHead::Http(HttpHead {
+        method: "GET",
+        uri: uri.into(),
+        token,
+        agent,
+        peer: request.sender.client_address(),
+    });
     let cause =
         match timeout(SERVER_RESPONSE_TIMEOUT, api.servers.forward_http(server.address, &head, Bytes::new())).await {
             Ok(Ok(response)) => return Ok(response),

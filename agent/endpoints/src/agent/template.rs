@@ -13,7 +13,7 @@ pub(crate) const ROUTES: &[Route] =
 async fn list_template_statuses(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let mut states = api.templates.all().clone();
-    states.extend(api.hub_templates.all().iter().cloned());
+    states.extend(api.site_node.templates.all().iter().cloned());
     states.iter_mut().for_each(|state| state.error = state.all_errors());
     Ok(Response::json(request, api.limits.pretty, &states))
 }

@@ -50,13 +50,17 @@ fn names_of<'a>(api: &'a AgentApi, request: &'a Request, route: &Route) -> Reque
         None => NO_ACLS,
     };
     let node =
-        if request.is_remote_origin { REMOTE_NODE } else { request.receiving_agent_name(&api.identity.node_name) };
+        if request.sender.is_remote() { REMOTE_NODE } else { request.receiving_agent_name(&api.identity.node_name) };
     let subject = match route.subject {
         RouteSubject::Key => Name::new(NameKind::KeyPrefix, request.path_after_route()),
         RouteSubject::Service => Name::new(NameKind::Service, request.path_after_route()),
         RouteSubject::Other => Name::new(NameKind::Route, route.pattern),
     };
-    [Name::new(NameKind::Token, token), Name::new(NameKind::Node(request.peer.map(|peer| peer.ip())), node), subject]
+    [
+        Name::new(NameKind::Token, token),
+        Name::new(NameKind::Node(request.sender.client_address().map(|peer| peer.ip())), node),
+        subject,
+    ]
 }
 
 /// Counts a finished request.

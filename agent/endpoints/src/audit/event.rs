@@ -106,11 +106,15 @@ impl RequestDetails {
             operation: truncated(request.method.as_str(), TEXT_BYTES_MAX),
             endpoint: redact_and_truncate(api, &request, &endpoint, ENDPOINT_BYTES_MAX),
             query_params,
-            remote_addr: request.peer.map(|peer| peer.to_string()),
+            remote_addr: request.sender.client_address().map(|peer| peer.to_string()),
             user_agent: None,
             host: None,
-            forwarded_by: request.agent.filter(|name| !name.is_empty()).map(|name| truncated(&name, TEXT_BYTES_MAX)),
-            ui_session: request.session.is_some(),
+            forwarded_by: request
+                .sender
+                .forwarding_agent()
+                .filter(|name| !name.is_empty())
+                .map(|name| truncated(name, TEXT_BYTES_MAX)),
+            ui_session: request.sender.session().is_some(),
         }
     }
 

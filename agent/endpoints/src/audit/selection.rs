@@ -32,7 +32,7 @@ pub(super) fn should_audit_client_request(request: &Request) -> bool {
 /// The rules for direct requests apply to them, but blocking queries and internal routes are skipped as likely
 /// background work.
 pub(super) fn should_audit_forwarded_request(request: &Request) -> bool {
-    if request.peer.is_some() {
+    if request.sender.client_address().is_some() {
         return should_audit_client_request(request);
     }
     if !is_read(request) {
@@ -46,6 +46,7 @@ pub(super) fn should_audit_forwarded_request(request: &Request) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use agent_http::message::Sender;
     use bytes::Bytes;
 
     use super::*;
@@ -68,7 +69,10 @@ mod tests {
         ] {
             let request = crate::in_process_api::build_request(method.clone(), path, token, Bytes::new()).unwrap();
             assert_eq!(
-                should_audit_forwarded_request(&Request { peer, ..request }),
+                should_audit_forwarded_request(&Request {
+                    sender: Sender::Forwarded { client: peer, agent: "till".into() },
+                    ..request
+                }),
                 expected,
                 "{method} {path} {peer:?}"
             );

@@ -38,7 +38,7 @@ async fn write(api: &ServerApi, request: &Request, write: CatalogWrite) -> Resul
     // Some clients send `?dc=` with every request, so the body takes precedence.
     let datacenter = if datacenter.is_empty() { request.parameter("dc").unwrap_or_default() } else { &datacenter };
     if !datacenter.is_empty() && !datacenter.eq_ignore_ascii_case(&api.identity.datacenter) {
-        if request.is_remote_origin {
+        if request.sender.is_remote() {
             return Err(no_path_to_datacenter());
         }
         return api.forward_to_datacenter(datacenter, request).await;

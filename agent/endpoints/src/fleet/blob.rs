@@ -17,8 +17,8 @@ use hyper::StatusCode;
 
 use super::access::UnprivilegedCaller;
 use crate::ServerApi;
-use crate::fleet::site::update_documents_with_retry;
 use crate::routes::{Route, ServingLocation, route};
+use crate::write::update_documents_with_retry;
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/blob/" => download)

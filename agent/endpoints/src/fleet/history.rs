@@ -12,9 +12,9 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
 use crate::ServerApi;
-use crate::fleet::site::update_documents_with_retry;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, route};
+use crate::write::update_documents_with_retry;
 
 const LIMIT_DEFAULT: usize = 100;
 

@@ -22,12 +22,12 @@ use serde_json::{Map, Value, json};
 use super::require_entry_write_access;
 use super::settings::connection_policy_for_request;
 use crate::ServerApi;
-use crate::fleet::site::update_documents_with_retry;
 use crate::imported_id::imported_or_generated_id;
 use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
 use crate::routes::{Route, ServingLocation, route};
 use crate::shared_index::wait_for_new_entries;
 use crate::view::format_consul_time;
+use crate::write::update_documents_with_retry;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/connect/intentions" => list),

@@ -1,7 +1,7 @@
 //! Applies `default_intention_policy` and `peering.enabled` to requests.
 
 use agent_core::acl::DefaultPolicy;
-use agent_http::message::{ApiError, Request};
+use agent_http::message::{ApiError, Request, Sender};
 use agent_mesh_rules::authorization::ConnectionPolicy;
 use agent_mesh_rules::peering::PEERING_DISABLED_MESSAGE;
 
@@ -17,8 +17,11 @@ const DEFAULT_DENY_PARAMETER: &str = "default-deny";
 /// # Errors
 /// 400, naming the setting.
 pub fn reject_if_peering_disabled(api: &AgentApi, request: &Request) -> Result<(), ApiError> {
-    let involves_peer =
-        || request.of_peer.is_some() || named_peer(request).is_some() || request.path.starts_with("/v1/peering");
+    let involves_peer = || {
+        matches!(request.sender, Sender::Peer { .. })
+            || named_peer(request).is_some()
+            || request.path.starts_with("/v1/peering")
+    };
     if api.limits.mesh.peering_disabled && involves_peer() {
         Err(ApiError::bad_request(PEERING_DISABLED_MESSAGE))
     } else {

@@ -1,27 +1,43 @@
-//! Dispatches a request: finds its route, checks access, and runs the handler or forwards the request.
+//! The stages that a request passes, in this order:
+//!
+//! | Stage | Function | Result |
+//! |---|---|---|
+//! | Route | [`dispatch`], [`dispatch_forwarded_request`] | The route, or a redirect, 404 or 405 |
+//! | Admit | [`admit`], [`admit_forwarded`] | A refusal by limits, parameters or sender |
+//! | Place | [`place_of`] | Where it runs. A request for a server or another datacenter is forwarded here |
+//! | Catch up | [`outdated_server::prepare_state`] | A state that is as new as the request needs |
+//! | Authenticate | [`resolve_token`] | The token's permissions |
+//! | Authorize | [`check_route_permission`] | A denial |
+//! | Run | [`run`] | The response of the handler, or of the leader, primary or peer |
+//! | Review | [`review_read`] | A read repeats the last four stages if its permissions have changed meanwhile |
+//! | Finish | [`finalize_response`] | The headers, and the records of the request |
 
 use std::time::Duration;
 
 use agent_cluster::acl::{TokenPurpose, is_delegated_token};
+use agent_core::state::tables::Index;
 use agent_http::message::authorize::{Resource, permission_denied_error};
 use agent_http::message::response::names;
-use agent_http::message::{ApiError, Request, Response, path};
+use agent_http::message::{ApiError, Request, Response, Sender, path};
 use agent_raft::Consensus;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use tokio::time::Instant;
 
+use super::place::{Place, named_peer, place_of, remote_datacenter};
 use super::{
-    AnyAgentHandler, BLOCKED_REQUEST_METRIC_INDEX, Endpoint, Handler, NOT_FOUND_METRIC_INDEX, REDIRECT_METRIC_INDEX,
-    Route, RouteKind, RoutePermission, ServerHandler, ServingLocation, TABLE, UI_METRIC_INDEX, criteria, failures,
-    find_endpoint, staleness,
+    BLOCKED_REQUEST_METRIC_INDEX, Endpoint, Handler, NOT_FOUND_METRIC_INDEX, REDIRECT_METRIC_INDEX, Route, RouteKind,
+    RoutePermission, ServingLocation, TABLE, UI_METRIC_INDEX, criteria, failures, find_endpoint, outdated_server,
+    staleness,
 };
 use crate::agent::top;
-use crate::migration;
+use crate::mesh::exported_services::{answer_query_from_peer, forward_to_peer};
 use crate::read::{ReadOptions, check_namespace};
 use crate::subscription::{self, ForwardTarget};
-use crate::token_resolution::{self, resolve_token_for_local_request, resolve_token_on_server};
-use crate::{AgentApi, Api, ServerApi, acl, snapshot, ui, wan_addresses};
+use crate::token_resolution::{self, resolve_token};
+use crate::{AgentApi, Api, ClientApi, ServerApi, acl, migration, snapshot, ui, wan_addresses};
+
+type Answer = Result<Response, ApiError>;
 
 /// Routes and serves a request. Also returns the index of the route's name in [`super::route_metric_names`].
 pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
@@ -58,7 +74,7 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
                 crate::attach_default_intention_policy(client, request);
             }
             let answered = match age_limit {
-                None => serve_or_forward(api, request, route).await,
+                None => serve_own_client(api, request, route).await,
                 Some(limit) => Box::pin(serve_within_age_limit(api, request, route, limit)).await,
             };
             finalize_response(api, request, route, answered)
@@ -66,6 +82,21 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
         None => respond_with_allowed_methods(&request.method, endpoint),
     };
     (response, endpoint.place)
+}
+
+/// Routes and serves a forwarded request. The forwarding agent has already enforced its `allow_write_http_from` and
+/// `block_endpoints` settings.
+pub(crate) async fn dispatch_forwarded_request(api: &Api, request: &mut Request) -> Response {
+    let Some((pattern, endpoint)) = find_endpoint(&request.path) else { return Response::empty(StatusCode::NOT_FOUND) };
+    request.rest_at = pattern.len();
+    let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
+        return respond_with_allowed_methods(&request.method, endpoint);
+    };
+    let answered = match admit_forwarded(api, request, route) {
+        Ok(()) => serve(api, request, route).await,
+        Err(error) => Err(error),
+    };
+    finalize_response(api, request, route, answered)
 }
 
 /// Checks the rate limits and the parameters of a client's request. Returns the age limit of a stale read.
@@ -76,185 +107,249 @@ fn admit(api: &Api, request: &Request, route: &Route) -> Result<Option<Duration>
     if route.method == Method::GET { staleness::age_limit(request) } else { Ok(None) }
 }
 
+/// Checks the rate limits and the parameters of a forwarded request, and that its sender may use the route.
+fn admit_forwarded(api: &Api, request: &Request, route: &Route) -> Result<(), ApiError> {
+    if let Api::Server(server) = api {
+        crate::fleet::site::scope::require_route_open_to_site(server, request, route)?;
+    }
+    crate::admission::admit_forwarded_request(api, request, route)?;
+    criteria::reject_ignored_parameters(request, route)?;
+    match (&request.sender, route.reach, route.handler) {
+        (Sender::Peer { .. }, ServingLocation::Peers, Handler::Server(_)) => Ok(()),
+        (Sender::Peer { .. }, ..) => Err(permission_denied_error("this route is not available to peers")),
+        (Sender::Datacenter { .. }, ServingLocation::Ours, _) => {
+            Err(permission_denied_error("this route is not available to other datacenters"))
+        }
+        (.., Handler::Here(_)) => Err(ApiError::bad_request(
+            "this endpoint does not accept requests forwarded by another agent: send the request directly to the \
+             target agent",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Whether `allow_write_http_from` permits the request. Reads are always permitted.
+fn is_source_allowed(api: &Api, request: &Request) -> bool {
+    let writers = &api.limits.writers;
+    let from = request.sender.client_address().map(|peer| peer.ip());
+    writers.is_empty()
+        || matches!(request.method, Method::GET | Method::HEAD)
+        || from.is_some_and(|from| writers.iter().any(|network| network.contains(from)))
+}
+
 /// Serves a stale read, and repeats it as a current read if the answer is older than `limit`.
-async fn serve_within_age_limit(
-    api: &Api,
-    request: &mut Request,
-    route: &Route,
-    limit: Duration,
-) -> Result<Response, ApiError> {
+async fn serve_within_age_limit(api: &Api, request: &mut Request, route: &Route, limit: Duration) -> Answer {
     if !limit.is_zero() {
         let started = Instant::now();
-        let response = serve_or_forward(api, request, route).await?;
+        let response = serve_own_client(api, request, route).await?;
         if !staleness::is_too_old(&response, limit) {
             return Ok(response);
         }
         shorten_wait(request, started);
     }
     staleness::require_current_state(request);
-    serve_or_forward(api, request, route).await
+    serve_own_client(api, request, route).await
 }
 
-/// Whether `allow_write_http_from` permits the request. Reads are always permitted.
-fn is_source_allowed(api: &Api, request: &Request) -> bool {
-    let writers = &api.limits.writers;
-    let from = request.peer.map(|peer| peer.ip());
-    writers.is_empty()
-        || matches!(request.method, Method::GET | Method::HEAD)
-        || from.is_some_and(|from| writers.iter().any(|network| network.contains(from)))
-}
-
-/// Serves a forwarded request. The forwarding agent has already enforced its `allow_write_http_from` and
-/// `block_endpoints` settings.
-pub(crate) async fn dispatch_forwarded_request(api: &ServerApi, request: &mut Request) -> Response {
-    let Some((pattern, endpoint)) = find_endpoint(&request.path) else { return Response::empty(StatusCode::NOT_FOUND) };
-    request.rest_at = pattern.len();
-    let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
-        return respond_with_allowed_methods(&request.method, endpoint);
-    };
-    if let Err(error) = crate::fleet::site::scope::require_route_open_to_site(api, request, route) {
-        return error.response();
-    }
-    if let Err(error) = crate::admission::admit_forwarded_request(api, request, route) {
-        return finalize_response(api, request, route, Err(error));
-    }
-    if let Err(error) = criteria::reject_ignored_parameters(request, route) {
-        return finalize_response(api, request, route, Err(error));
-    }
-    if let Some(peer) = request.of_peer.clone() {
-        let answered = Box::pin(answer_peer(api, request, route, &peer)).await;
-        return finalize_response(api, request, route, answered);
-    }
-    if request.is_remote_origin && route.reach == ServingLocation::Ours {
-        return permission_denied_error("this route is not available to other datacenters").response();
-    }
-    match route.handler {
-        Handler::Server(handler) => {
-            let answered = dispatch_server_route(api, request, route, handler).await;
-            finalize_response(api, request, route, answered)
-        }
-        Handler::Member(handler) => {
-            let answered = dispatch_member_route(api, request, route, handler).await;
-            finalize_response(api, request, route, answered)
-        }
-        Handler::Here(_) => ApiError::bad_request(
-            "this endpoint does not accept requests forwarded by another agent: send the \
-                request directly to the target agent",
-        )
-        .response(),
-    }
-}
-
-/// Serves a peer's request for exported services.
-async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
-    match (route.reach, route.handler) {
-        (ServingLocation::Peers, Handler::Server(handler)) => {
-            crate::mesh::exported_services::answer_query_from_peer(api, request, handler, peer).await
-        }
-        _ => Err(permission_denied_error("this route is not available to peers")),
-    }
-}
-
-/// Serves a request locally, or forwards it to a server or the leader.
-async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Result<Response, ApiError> {
-    request.authorizer.set_token_if_missing(|| api.access.token(TokenPurpose::Default));
-    if let Some(body) = request.upload.take() {
-        return Box::pin(snapshot::restore_upload(api, request, *body)).await;
-    }
-    match (route.handler, api) {
-        (Handler::Here(handler), api) => {
-            resolve_token_for_local_request(api, request, route).await?;
-            let _watch = top::track_watch(api, request, route);
-            match check_route_access(api, request, route)? {
-                None if api.access.settings.enabled && token_resolution::needs_reauthorization(request) => {
-                    Box::pin(token_resolution::run_local_blocking_query(api, request, route, handler)).await
-                }
-                None => handler(api, request).await,
-                Some(_) => Err(no_path_to_datacenter()),
-            }
-        }
-        (Handler::Member(handler), Api::Server(server)) => dispatch_member_route(server, request, route, handler).await,
-        (Handler::Member(handler), Api::Client(client)) => {
-            resolve_token_for_local_request(api, request, route).await?;
-            match check_route_access(api, request, route)? {
-                None => handler(api, request).await,
-                Some(_) => Box::pin(client.forward_to_server(request)).await,
-            }
-        }
-        (Handler::Server(handler), Api::Server(server)) => {
-            let answered = serve_unless_disk_is_faulty(server, request, route, handler).await;
-            postprocess_response(api, request, route, answered).await
-        }
-        (Handler::Server(_), Api::Client(client)) => {
-            let _watch = top::track_watch(api, request, route);
-            let answered = match subscription::is_cacheable_or_shareable(request) {
-                true => Box::pin(subscription::read(ForwardTarget::Servers(client), request)).await,
-                false => Box::pin(client.forward_to_server(request)).await,
-            };
-            postprocess_response(api, request, route, answered).await
-        }
-    }
-}
-
-/// Whether the request is a `stale` read, and this server has everything that the leader is known to have committed.
-/// A leader that has restarted and lacks a quorum could not answer such a read.
-fn is_answerable_without_leader(api: &ServerApi, request: &Request) -> bool {
-    is_stale_read(request) && api.store.is_ready_for_stale_reads()
-}
-
-fn is_stale_read(request: &Request) -> bool {
-    request.method == Method::GET && request.has_parameter("stale")
-}
-
-/// Serves a request, or forwards it to the leader while this server cannot write to its disk. The disk can also fail
-/// during a read, such as a blocking query, which then continues at the leader.
-async fn serve_unless_disk_is_faulty(
-    api: &ServerApi,
-    request: &mut Request,
-    route: &Route,
-    handler: ServerHandler,
-) -> Result<Response, ApiError> {
-    let started = Instant::now();
-    let is_faulty = || api.consensus.leader_if_local_disk_is_faulty().is_some();
-    if !is_faulty() || is_answerable_without_leader(api, request) {
-        let answered = dispatch_server_route(api, request, route, handler).await;
-        if answered.is_ok() || request.method != Method::GET || !is_faulty() {
-            return answered;
-        }
-        shorten_wait(request, started);
-    }
-    let forwarded = Instant::now();
-    // A `stale` query returns once this server has recovered. It would miss changes if that leader lost power later.
-    let at_leader = Box::pin(async {
-        tokio::select! {
-            biased;
-            answered = api.forward_to_leader(request) => answered,
-            () = api.store.wait_until_ready_for_stale_reads(), if is_stale_read(request) => None,
-        }
-    });
-    match at_leader.await {
-        // The old data may have become usable, because the leader is gone.
-        Some(Err(_)) if is_answerable_without_leader(api, request) => {}
-        Some(answered) => return answered,
-        None => {}
-    }
-    shorten_wait(request, forwarded);
-    Box::pin(dispatch_server_route(api, request, route, handler)).await
-}
-
-fn shorten_wait(request: &mut Request, started: Instant) {
+pub(super) fn shorten_wait(request: &mut Request, started: Instant) {
     if let Some(wait) = request.remaining_wait(started.elapsed()) {
         request.override_wait(wait);
     }
 }
 
-/// Post-processes a response that may have come from another agent: verifies a snapshot, or translates WAN addresses.
-async fn postprocess_response(
-    api: &AgentApi,
-    request: &Request,
+/// Does what only the agent that first receives a request does, around [`serve`].
+async fn serve_own_client(api: &Api, request: &mut Request, route: &Route) -> Answer {
+    request.authorizer.set_token_if_missing(|| api.access.token(TokenPurpose::Default));
+    if let Some(body) = request.upload.take() {
+        return Box::pin(snapshot::restore_upload(api, request, *body)).await;
+    }
+    let answered = match (route.handler, api) {
+        (Handler::Server(_), Api::Server(server)) => {
+            outdated_server::serve_unless_disk_is_faulty(api, server, request, route).await
+        }
+        (Handler::Server(_), Api::Client(_)) => serve(api, request, route).await,
+        _ => return serve(api, request, route).await,
+    };
+    postprocess_response(api, request, route, answered).await
+}
+
+/// Takes an admitted request through the stages from Place to Review.
+pub(super) async fn serve(api: &Api, request: &mut Request, route: &Route) -> Answer {
+    let place = place_of(request, route, &api.identity.datacenter)?;
+    // The server whose replicated state the request uses.
+    let server = match (&place, api, route.handler) {
+        (Place::ThisAgent, ..) => None,
+        (_, Api::Client(client), _) => return forward_to_servers(client, request, route).await,
+        (Place::Datacenter(datacenter), Api::Server(server), _) => {
+            return forward_to_datacenter(server, request, route, datacenter).await;
+        }
+        (Place::ExportsTo(peer), Api::Server(server), Handler::Server(handler)) => {
+            return Box::pin(answer_query_from_peer(server, request, handler, peer)).await;
+        }
+        (_, Api::Server(server), _) => Some(&**server),
+    };
+    let write_term = server.filter(|_| !route.is_read).map(|server| server.consensus.current_term());
+    if let Some(server) = server
+        && let Some(answered) = outdated_server::prepare_state(server, request, route).await
+    {
+        return answered;
+    }
+    loop {
+        let index = server.map_or(0, |server| server.store.read(|state| state.index));
+        resolve_token(api, request, route).await?;
+        if let Some((server, term)) = server.zip(write_term)
+            && let Some(is_permitted) = token_resolution::permissions_check(server, request)
+        {
+            let write = Box::pin(run(api, request, route, &place));
+            return Consensus::with_write_condition(term, is_permitted, write).await;
+        }
+        let is_blocking = api.access.settings.enabled && token_resolution::is_blocking_query(request);
+        let answered = match server.filter(|_| is_blocking) {
+            Some(server) => Box::pin(run_until_permissions_change(api, server, request, route, &place)).await,
+            None => Some(run(api, request, route, &place).await),
+        };
+        match answered {
+            Some(answered) if !route.is_read => return answered,
+            Some(answered) => {
+                if let Some(answered) = review_read(api, server, request, route, index, answered).await {
+                    return answered;
+                }
+            }
+            None => token_resolution::remove_blocking_parameters(request),
+        }
+    }
+}
+
+async fn forward_to_servers(api: &ClientApi, request: &Request, route: &Route) -> Answer {
+    let _watch = top::track_watch(api, request, route);
+    match subscription::is_cacheable_or_shareable(request) {
+        true => Box::pin(subscription::read(ForwardTarget::Servers(api), request)).await,
+        false => Box::pin(api.forward_to_server(request)).await,
+    }
+}
+
+async fn forward_to_datacenter(api: &ServerApi, request: &Request, route: &Route, datacenter: &str) -> Answer {
+    // Reject invalid parameters here, since the other datacenter would reject them too.
+    check_namespace(request)?;
+    if request.method == Method::GET {
+        ReadOptions::parse(api, request)?;
+    }
+    let _watch = top::track_watch(api, request, route);
+    match subscription::is_cacheable_or_shareable(request) {
+        true => Box::pin(subscription::read(ForwardTarget::Datacenter(api, datacenter), request)).await,
+        false => Box::pin(api.forward_to_datacenter(datacenter, request)).await,
+    }
+}
+
+/// Checks the permission that the route declares. The request's token must be resolved.
+pub(crate) fn check_route_permission(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
+    match route.right {
+        RoutePermission::Nothing | RoutePermission::CheckedByHandler => {}
+        RoutePermission::Fixed(access, resource) => request.require(access, resource)?,
+        RoutePermission::OwnAgent(access) => request.require(access, Resource::Agent(&api.identity.node_name))?,
+    }
+    if route.reach == ServingLocation::Here { Ok(()) } else { check_namespace(request) }
+}
+
+/// Authorizes a request, and runs it at its place.
+async fn run(api: &Api, request: &mut Request, route: &Route, place: &Place) -> Answer {
+    let _watch = top::track_watch(api, request, route);
+    check_route_permission(api, request, route)?;
+    let (handler, server) = match (route.handler, api) {
+        (Handler::Here(handler), _) => return handler(api, request).await,
+        (Handler::Member(handler), _) => return handler(api, request).await,
+        (Handler::Server(handler), Api::Server(server)) => (handler, server),
+        (Handler::Server(_), Api::Client(_)) => unreachable!("`serve` has forwarded the request"),
+    };
+    match place {
+        Place::Peer(peer) => return Box::pin(forward_to_peer(server, request, route, peer)).await,
+        Place::RecordOwner => {
+            if let Some(primary) = primary_that_owns_record(server, request, route)? {
+                return Box::pin(server.forward_to_primary(&primary, request)).await;
+            }
+        }
+        Place::Leader => {
+            if let Some(answered) = Box::pin(server.forward_to_leader(request)).await {
+                return answered;
+            }
+        }
+        _ => {}
+    }
+    handler(server, request).await
+}
+
+/// Runs a blocking query of the replicated state. Returns `None` as soon as its token's permissions change.
+async fn run_until_permissions_change(
+    api: &Api,
+    server: &ServerApi,
+    request: &mut Request,
     route: &Route,
-    answered: Result<Response, ApiError>,
-) -> Result<Response, ApiError> {
+    place: &Place,
+) -> Option<Answer> {
+    let changed = token_resolution::wait_for_permission_change(server, &request.authorizer);
+    tokio::select! {
+        biased;
+        answered = run(api, request, route, place) => Some(answered),
+        () = changed => None,
+    }
+}
+
+/// Returns the primary datacenter if it owns the record that the request is about.
+fn primary_that_owns_record(api: &ServerApi, request: &Request, route: &Route) -> Result<Option<String>, ApiError> {
+    if let Some(primary) = acl::forwarding_target(api, request, route)? {
+        return Ok(Some(primary.to_owned()));
+    }
+    // A remote request without `?dc=` has already been forwarded to a primary. Forwarding it again could create a loop.
+    let is_at_primary =
+        request.sender.is_remote() && (!request.has_parameter("dc") || is_delegated_token(request.authorizer.token()));
+    if route.reach != ServingLocation::Primary || is_at_primary {
+        return Ok(None);
+    }
+    Ok(match route.kind {
+        RouteKind::AclRecord(collection) => {
+            collection.and_then(|collection| acl::owning_datacenter(api, request, collection))
+        }
+        _ => crate::mesh::replication::datacenter_to_forward_to(api, request),
+    })
+}
+
+/// Returns the final result of a read that began at the Raft index `index`, or `None` if the read must be repeated.
+async fn review_read(
+    api: &Api,
+    server: Option<&ServerApi>,
+    request: &mut Request,
+    route: &Route,
+    index: Index,
+    answered: Answer,
+) -> Option<Answer> {
+    let mut is_in_doubt = api.access.settings.enabled && token_resolution::needs_reauthorization(request);
+    if let Some(server) = server {
+        // A new server learns of a pending import only when the read makes it catch up.
+        if migration::needs_import(server, request, route) {
+            drop(answered);
+            return Box::pin(migration::require_finished_import(server)).await.err().map(Err);
+        }
+        if answered.is_err()
+            && let Some(answered) = outdated_server::forward_if_lagging(server, request, route).await
+        {
+            return Some(answered);
+        }
+        let was_denied = answered.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN);
+        is_in_doubt |= token_resolution::has_token_changed_since(server, request, index, was_denied).await;
+    }
+    if !is_in_doubt {
+        return Some(answered);
+    }
+    let before = token_resolution::permissions_fingerprint(&request.authorizer);
+    if let Err(error) = Box::pin(resolve_token(api, request, route)).await {
+        return Some(Err(error));
+    }
+    token_resolution::remove_blocking_parameters(request);
+    (token_resolution::permissions_fingerprint(&request.authorizer) == before).then_some(answered)
+}
+
+/// Post-processes a response that may have come from another agent: verifies a snapshot, or translates WAN addresses.
+async fn postprocess_response(api: &AgentApi, request: &Request, route: &Route, answered: Answer) -> Answer {
     match answered {
         Ok(response) if route.kind == RouteKind::Archive => {
             Box::pin(snapshot::verify_relayed_archive(api, request, response)).await
@@ -270,221 +365,8 @@ async fn postprocess_response(
     }
 }
 
-async fn dispatch_member_route(
-    api: &ServerApi,
-    request: &mut Request,
-    route: &Route,
-    handler: AnyAgentHandler,
-) -> Result<Response, ApiError> {
-    token_resolution::resolve_token_with_leader_fallback(api, request, route).await?;
-    match check_route_access(api, request, route)? {
-        None => handler(api, request).await,
-        Some(datacenter) => Box::pin(api.forward_to_datacenter(datacenter, request)).await,
-    }
-}
-
-async fn dispatch_server_route(
-    api: &ServerApi,
-    request: &mut Request,
-    route: &Route,
-    handler: ServerHandler,
-) -> Result<Response, ApiError> {
-    if migration::needs_import(api, request, route) {
-        Box::pin(migration::require_finished_import(api)).await?;
-    }
-    if let Some(answered) = forward_if_lagging(api, request, route).await {
-        return answered;
-    }
-    let term = (!route.is_read).then(|| api.consensus.current_term());
-    if token_resolution::must_catch_up_first(api, request, route)
-        && let Some(answered) = catch_up_or_forward(api, request, route).await
-    {
-        return answered;
-    }
-    let index = api.store.read(|state| state.index);
-    resolve_token_on_server(api, request, route).await?;
-    if let Some(term) = term
-        && let Some(is_permitted) = token_resolution::permissions_check(api, request)
-    {
-        let write = Box::pin(serve_with_resolved_token(api, request, route, handler));
-        return Consensus::with_write_condition(term, is_permitted, write).await;
-    }
-    loop {
-        let result = serve_with_resolved_token(api, request, route, handler).await;
-        // A new server learns of a pending import only when the read makes it catch up.
-        if migration::needs_import(api, request, route) && route.is_read {
-            drop(result);
-            Box::pin(migration::require_finished_import(api)).await?;
-            continue;
-        }
-        if result.is_err()
-            && route.is_read
-            && let Some(answered) = forward_if_lagging(api, request, route).await
-        {
-            return answered;
-        }
-        let was_denied = result.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN);
-        if request.authorizer.resolved_token().is_none()
-            || !route.is_read
-            || !token_resolution::must_repeat_read(api, request, route, index, was_denied).await?
-        {
-            return result;
-        }
-    }
-}
-
-/// Waits until this server has the current state. Returns the response if the leader is quicker to serve the request.
-async fn catch_up_or_forward(
-    api: &ServerApi,
-    request: &mut Request,
-    route: &Route,
-) -> Option<Result<Response, ApiError>> {
-    let may_forward = can_leader_serve(api, request, route);
-    if route.kind == RouteKind::KvWrite
-        && may_forward
-        && api.consensus.remote_leader().is_some()
-        && let Some(answered) = Box::pin(api.forward_kv_write(request)).await
-    {
-        return Some(answered);
-    }
-    let server = api.server();
-    let caught_up = tokio::select! {
-        biased;
-        caught_up = server.barrier() => caught_up,
-        () = api.consensus.wait_until_lagging(), if may_forward => match Box::pin(api.forward_to_leader(request)).await {
-            None => Box::pin(server.barrier()).await,
-            answered => return answered,
-        }
-    };
-    let error = caught_up.err()?;
-    let cannot_catch_up = api.consensus.has_left_cluster()
-        || api.consensus.is_lagging()
-        || api.consensus.leader_if_local_disk_is_faulty().is_some();
-    // The leader must not mistake a request from another datacenter for a local one.
-    let forwarded = if cannot_catch_up && !request.is_remote_origin {
-        Box::pin(api.forward_to_leader(request)).await
-    } else {
-        None
-    };
-    forwarded.or(Some(Err(error.into())))
-}
-
-/// Lets the leader serve a request that needs the current state, while a slow link keeps this server behind.
-async fn forward_if_lagging(api: &ServerApi, request: &Request, route: &Route) -> Option<Result<Response, ApiError>> {
-    let needs_leader = api.consensus.is_lagging() && can_leader_serve(api, request, route);
-    if needs_leader { Box::pin(api.forward_to_leader(request)).await } else { None }
-}
-
-fn can_leader_serve(api: &ServerApi, request: &Request, route: &Route) -> bool {
-    !request.is_remote_origin
-        && !is_delegated_token(request.authorizer.token())
-        && !request.has_parameter("stale")
-        && route.kind != RouteKind::Status
-        && remote_datacenter(api, request).is_none()
-}
-
-async fn serve_with_resolved_token(
-    api: &ServerApi,
-    request: &mut Request,
-    route: &Route,
-    handler: ServerHandler,
-) -> Result<Response, ApiError> {
-    let _watch = top::track_watch(api, request, route);
-    if let Some(datacenter) = check_route_access(api, request, route)? {
-        if subscription::is_cacheable_or_shareable(request) {
-            return Box::pin(subscription::read(ForwardTarget::Datacenter(api, datacenter), request)).await;
-        }
-        return Box::pin(api.forward_to_datacenter(datacenter, request)).await;
-    }
-    if let Some(peer) = named_peer(request).map(str::to_owned) {
-        return Box::pin(crate::mesh::exported_services::forward_to_peer(api, request, route, &peer)).await;
-    }
-    if let Some(primary) = acl::forwarding_target(api, request, route)? {
-        return Box::pin(api.forward_to_primary(primary, request)).await;
-    }
-    if route.reach == ServingLocation::Primary
-        && let Some(primary) = datacenter_to_forward_write_to(api, request, route)
-    {
-        return Box::pin(api.forward_to_primary(&primary, request)).await;
-    }
-    if route.reach == ServingLocation::Leader
-        && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
-    {
-        return answer;
-    }
-    match api.access.settings.enabled && token_resolution::needs_reauthorization(request) {
-        true => Box::pin(token_resolution::run_server_blocking_query(api, request, route, handler)).await,
-        false => handler(api, request).await,
-    }
-}
-
-/// Returns the remote datacenter that owns the record being written, if any.
-fn datacenter_to_forward_write_to(api: &ServerApi, request: &Request, route: &Route) -> Option<String> {
-    // A remote request without `?dc=` has already been forwarded to a primary. Forwarding it again could create a loop.
-    if request.is_remote_origin && (!request.has_parameter("dc") || is_delegated_token(request.authorizer.token())) {
-        return None;
-    }
-    match route.kind {
-        RouteKind::AclRecord(collection) => acl::owning_datacenter(api, request, collection?),
-        _ => crate::mesh::replication::datacenter_to_forward_to(api, request),
-    }
-}
-
-/// Checks the route's permission, and returns the remote datacenter that the request is for, if any.
-pub(crate) fn check_route_access<'a>(
-    api: &AgentApi,
-    request: &'a Request,
-    route: &Route,
-) -> Result<Option<&'a str>, ApiError> {
-    if named_peer(request).is_some() && route.reach != ServingLocation::Peers {
-        let why = format!("{} does not support cluster peering: remove the ?peer= parameter", route.pattern);
-        return Err(ApiError::bad_request(why));
-    }
-    let elsewhere = remote_datacenter(api, request).filter(|_| route.reach != ServingLocation::Here);
-    match route.right {
-        // Skip the permission check, because the remote datacenter authorizes the request with its own tokens.
-        _ if elsewhere.is_some() => {}
-        RoutePermission::Nothing | RoutePermission::CheckedByHandler => {}
-        RoutePermission::Fixed(access, resource) => request.require(access, resource)?,
-        RoutePermission::OwnAgent(access) => request.require(access, Resource::Agent(&api.identity.node_name))?,
-    }
-    if route.reach == ServingLocation::Here {
-        return Ok(None);
-    }
-    check_namespace(request)?;
-    // Do not forward a request that came from another datacenter, because that could create a loop.
-    if elsewhere.is_some() && (route.reach == ServingLocation::Ours || request.is_remote_origin) {
-        return Err(no_path_to_datacenter());
-    }
-    if elsewhere.is_some() && request.method == Method::GET {
-        // Reject invalid parameters before forwarding, since the remote datacenter would reject them too.
-        ReadOptions::parse(api, request)?;
-    }
-    Ok(elsewhere)
-}
-
-/// Returns the remote datacenter that the request names, if any.
-pub(crate) fn remote_datacenter<'a>(api: &AgentApi, request: &'a Request) -> Option<&'a str> {
-    request.parameter("dc").filter(|dc| !dc.is_empty() && *dc != api.identity.datacenter)
-}
-
-/// Returns the peer that the request names, if any.
-pub(crate) fn named_peer(request: &Request) -> Option<&str> {
-    request.parameter("peer").filter(|peer| !peer.is_empty())
-}
-
-/// Returns the error for an unreachable datacenter.
-pub(crate) fn no_path_to_datacenter() -> ApiError {
-    ApiError::internal("No path to datacenter")
-}
-
 /// Adds the cache and ACL headers to a response, or converts an error to Consul's format. Counts the request.
-fn finalize_response(
-    api: &AgentApi,
-    request: &Request,
-    route: &Route,
-    answered: Result<Response, ApiError>,
-) -> Response {
+fn finalize_response(api: &AgentApi, request: &Request, route: &Route, answered: Answer) -> Response {
     let response = match answered {
         Ok(response) => {
             let mut response = subscription::add_cache_status_header(request, response);

@@ -1,6 +1,6 @@
 //! Counts failed requests by cause. Only the first of a series is a warning in the log, and a lasting one is a finding.
 
-use agent_http::message::{ApiError, Request, RequestOrigin};
+use agent_http::message::{ApiError, Request, Sender};
 use agent_monitor_rules::doctor::faults::{FaultKind, error_class};
 use hyper::StatusCode;
 
@@ -41,12 +41,12 @@ pub(crate) fn record_oversized_request(api: &AgentApi, request: &Request, error:
 }
 
 fn caller(request: &Request) -> String {
-    let node = request.agent.as_deref().filter(|name| !name.is_empty()).map(|name| format!(" at node {name}"));
-    let client = match (request.peer, request.origin) {
+    let node = request.sender.forwarding_agent().filter(|name| !name.is_empty()).map(|name| format!(" at node {name}"));
+    let client = match (request.sender.client_address(), &request.sender) {
         (Some(peer), _) => peer.ip().to_string(),
-        (None, RequestOrigin::UnixSocket) => "the Unix socket".to_owned(),
-        (None, RequestOrigin::Forwarded) => "a forwarding agent".to_owned(),
-        (None, _) => "the agent itself".to_owned(),
+        (None, Sender::Client { .. }) => "the Unix socket".to_owned(),
+        (None, Sender::InProcess { .. } | Sender::Agent) => "the agent itself".to_owned(),
+        (None, _) => "a forwarding agent".to_owned(),
     };
     client + node.as_deref().unwrap_or_default()
 }

@@ -38,8 +38,8 @@ async fn a_peer_may_call_only_the_routes_for_exported_services() {
     for Route { method, pattern, reach, .. } in all_routes() {
         let uri = format!("{pattern}?dc=dc1&peer=other&token=x").parse().expect("patterns are paths");
         let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);
-        let of_peer = Some("east".into());
-        let request = Request { of_peer, is_remote_origin: true, ..request.expect("a good request") };
+        let sender = agent_http::message::Sender::Peer { client: None, agent: "".into(), name: "east".into() };
+        let request = Request { sender, ..request.expect("a good request") };
         let response = crate::respond_to_forwarded_request(Arc::clone(server), request).await;
         match reach {
             ServingLocation::Peers => open.push(*pattern),

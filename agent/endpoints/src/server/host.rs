@@ -22,7 +22,7 @@ const PRIVATE_DOMAINS: [&str; 11] =
 /// # Errors
 /// 403 if the request comes over loopback with a `Host` that a stranger could own, and has no credential.
 pub(super) fn reject_rebound_request(api: &AgentApi, request: &Request, headers: &HeaderMap) -> Result<(), ApiError> {
-    let is_local = request.peer.is_some_and(|peer| peer.ip().to_canonical().is_loopback());
+    let is_local = request.sender.client_address().is_some_and(|peer| peer.ip().to_canonical().is_loopback());
     let Some(host) = headers.get(HOST).filter(|_| is_local) else { return Ok(()) };
     let host = String::from_utf8_lossy(host.as_bytes());
     let name = name_without_port(&host);

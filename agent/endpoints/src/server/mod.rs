@@ -21,7 +21,7 @@ use agent_compat::go::unescape_path;
 use agent_http::ResponseFuture;
 use agent_http::message::request::{Delivery, UpgradeHandler};
 use agent_http::message::response::Content;
-use agent_http::message::{ApiError, Request, RequestOrigin, Response};
+use agent_http::message::{ApiError, Request, Response, Sender};
 use agent_runtime::accept;
 use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_runtime::faults::FaultKind;
@@ -125,7 +125,7 @@ async fn serve_connection(
         let audited = AuditedRequest::from_client(api, &head, peer);
         let request = origin::reject_cross_origin_write(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
-            request.origin = if peer.is_some() { RequestOrigin::Tcp } else { RequestOrigin::UnixSocket };
+            request.sender = Sender::Client { client: peer, session: None };
             request.delivery = Delivery::Streamed;
             request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
@@ -185,7 +185,7 @@ async fn answer_request(
                 .await
                 .and_then(|room| restrict_ui_session_invitations(&request).map(|()| room))
             {
-                Ok(_room) if request.session.is_some() => {
+                Ok(_room) if request.sender.session().is_some() => {
                     Box::pin(respond_within_session(api, &mut request, &mut charge)).await
                 }
                 Ok(_room) => respond_or_stream(api, &mut request, &mut charge).await,

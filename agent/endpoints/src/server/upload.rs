@@ -18,8 +18,8 @@ use serde_json::Value;
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
-use crate::routes::{BodyLimit, Route, check_route_access, remote_datacenter};
-use crate::token_resolution::resolve_token_for_local_request;
+use crate::routes::{BodyLimit, Route, check_route_permission, remote_datacenter};
+use crate::token_resolution::resolve_token_on_any_agent;
 use crate::{Api, respond_to_forwarded_request};
 
 /// The size of the largest request body that is read before its token is checked, in bytes. Such a body needs no early
@@ -65,10 +65,10 @@ pub(super) async fn authorize_upload<'a>(
 }
 
 async fn verify_token_can_write(api: &Api, request: &mut Request, route: &Route) -> Result<bool, ApiError> {
-    resolve_token_for_local_request(api, request, route).await?;
+    resolve_token_on_any_agent(api, request, route).await?;
     // Only a server checks the route's permissions this early. A client agent's cached permissions may be outdated.
     if matches!(api, Api::Server(_)) {
-        check_route_access(api, request, route)?;
+        check_route_permission(api, request, route)?;
         if route.body == BodyLimit::KvValue {
             request.require(Access::Write, Resource::Key(&request.path[route.pattern.len()..]))?;
         }
@@ -81,7 +81,7 @@ async fn authorize_snapshot_restore(api: &Api, request: &Request) -> Result<(), 
     let query = encode_query(&[("dc".to_owned(), request.parameter("dc").unwrap_or_default().to_owned())]);
     let uri = format!("/v1/internal/acl/authorize?{query}").parse().map_err(|_| ApiError::bad_request("Invalid dc"))?;
     let body = Bytes::from_static(br#"[{"Resource": "acl", "Access": "write"}]"#);
-    let probe = Request::new(Method::POST, &uri, &HeaderMap::new(), body, request.peer)?;
+    let probe = Request::new(Method::POST, &uri, &HeaderMap::new(), body, request.sender.client_address())?;
     let probe = Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..probe };
     let response = match api {
         Api::Server(server) => respond_to_forwarded_request(server.clone(), probe).await,

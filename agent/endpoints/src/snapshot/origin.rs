@@ -8,7 +8,6 @@ use agent_core::ca::enrollment::SIGNING_CA_DOCUMENT_ID;
 use agent_core::state::State;
 use agent_core::state::catalog::SERVER_SERVICE;
 use agent_core::state::tables::{Collection, Document};
-use agent_fleet_records::hub::HubRecords;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -48,7 +47,7 @@ pub(super) fn protect_own_data(api: &ServerApi, request: &Request, origin: Optio
     let is_copy = api.store.read(State::agent_ca).as_ref().and_then(datacenter_of_ca).as_deref() == Some(origin);
     let effect = if is_copy {
         return Ok(());
-    } else if api.store.read(|state| state.is_hub() || state.hubs().next().is_some()) {
+    } else if api.store.read(|state| state.is_hub() || state.has_hub()) {
         format!("cut {own} off from its own sites or hub")
     } else if api.store.read(has_data) {
         format!("replace all data of {own}")

@@ -115,7 +115,7 @@ fn build_request_with_caller_token(
     body: Vec<u8>,
 ) -> Result<Request, ApiError> {
     let uri = target.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
-    let derived = Request::new(method, &uri, &HeaderMap::new(), Bytes::from(body), request.peer)?;
+    let derived = Request::new(method, &uri, &HeaderMap::new(), Bytes::from(body), request.sender.client_address())?;
     Ok(Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..derived })
 }
 

@@ -47,7 +47,7 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     response.set_header("content-type", "application/x-gzip");
     // Buffer the whole archive before responding only if the request was not forwarded. A forwarding agent would time
     // out while it waits for the response to start.
-    if request.agent.is_none() {
+    if request.sender.forwarding_agent().is_none() {
         let mut spool = ArchiveSpool::new(api);
         let write = pack.clone();
         match run_blocking(move || write(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {

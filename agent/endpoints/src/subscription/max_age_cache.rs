@@ -98,6 +98,6 @@ async fn cache_key_for(api: &ClientApi, request: &Request) -> Option<String> {
         false => None,
     };
     // The key includes the caller's address, because a prepared query can sort by the distance from that address.
-    let caller = request.peer.map(|peer| peer.ip().to_string());
+    let caller = request.sender.client_address().map(|peer| peer.ip().to_string());
     Some(format!("{} {} {}", permissions.unwrap_or_default(), caller.unwrap_or_default(), question_of(request)))
 }

@@ -89,7 +89,7 @@ impl PublisherState {
 
 async fn answer_subscriber_poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     // Only agents may poll: for HTTP clients, this route would bypass `http_config.block_endpoints`.
-    if request.agent.is_none() {
+    if request.sender.forwarding_agent().is_none() {
         return Err(permission_denied_error("this route is only for agents"));
     }
     let poll = postcard::from_bytes::<PollRequest>(&request.body).ok();
@@ -105,7 +105,7 @@ async fn answer_subscriber_poll(api: &ServerApi, request: &Request) -> Result<Re
         options.wait = options.wait.min(api.access.settings.token_ttl);
     }
     if options.index > 0 && publications.publisher().can_continue_from_cursor(&poll, token.map(|token| &**token)) {
-        wait_for_change(api, &poll.subject, &options, !request.is_remote_origin).await;
+        wait_for_change(api, &poll.subject, &options, !request.sender.is_remote()).await;
     }
     // If the subscriber is ahead of this server, catch up first with a consistent read barrier. Otherwise the
     // subscriber's index would go backward. An index should go backward only after the servers have lost data.
@@ -121,7 +121,7 @@ async fn answer_subscriber_poll(api: &ServerApi, request: &Request) -> Result<Re
     };
     publications.polled.notify_one();
     let pretty = api.limits.pretty;
-    let is_remote = request.is_remote_origin;
+    let is_remote = request.sender.is_remote();
     let body = match plan.is_delta().then(|| plan.compute_update(pretty)) {
         Some(update) if update.instances.len() <= SMALL_DELTA_INSTANCES_MAX => wire::encode(&update, is_remote),
         delta => {

@@ -155,7 +155,7 @@ pub(super) async fn forward_blocking_query(
 fn key_of(request: &Request, index: Index) -> Digest {
     let modes = ["stale", "cached"].map(|name| u8::from(request.has_parameter(name)));
     // `?near=_agent` depends on the agent that received the request.
-    let agent = request.agent.as_deref().filter(|_| request.has_parameter("near")).unwrap_or_default();
+    let agent = request.sender.forwarding_agent().filter(|_| request.has_parameter("near")).unwrap_or_default();
     let question = question_of(request);
     let agent = Digest::of(agent.as_bytes());
     Digest::of_chunks([&index.to_be_bytes()[..], &modes, agent.as_bytes(), question.as_bytes()])
@@ -170,11 +170,9 @@ fn copy_with_deadline(request: &Request, deadline: Instant) -> Result<Request, A
         raw_query: request.raw_query.clone(),
         query: request.query.clone(),
         delivery: request.delivery,
-        peer: request.peer,
-        origin: request.origin,
+        sender: request.sender.clone(),
         rest_at: request.rest_at,
         authorizer: Authorizer::new(request.authorizer.token().to_owned()),
-        agent: request.agent.clone(),
         ..empty
     };
     copy.override_wait(deadline.saturating_duration_since(Instant::now()));

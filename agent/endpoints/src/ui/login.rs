@@ -28,12 +28,12 @@ pub(super) async fn sign_in_status(api: &Api, request: &Request) -> Result<Respo
         return Ok(response);
     }
     let sees_nothing = || authorizer.resolved_token().is_some_and(|resolved| resolved.rights.denies_everything());
-    if authorizer.is_token_unknown() || request.session.is_none() && sees_nothing() {
+    if authorizer.is_token_unknown() || request.sender.session().is_none() && sees_nothing() {
         return Err(ApiError::new(StatusCode::UNAUTHORIZED, "sign in first"));
     }
     let view = json!({
         "AccessControl": api.access.settings.enabled,
-        "SignedIn": request.session.is_some(),
+        "SignedIn": request.sender.session().is_some(),
         "Datacenter": api.identity.datacenter,
     });
     Ok(Response::json(request, false, &view))
@@ -42,7 +42,7 @@ pub(super) async fn sign_in_status(api: &Api, request: &Request) -> Result<Respo
 /// Sends an internal GET request to this agent with `token`.
 async fn get_with_token(api: &Api, request: &Request, path: &'static str, token: &str) -> Result<Response, ApiError> {
     let uri = Uri::from_static(path);
-    let asked = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.peer)?;
+    let asked = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.sender.client_address())?;
     let mut asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };
     Ok(Box::pin(respond(api, &mut asked)).await)
 }
@@ -63,7 +63,7 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
             return Ok(answer);
         }
     }
-    if let Some(replaced) = &request.session {
+    if let Some(replaced) = request.sender.session() {
         api.sessions.end_session(replaced);
     }
     let is_encrypted = field_of(&body, "Encrypted").is_some_and(|value| *value == true);
@@ -76,7 +76,7 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
 /// Ends the caller's session.
 pub(super) async fn sign_out(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let mut response = Response::json(request, false, &json!({}));
-    if let Some(name) = &request.session {
+    if let Some(name) = request.sender.session() {
         response.set_header("set-cookie", &api.sessions.end_session(name));
     }
     Ok(response)

@@ -27,7 +27,7 @@ impl OpenRequest {
     /// # Errors
     /// The session has ended since the request's headers arrived, for example while its body was sent.
     pub(crate) fn of(sessions: &Sessions, request: &Request) -> Result<Option<OpenRequest>, ApiError> {
-        let Some(name) = request.session.as_ref().filter(|_| request.path != LOGIN_PATH) else { return Ok(None) };
+        let Some(name) = request.sender.session().filter(|_| request.path != LOGIN_PATH) else { return Ok(None) };
         let session_end = sessions.wait_for_end(name).ok_or_else(session_ended_error)?;
         Ok((request.method == Method::GET).then(|| OpenRequest { session_end: Box::pin(session_end) }))
     }

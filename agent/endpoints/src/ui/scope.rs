@@ -119,7 +119,7 @@ pub(super) fn check_ui_session_access(request: &Request, has_page_key: bool) -> 
 /// Like [`hide_token_secret_from_ui_session`], this check must run on the agent that holds the session.
 pub(crate) fn restrict_ui_session_invitations(request: &Request) -> Result<(), ApiError> {
     let invites_sites = |wanted: InvitationRequest| wanted.site && !wanted.server && !wanted.wan;
-    if request.session.is_some()
+    if request.sender.session().is_some()
         && request.path == INVITATION_PATH
         && !json::decode(&request.body).is_ok_and(invites_sites)
     {
@@ -136,7 +136,7 @@ pub const HIDE_SECRETS_PARAMETER: &str = "hide-secrets";
 /// Makes a UI session's request for the list of tokens ask for a list without secrets. The list may be streamed, so
 /// the secrets cannot be removed afterward.
 pub(super) fn hide_listed_secrets_from_ui_session(request: &mut Request) {
-    if request.session.is_some() && request.path.starts_with("/v1/acl/tokens") {
+    if request.sender.session().is_some() && request.path.starts_with("/v1/acl/tokens") {
         request.query.push((HIDE_SECRETS_PARAMETER.to_owned(), String::new()));
         // A client agent forwards the raw query.
         request.raw_query = Some(agent_compat::go::encode_query(&request.query));
@@ -146,7 +146,7 @@ pub(super) fn hide_listed_secrets_from_ui_session(request: &mut Request) {
 /// Removes an existing token's secret from a response to a UI session. This must run on the agent that holds the
 /// session: a server that receives the forwarded request sees only the token.
 pub fn hide_token_secret_from_ui_session(request: &Request, response: &mut Response) {
-    if request.session.is_some()
+    if request.sender.session().is_some()
         && request.path.starts_with("/v1/acl/token/")
         && let Ok(mut token) = serde_json::from_slice::<Map<String, Value>>(response.body_bytes())
     {
@@ -215,7 +215,7 @@ mod tests {
             let uri = INVITATION_PATH.parse().expect("a URI");
             let mut request = Request::new(Method::PUT, &uri, &HeaderMap::new(), body.into(), None).expect("a request");
             assert!(restrict_ui_session_invitations(&request).is_ok(), "with a token: {body}");
-            request.session = Some(Box::default());
+            request.sender = agent_http::message::Sender::Client { client: None, session: Some(Box::default()) };
             assert_eq!(restrict_ui_session_invitations(&request).is_ok(), is_allowed, "{body}");
         }
     }

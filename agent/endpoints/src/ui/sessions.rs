@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use agent_cluster::acl::Secret;
-use agent_http::message::{ApiError, Request};
+use agent_http::message::{ApiError, Request, Sender};
 use agent_runtime::env::Env;
 use hyper::Method;
 use hyper::header::{COOKIE, HeaderMap, HeaderName};
@@ -123,10 +123,11 @@ impl Sessions {
     /// Returns 403 if sessions are not allowed to make this request. The token is still attached in that case, because
     /// the audit log needs it.
     pub(crate) fn attach_session_token(&self, request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
+        let client = request.sender.client_address();
         let Some(page) = headers.get(&UI_REQUEST_HEADER).filter(|_| request.authorizer.token().is_empty()) else {
             // Every sign-in replaces the cookie, so it must end the cookie's session. It gets no token from it.
             if request.method == Method::POST && request.path == LOGIN_PATH {
-                request.session = self.name_in_cookie(headers).map(|name| Box::new(name.to_owned()));
+                request.sender = Sender::Client { client, session: self.name_in_cookie(headers).map(Box::from) };
             }
             return Ok(());
         };
@@ -136,7 +137,7 @@ impl Sessions {
         }
         let open = self.lock_and_remove_expired();
         let session = open.iter().find(|session| Some(session.name.as_str()) == name);
-        request.session = session.map(|session| Box::new(session.name.clone()));
+        request.sender = Sender::Client { client, session: session.map(|session| session.name.as_str().into()) };
         super::scope::hide_listed_secrets_from_ui_session(request);
         request
             .authorizer

@@ -34,7 +34,6 @@ use agent_core::state::State;
 use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::watch::Topic;
-use agent_node_rules::plugin::release;
 
 use super::desired::{Bundle, Item, ItemKind};
 
@@ -66,12 +65,6 @@ impl AppliedBundleRecord {
 /// Returns the topic that signals a change of the applied bundle.
 pub fn applied_bundle_topic() -> Topic {
     Topic::document(Collection::Applied, APPLIED_BUNDLE_DOCUMENT_ID)
-}
-
-/// Returns the name of a hub's plugin in the site's plugin store: `plugin` with the suffix `--hub`. The suffix keeps
-/// the hub's file from replacing a local plugin, and from running with the grants of a local `plugin` block.
-pub fn plugin_name_with_hub_suffix(plugin: &str) -> String {
-    release::plugin_name_with_suffix(plugin, "--hub")
 }
 
 /// Returns the ID of the document that records the applied bundle's item with this `kind` and `name`.

@@ -19,7 +19,7 @@ use super::limits::{ContentError, HubPermissions, decode_item_content, plugin_si
 use super::replaced_keys::ops_to_restore_keys;
 use super::{
     APPLIED_BUNDLE_DOCUMENT_ID, AppliedBundleRecord, ITEM_DOCUMENT_ID_PREFIX, PREVIOUS_BLOBS_DOCUMENT_ID,
-    PreviousRevisionBlobs, confirmation, item_id, plugin_name_with_hub_suffix,
+    PreviousRevisionBlobs, confirmation, item_id,
 };
 use crate::applied::AppliedRecords;
 use crate::delivery::BundleVersion;
@@ -180,10 +180,10 @@ fn plugin_files_to_store(items: &Items) -> BTreeMap<String, (&String, BlobRef, S
         files().map(|file| (release::storage_name_for_releases(file.0), file)).collect();
     let stored = files().map(|(name, content)| match components.get(name) {
         Some((plugin, component)) => (
-            release::storage_name_for_releases(&plugin_name_with_hub_suffix(plugin)),
+            release::storage_name_for_releases(&release::plugin_name_with_hub_suffix(plugin)),
             (name, *content, component.digest.hex()),
         ),
-        None => (plugin_name_with_hub_suffix(name), (name, *content, String::new())),
+        None => (release::plugin_name_with_hub_suffix(name), (name, *content, String::new())),
     });
     stored.collect()
 }

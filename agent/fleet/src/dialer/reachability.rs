@@ -12,9 +12,9 @@ use agent_cluster::wan::exchange::{read_message_up_to, write_message};
 use agent_compat::sort::CompactSort;
 use agent_fleet_records::applied::confirmation::UplinkTestResult;
 use agent_fleet_records::hub::HubRecords;
-use agent_fleet_records::wire::{SiteRequest, UPLINK_TEST_CLOSE_REASON};
+use agent_fleet_records::wire::SiteRequest;
 use agent_runtime::silence;
-use agent_uplink::{DialOptions, Dialer, Transport, Uplink};
+use agent_uplink::{DialOptions, Dialer, Transport, UPLINK_TEST_CLOSE_REASON, Uplink};
 
 use super::HubDialer;
 

@@ -25,7 +25,6 @@ use agent_fleet_rules::repair::{
     OfferedReleases, RepairHello, RequestToHub, RequestToServer, format_cluster_id, printable, route_name,
 };
 use agent_runtime::env::{Env, Stream};
-use agent_runtime::release_files::FileStore;
 use agent_runtime::silence;
 use agent_tls::WanTls;
 use agent_uplink::{DialOptions, QuicEndpoint, Transport, Uplink, reset_key};
@@ -38,6 +37,7 @@ use crate::accept::SITE_ADMISSION_TIMEOUT;
 use crate::dialer::{authenticate_hub, hub_addresses};
 use crate::forward::PortForwardSlot;
 use crate::quota::with_silence_timeout;
+use crate::release_files::FileStore;
 use crate::releases::fetch::decode_chunk;
 use crate::tunnel_quota::TunnelQuota;
 

@@ -6,13 +6,13 @@ pub mod authorize;
 pub mod decode;
 mod error;
 pub mod json;
-mod origin;
 pub mod path;
 mod redact;
 pub mod request;
 pub mod response;
+mod sender;
 
 pub use error::ApiError;
-pub use origin::RequestOrigin;
 pub use request::Request;
 pub use response::Response;
+pub use sender::Sender;

@@ -15,7 +15,7 @@ use hyper::{Method, Uri};
 use tokio::sync::mpsc;
 
 use super::authorize::{Access, Authorizer, Resource, UnknownToken};
-use super::{ApiError, RequestOrigin, path};
+use super::{ApiError, Sender, path};
 use crate::Stream;
 
 /// Takes over an HTTP connection after the response `101 Switching Protocols`.
@@ -59,22 +59,12 @@ pub struct Request {
     pub upload: Option<Box<Incoming>>,
     /// The channel for handing the connection over to a handler; set if the request has an `Upgrade` header.
     pub upgrade: Option<mpsc::Sender<UpgradeHandler>>,
-    /// The client's address, if it has one. Use `origin` to tell who the sender is.
-    pub peer: Option<SocketAddr>,
-    /// The kind of sender. It is [`RequestOrigin::InProcess`] unless the listener that received the request sets it.
-    pub origin: RequestOrigin,
+    /// Who has sent the request. It is [`Sender::InProcess`] unless the listener that received the request sets it.
+    pub sender: Sender,
     /// The offset in `path` at which the route's pattern ends.
     pub rest_at: usize,
     /// The request's token and its permissions.
     pub authorizer: Authorizer,
-    /// The node name of the forwarding agent; `None` if this agent received the request directly.
-    pub agent: Option<Box<str>>,
-    /// Whether the request comes from another datacenter.
-    pub is_remote_origin: bool,
-    /// The cluster peer that sent the request, if any. A peer sees only the services exported to it.
-    pub of_peer: Option<Arc<str>>,
-    /// The web UI session, if the request comes from a signed-in UI page.
-    pub session: Option<Box<String>>,
     /// Set if the client requested an event stream. Holds the `Last-Event-ID` from which the stream resumes, or is
     /// empty for a new stream.
     pub follows: Option<Box<String>>,
@@ -100,7 +90,7 @@ impl Request {
         uri: &Uri,
         headers: &HeaderMap,
         body: Bytes,
-        peer: Option<SocketAddr>,
+        client: Option<SocketAddr>,
     ) -> Result<Self, ApiError> {
         let path = go::unescape_path(uri.path()).ok_or_else(|| ApiError::bad_request("400 Bad Request"))?;
         // Most paths are printable ASCII, and scanning bytes is much faster than scanning characters.
@@ -123,14 +113,9 @@ impl Request {
             body,
             upload: None,
             upgrade: None,
-            peer,
-            origin: RequestOrigin::InProcess,
+            sender: Sender::InProcess { client },
             rest_at: 0,
             authorizer: Authorizer::new(token),
-            agent: None,
-            is_remote_origin: false,
-            of_peer: None,
-            session: None,
             follows: None,
             delivery: Delivery::InProcess,
             cache_control,
@@ -174,7 +159,7 @@ impl Request {
     ///
     /// `_agent` in a request refers to this node. It is also the default node of a new session.
     pub fn receiving_agent_name<'a>(&'a self, own: &'a str) -> &'a str {
-        self.agent.as_deref().unwrap_or(own)
+        self.sender.forwarding_agent().unwrap_or(own)
     }
 
     /// Returns the path after the route's pattern, such as a key, service name or ID.
@@ -225,7 +210,7 @@ impl Request {
 
     /// Returns the client's address for logging.
     pub fn client_address_label(&self) -> String {
-        self.peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string())
+        self.sender.client_address().map_or_else(|| "unix".to_owned(), |peer| peer.to_string())
     }
 }
 

@@ -20,13 +20,13 @@ use agent_runtime::env::Stream;
 use agent_tls::TlsConnector;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use tokio::io::{AsyncWriteExt, BufReader};
+use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::critical_outcome;
 use super::dial::dial_unless_port_forbidden;
 use super::tail::TailBuffer;
-use response::{Head, read_body, read_head};
+use response::{Connection, Head, buffered_connection, read_body, read_head};
 use url::Url;
 
 /// The maximum number of redirects to follow.
@@ -148,7 +148,7 @@ async fn send_request(
     hop: &RedirectHop<'_>,
     tls: &TlsConnector,
     deadline: Instant,
-) -> Result<(Head, BufReader<Box<dyn Stream>>), String> {
+) -> Result<(Head, Connection<Box<dyn Stream>>), String> {
     let default_port = match hop.url.scheme.as_str() {
         "http" => "80",
         "https" => "443",
@@ -172,7 +172,7 @@ async fn send_request(
         }
         _ => Box::new(stream),
     };
-    let mut stream = BufReader::new(stream);
+    let mut stream = buffered_connection(stream);
     // Ignore write errors, because a server may respond and stop reading before it has received the whole request body.
     if stream.write_all(&message).await.is_ok() {
         let _ = stream.flush().await;

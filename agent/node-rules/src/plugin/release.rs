@@ -56,6 +56,12 @@ pub fn storage_name_for_releases(plugin: &str) -> String {
     plugin_name_with_suffix(plugin, RELEASE_NAME_SUFFIX)
 }
 
+/// Returns the name of a hub's plugin in the site's plugin store: `plugin` with the suffix `--hub`. The suffix keeps
+/// the hub's file from replacing a local plugin, and from running with the grants of a local `plugin` block.
+pub fn plugin_name_with_hub_suffix(plugin: &str) -> String {
+    plugin_name_with_suffix(plugin, "--hub")
+}
+
 /// Returns a valid plugin name that consists of `plugin`, shortened if necessary, and `suffix`.
 pub fn plugin_name_with_suffix(plugin: &str, suffix: &str) -> String {
     if plugin.len() + suffix.len() <= NAME_BYTES_MAX {

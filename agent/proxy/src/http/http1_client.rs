@@ -8,9 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use agent_mesh_rules::routing::ResponseHeadRepairer;
 use agent_runtime::env::Stream;
-use bytes::Bytes;
+use agent_runtime::repaired_stream::RepairedStream;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use hyper::{Request, Response, StatusCode};
@@ -29,7 +28,7 @@ const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Sends requests on one connection, one after another.
 pub(super) struct Http1Sender {
     sender: http1::SendRequest<Body>,
-    /// Tells the [`ServiceStream`] that its next input is a response head.
+    /// Tells the [`RepairedStream`] that its next input is a response head.
     expects_head: Arc<AtomicBool>,
     backpressure: Backpressure,
     pub opened: Instant,
@@ -42,13 +41,11 @@ pub(super) async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<Http1Se
     let backpressure = Backpressure::default();
     let stream = ServiceStream {
         stream,
-        expects_head: Arc::clone(&expects_head),
         backpressure: backpressure.clone(),
         read_limit: ReadSizeLimit::new(),
-        repairer: None,
-        repaired: Bytes::new(),
         has_input_ended: false,
     };
+    let stream = RepairedStream::pooled(stream, HEAD_BYTES_MAX, Arc::clone(&expects_head));
     let mut builder = http1::Builder::new();
     // Title case applies only to header names whose original case is unknown: names from HTTP/2, and names that the
     // proxy adds.
@@ -103,19 +100,14 @@ fn delay_body_until_100_continue(request: &mut Request<Body>) {
     });
 }
 
-/// The stream to a service. It repairs malformed response heads.
+/// The stream to a service.
 ///
 /// If the service closes the connection before the request is complete, write errors are ignored. The service's
 /// response can then still be read.
 struct ServiceStream {
     stream: Box<dyn Stream>,
-    expects_head: Arc<AtomicBool>,
     backpressure: Backpressure,
     read_limit: ReadSizeLimit,
-    /// Repairs the response that is being read, if there is one.
-    repairer: Option<ResponseHeadRepairer>,
-    /// The bytes that `repairer` has produced and that have not been read yet.
-    repaired: Bytes,
     has_input_ended: bool,
 }
 
@@ -139,31 +131,9 @@ impl AsyncRead for ServiceStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let start = buffer.filled().len();
-        while this.repaired.is_empty() {
-            let read = ready!(this.read_limit.poll_read(&mut this.stream, cx, buffer));
-            let input = &buffer.filled()[start..];
-            if read.is_err() || input.is_empty() {
-                this.has_input_ended = true;
-                return Poll::Ready(read);
-            }
-            if this.expects_head.swap(false, Ordering::Acquire) {
-                this.repairer = Some(ResponseHeadRepairer::new(HEAD_BYTES_MAX));
-            }
-            let Some(repairer) = &mut this.repairer else { return Poll::Ready(Ok(())) };
-            if repairer.skip_chunk_data(input.len()) {
-                return Poll::Ready(Ok(()));
-            }
-            let mut output = Vec::with_capacity(input.len());
-            let fed = repairer.feed(input, &mut output);
-            buffer.set_filled(start);
-            if fed.map_err(io::Error::other)? {
-                this.repairer = None;
-            }
-            this.repaired = output.into();
-        }
-        let length = this.repaired.len().min(buffer.remaining());
-        buffer.put_slice(&this.repaired.split_to(length));
-        Poll::Ready(Ok(()))
+        let read = ready!(this.read_limit.poll_read(&mut this.stream, cx, buffer));
+        this.has_input_ended |= read.is_err() || buffer.filled().len() == start;
+        Poll::Ready(read)
     }
 }
 

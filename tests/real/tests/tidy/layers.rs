@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::process::Command;
 
 use super::{PURE_CRATES, repository_root};
 
@@ -50,6 +51,21 @@ fn the_cluster_and_dns_crates_build_without_wasmtime() {
 fn an_edit_to_a_fleet_rule_rebuilds_neither_the_lower_crates_nor_the_real_tests() {
     assert_independent(&["api", "raft", "tls", "wasm", "proxy", "cluster", "local"], &["agent-fleet-rules"]);
     assert!(!include_str!("../../Cargo.toml").replace("agent-fleet-records", "").contains("agent-fleet"));
+}
+
+#[test]
+fn the_base_agent_names_the_fleet_only_where_it_carries_its_messages() {
+    assert_independent(&["raft", "http", "runtime", "tls", "wasm", "uplink"], &["agent-fleet-records"]);
+    let search = ["-rl", "^use agent_fleet", "cluster", "local", "dns", "proxy", "template"];
+    let found = Command::new("grep").args(search).current_dir(repository_root().join("agent")).output().unwrap();
+    let expected = [
+        "cluster/src/ca/site_client/device.rs",
+        "cluster/src/ca/site_client/exchange.rs",
+        "cluster/src/rpc/server.rs",
+        "cluster/src/rpc/tunnel.rs",
+        "cluster/src/wan/exchange.rs",
+    ];
+    assert_eq!(String::from_utf8_lossy(&found.stdout).lines().collect::<BTreeSet<_>>(), expected.into());
 }
 
 #[test]

@@ -12,9 +12,9 @@ use agent_fleet_rules::rollout::operations::RolloutError;
 use serde_json::json;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation};
 use crate::fleet::hold::{fetch_delivery_hold, format_hold};
-use crate::fleet::site::{FORMAT, only_positional_argument, print_in_selected_format, request_json};
+use crate::resource::{only_positional_argument, print_in_selected_format, request_json};
 
 const ROLLOUT_PATH: &str = "/v1/fleet/rollout";
 

@@ -11,7 +11,7 @@ use agent_fleet_records::release::transfer::release_part_for_bundle_item;
 use super::{ROLLOUT_PATH, display, fetch_rollout_status, format_site_count};
 use crate::client::Call;
 use crate::command::{Failure, Invocation};
-use crate::fleet::site::request_json;
+use crate::resource::request_json;
 
 pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;

@@ -113,7 +113,7 @@ pub(super) async fn update_definition_safeguard(
 
 /// Stops reporting repeated crashes once the agent has run for long enough.
 pub(super) async fn expire_crash_series(api: &Api) {
-    let series = *api.crashes.borrow();
+    let series = *api.site_node.crashes.borrow();
     if series.reported_count().is_some() {
         sleep(series.report_duration()).await;
         end_crash_series(api);
@@ -122,7 +122,7 @@ pub(super) async fn expire_crash_series(api: &Api) {
 
 fn end_crash_series(api: &Api) {
     agent_runtime::crash_guard::end_crash_series();
-    api.crashes.send_replace(CrashSeries::default());
+    api.site_node.crashes.send_replace(CrashSeries::default());
 }
 
 /// Reads the files that the `running` definitions have rendered from KV keys, in the format of
@@ -215,7 +215,7 @@ async fn record_leader_reachability(hub: &HubDefinitions, has_leader: bool) -> O
     let inputs = &mut *hub.inputs.lock().await;
     let guard = inputs.guard.as_mut()?;
     let now = hub.api.env.now();
-    let progress = hub.api.hub_progress.borrow().clone();
+    let progress = hub.api.site_node.progress.borrow().clone();
     if !guard.record_connectivity_test(
         now,
         has_leader,

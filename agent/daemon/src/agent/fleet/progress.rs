@@ -148,9 +148,9 @@ impl<'a> NodePlanAttempt<'a> {
     /// checks run too early to see its file. The function then returns as soon as all templates are rendered, and the
     /// caller starts another round of checks.
     async fn rerun_health_checks(&self, outcomes: &PluginOutcomes) {
-        let mut template_changes = self.api.hub_templates.changes();
+        let mut template_changes = self.api.site_node.templates.changes();
         let mut file_problems = self.ledger.problems();
-        let are_rendered = || self.api.hub_templates.all().iter().all(TemplateState::is_settled);
+        let are_rendered = || self.api.site_node.templates.all().iter().all(TemplateState::is_settled);
         let were_rendered = are_rendered();
         // Sending fails only while the agent shuts down.
         let _ = self.api.local.send(Input::Recheck(self.plan.hub_plugins.clone())).await;
@@ -189,7 +189,7 @@ impl<'a> NodePlanAttempt<'a> {
     /// Starts a new template runner, which does not rewrite unchanged files. A `KvRevisionFence` ensures that the
     /// runner renders only KV keys of the revision that is being applied.
     async fn start_templates(&self, templates: &mut Option<Templates>) {
-        let states = &self.api.hub_templates;
+        let states = &self.api.site_node.templates;
         if self.plan.templates.is_empty() {
             return states.replace(Vec::new());
         }
@@ -205,7 +205,7 @@ impl<'a> NodePlanAttempt<'a> {
     }
 
     async fn wait_for_templates(&self) {
-        let states = &self.api.hub_templates;
+        let states = &self.api.site_node.templates;
         let deadline = Instant::now() + TEMPLATE_DATA_WAIT_MAX;
         let mut changes = states.changes();
         loop {
@@ -248,7 +248,7 @@ impl<'a> NodePlanAttempt<'a> {
                 problems.push(self.new_problem(ProblemKind::Plugin, name, reason));
             }
         }
-        for state in self.api.hub_templates.all().iter() {
+        for state in self.api.site_node.templates.all().iter() {
             if let Some(error) = state.site_problem() {
                 problems.push(self.new_problem(ProblemKind::Template, &state.destination, error));
             } else if !state.is_settled() && !state.waits_for.is_empty() {
@@ -270,7 +270,7 @@ impl<'a> NodePlanAttempt<'a> {
             self.plan.unusable.iter().map(|(name, reason)| self.new_problem(ProblemKind::Definition, name, reason));
         let progress =
             NodeApplyProgress { revision: self.plan.revision, settled, problems: unusable.chain(more).collect() };
-        self.api.hub_progress.send_if_modified(|last| {
+        self.api.site_node.progress.send_if_modified(|last| {
             let is_new =
                 |problem: &&Problem| problem.kind == ProblemKind::Definition && !last.problems.contains(problem);
             for Problem { name, detail, .. } in progress.problems.iter().filter(is_new) {

@@ -11,12 +11,11 @@ use agent_core::backoff::Backoff;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, State};
 use agent_fleet_records::applied::AppliedRecords;
-use agent_fleet_records::node_tokens::{HubGrants, Planner, reconciliation_topics, topics_for_node};
+use agent_fleet_records::node_tokens::{Planner, reconciliation_topics, topics_for_node};
 use tokio::time::sleep;
 
 use super::NodeTokensQuery;
 use crate::ServerApi;
-use crate::fleet::definitions::derive_node_grants;
 
 /// The size limit for an encoded request, in bytes. The limit is large enough for node metadata of the maximum size.
 const QUERY_BYTES_MAX: usize = 64 << 10;
@@ -111,8 +110,7 @@ async fn plan_token_ops(
     state: &Arc<State>,
     ops: impl FnOnce(Planner<'_>) -> Vec<DocumentOp>,
 ) -> Vec<DocumentOp> {
-    let grants: Arc<HubGrants> =
-        api.access.get_or_derive_hub_grants(state.applied_bundle_index(), derive_node_grants(Arc::clone(state))).await;
+    let grants = api.site_node.grants(state).await;
     ops(Planner { state, grants: &grants, now_ms: api.env.clock.wall_ms() })
 }
 

@@ -65,7 +65,7 @@ pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
         config,
         ..Facts::default()
     };
-    for template in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
+    for template in api.templates.all().iter().chain(api.site_node.templates.all().iter()) {
         let subject = template.destination.clone();
         if let Some(error) = &template.data_error {
             let failure = ComponentFailure { subject: subject.clone(), cause: error.message.clone() };

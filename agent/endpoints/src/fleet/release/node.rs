@@ -8,9 +8,9 @@ use std::time::Duration;
 use agent_compat::go::escape_path;
 use agent_core::state::blob::BlobRef;
 use agent_core::state::bundle::RevisionId;
+use agent_fleet::release_files::StoreError;
 use agent_fleet_records::release::transfer::{FetchError, RevisionQueryResponse};
 use agent_fleet_rules::release::ConnectionTestResponse;
-use agent_runtime::release_files::StoreError;
 use agent_runtime::silence;
 use hyper::StatusCode;
 use tokio::time::sleep;
@@ -100,12 +100,12 @@ pub async fn contact_hub(
 /// Returns a [`DownloadError`] if the file cannot be fetched or stored.
 pub async fn download(api: &Arc<Api>, blob: BlobRef) -> Result<PathBuf, DownloadError> {
     loop {
-        if let Some(path) = api.release_files.verified_path(blob).await? {
+        if let Some(path) = api.site_node.release_files.verified_path(blob).await? {
             return Ok(path);
         }
         let before = downloaded_byte_count(api, blob).await;
         let Err(error) = fetch_remaining_chunks(api, blob).await else {
-            return api.release_files.verified_path(blob).await?.ok_or_else(|| FetchError::Damaged.into());
+            return api.site_node.release_files.verified_path(blob).await?.ok_or_else(|| FetchError::Damaged.into());
         };
         if matches!(error, DownloadError::Disk(_)) || downloaded_byte_count(api, blob).await <= before {
             return Err(error);
@@ -123,7 +123,7 @@ async fn fetch_remaining_chunks(api: &Arc<Api>, blob: BlobRef) -> Result<(), Dow
 async fn copy_file_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), DownloadError> {
     let own_api = InProcessApi::new(Arc::clone(api));
     let node = escape_path(&api.identity.node_name);
-    let mut offset = api.release_files.append(blob, 0, Vec::new()).await?;
+    let mut offset = api.site_node.release_files.append(blob, 0, Vec::new()).await?;
     while offset < blob.size {
         let path = format!("{CHUNK_PATH}{node}?digest={}&size={}&offset={offset}", blob.digest.hex(), blob.size);
         let response = own_api.get_as_agent(&path).await.map_err(interrupted_error)?;
@@ -136,7 +136,7 @@ async fn copy_file_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), Dow
             _ if body.is_empty() => {
                 return Err(interrupted_error(format!("a server sent an empty response ({status})")));
             }
-            StatusCode::OK => offset = api.release_files.append(blob, offset, body).await?,
+            StatusCode::OK => offset = api.site_node.release_files.append(blob, offset, body).await?,
             _ => return Err(interrupted_error(String::from_utf8_lossy(&body))),
         }
     }
@@ -145,5 +145,5 @@ async fn copy_file_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), Dow
 
 /// Returns how many bytes of a file are already in this node's store. The stored file may be complete or partial.
 async fn downloaded_byte_count(api: &Arc<Api>, blob: BlobRef) -> u64 {
-    api.release_files.stored_bytes(blob).await
+    api.site_node.release_files.stored_bytes(blob).await
 }

@@ -45,7 +45,11 @@ pub(super) async fn upload(api: &ServerApi, request: &Request) -> Result<Respons
 
 async fn store_chunk_locally(api: &ServerApi, request: &Request, chunk: ChunkRequest) -> Result<u64, ApiError> {
     api.fleet.releases.postpone_release_file_deletion(&chunk.blob.digest);
-    api.release_files.append(chunk.blob, chunk.offset, request.body.to_vec()).await.map_err(ApiError::internal)
+    api.site_node
+        .release_files
+        .append(chunk.blob, chunk.offset, request.body.to_vec())
+        .await
+        .map_err(ApiError::internal)
 }
 
 async fn store_chunk_on_quorum(api: &ServerApi, request: &Request, chunk: ChunkRequest) -> Result<u64, ApiError> {

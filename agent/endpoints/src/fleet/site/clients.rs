@@ -11,7 +11,7 @@ use agent_fleet_records::clients::application::ApplicationOutcome;
 use agent_fleet_records::clients::registry::{
     self, ClientChangeError, ClientStatus, DeviceSelector, SiteClient, SiteClientRecords,
 };
-use agent_fleet_records::registry::{SiteChangeError, SiteRecords};
+use agent_fleet_records::registry::SiteChangeError;
 use agent_fleet_rules::rejected_devices::DeviceRole;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -30,7 +30,7 @@ pub(crate) async fn handle_join_application(api: &ServerApi, request: SiteAdmiss
                       `lictor tls cert create`";
         return without_certificate(ApplicationOutcome::NotRelayed(reason.to_owned()));
     }
-    if request.is_server && *api.diagnostics.allows_repair.borrow() != Some(true) {
+    if request.is_server && *api.site_node.diagnostics.allows_repair.borrow() != Some(true) {
         let reason = "the site's servers need fleet.allow_repair before the hub may admit a server";
         return without_certificate(ApplicationOutcome::NotRelayed(reason.to_owned()));
     }

@@ -20,10 +20,11 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use serde::{Deserialize, Serialize};
 
-use super::{require_acl_write, site_response, update_documents_with_retry};
+use super::{require_acl_write, site_response};
 use crate::ServerApi;
 use crate::fleet::history::history_event_origin;
 use crate::invitation::{server_ca, wan_endpoints};
+use crate::write::update_documents_with_retry;
 
 /// The identity and addresses of a datacenter. When a WAN-federated datacenter is converted into a site, it exchanges
 /// these with its future hub.
@@ -117,7 +118,7 @@ async fn send_site_conversion_request(
 
 pub(super) async fn handle_site_conversion_request(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    if !request.is_remote_origin || is_delegated_token(request.authorizer.token()) {
+    if !request.sender.is_remote() || is_delegated_token(request.authorizer.token()) {
         return Err(permission_denied_error("only a federated datacenter can request the conversion"));
     }
     let DatacenterIdentity { datacenter, ca, addresses, .. } = decode_typed_body(&request.body)?;

@@ -16,8 +16,6 @@ mod values;
 use agent_api::site::Labels;
 use agent_core::acl::rules::unknown_resource_warning;
 use agent_core::sites::policy;
-use agent_core::state::State;
-use agent_core::state::tables::DocumentOp;
 use agent_fleet_records::clients::registry::remove_all_clients_op;
 use agent_fleet_records::hub::{self, HubRecords};
 use agent_fleet_records::registry::{self, SiteChangeError};
@@ -72,20 +70,6 @@ fn api_error(error: SiteChangeError) -> ApiError {
         _ => StatusCode::CONFLICT,
     };
     ApiError::new(status, error.to_string())
-}
-
-/// Computes a change from the current state and writes it. After a concurrent write, computes the change again.
-pub(crate) async fn update_documents_with_retry<Ops: IntoIterator<Item = DocumentOp>>(
-    api: &ServerApi,
-    change: impl Fn(&State) -> Result<Ops, ApiError>,
-) -> Result<(), ApiError> {
-    api.server().barrier().await?;
-    loop {
-        let ops: Vec<DocumentOp> = api.store.read(&change)?.into_iter().collect();
-        if ops.is_empty() || api.server().write_documents(ops).await? {
-            return Ok(());
-        }
-    }
 }
 
 /// Fails unless the token has `acl:write`. That permission is needed to admit a device, label a site or write a policy,

@@ -51,11 +51,11 @@ pub(crate) enum StatusError {
 /// Sends this node's status after each change, and to each new leader. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>) {
     let mut templates = api.templates.changes();
-    let mut progress = api.hub_progress.subscribe();
+    let mut progress = api.site_node.progress.subscribe();
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.subscribe_to_changes());
     let mut shortages = api.shortages.subscribe_to_changes();
-    let mut update = api.update_status.subscribe();
-    let mut crashes = api.crashes.subscribe();
+    let mut update = api.site_node.update_status.subscribe();
+    let mut crashes = api.site_node.crashes.subscribe();
     let mut findings = api.findings.reported.subscribe();
     let mut message = NodeStatusMessage { instance: api.env.random.u64(), ..NodeStatusMessage::default() };
     // A server always sends its status, even an empty one. The site's report waits for a status, and at most sites the
@@ -157,12 +157,12 @@ fn plugin_problem(slot: &PluginSlot) -> Option<Problem> {
 /// The order of the reads matters: `hub_progress` comes first, and then the template and plugin results. Otherwise the
 /// status could say that the hub's definitions are applied, but contain older results.
 fn build_node_status(api: &Api) -> NodeStatus {
-    let mut progress = api.hub_progress.borrow().clone();
-    if let Some(update) = &*api.update_status.borrow() {
+    let mut progress = api.site_node.progress.borrow().clone();
+    if let Some(update) = &*api.site_node.update_status.borrow() {
         update.add_to_progress(&mut progress);
     }
     let mut problems: Vec<Problem> = api.shortages.all().into_iter().map(shortage_problem).collect();
-    problems.extend(api.crashes.borrow().reported_count().map(crash_problem));
+    problems.extend(api.site_node.crashes.borrow().reported_count().map(crash_problem));
     problems.extend(withdrawn_checks(&api.local.view()));
     problems.extend(template_problems(&api.templates));
     let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();

@@ -17,7 +17,7 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Method, StatusCode};
 
 use super::diagnostics;
-use crate::routes::{Handler, check_route_access, route_of};
+use crate::routes::{Handler, check_route_permission, route_of};
 use crate::{Api, ServerApi};
 
 const AGENT_API_PREFIX: &str = "/v1/agent/";
@@ -32,7 +32,7 @@ pub(super) async fn forward_to_site(
     endpoint: &str,
 ) -> Result<Response, ApiError> {
     // Reject requests from other WAN-federated datacenters, which must not reach a hub's sites.
-    if request.is_remote_origin {
+    if request.sender.is_remote() {
         return Err(permission_denied_error("a site's agents are reachable only from its hub"));
     }
     let is_diagnostic = diagnostics::ENDPOINTS.contains(&endpoint);
@@ -116,7 +116,7 @@ impl ControlCharacterFilter {
 /// Whether a forwarded request is a hub's request for one of this agent's endpoints.
 pub(crate) fn is_from_hub(request: &Request) -> bool {
     let token = request.authorizer.token();
-    request.is_remote_origin
+    request.sender.is_remote()
         && request.method == Method::GET
         && is_delegated_token(token)
         && !is_site_request_token(token)
@@ -140,7 +140,7 @@ pub(crate) async fn serve_hub_request(server: Arc<ServerApi>, mut request: Reque
     };
     request.rest_at = request.path.len();
     crate::token_resolution::resolve_token_on_server(&server, &mut request, route).await?;
-    check_route_access(&server, &request, route)?;
+    check_route_permission(&server, &request, route)?;
     handler(&Api::Server(server), &request).await
 }
 

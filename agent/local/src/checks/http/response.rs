@@ -1,19 +1,20 @@
-//! Lenient parsing of HTTP/1 responses, for embedded devices.
+//! Reads the response of an HTTP check, with Go's error messages.
 //!
-//! The status line determines the result. Only the headers for body length and redirects are read. Malformed headers (a
-//! space before the colon, folded lines, invalid characters, no colon) do not fail the check. Headers and bodies have
-//! size limits.
+//! The status line determines the result. Only the headers for body length and redirects are read, after
+//! [`RepairedStream`] has corrected their syntax. Headers and bodies have size limits.
 
 use std::io;
 
+use agent_compat::http1::ResponseHeadError;
+use agent_runtime::repaired_stream::RepairedStream;
 use percent_encoding::{AsciiSet, percent_encode};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 
 use crate::checks::dial::go_style_os_error;
 use crate::checks::tail::TailBuffer;
 
 /// The maximum size of the status line and headers, in bytes.
-const HEAD_BYTES_MAX: u64 = 1 << 20;
+const HEAD_BYTES_MAX: usize = 1 << 20;
 
 /// The maximum number of body bytes to read.
 const BODY_BYTES_MAX: u64 = 1 << 20;
@@ -23,6 +24,13 @@ const QUOTED_CHARS_MAX: usize = 80;
 
 /// The limit on consecutive informational (1xx) responses. Reading fails when the limit is reached.
 const INFORMATIONAL_RESPONSES_MAX: usize = 5;
+
+/// The connection of one request.
+pub(super) type Connection<S> = BufReader<RepairedStream<S>>;
+
+pub(super) fn buffered_connection<S: AsyncRead + Unpin>(stream: S) -> Connection<S> {
+    BufReader::new(RepairedStream::for_one_request(stream, HEAD_BYTES_MAX))
+}
 
 /// The status line and headers of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +56,7 @@ enum BodyFraming {
 ///
 /// # Errors
 /// The connection closed, or the response is not HTTP. The messages match Go's.
-pub(super) async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, String> {
+pub(super) async fn read_head(stream: &mut Connection<impl AsyncRead + Unpin>) -> Result<Head, String> {
     for _ in 0..INFORMATIONAL_RESPONSES_MAX {
         let head = read_single_head(stream).await?;
         if !matches!(head.code, 100 | 102..=199) {
@@ -58,44 +66,45 @@ pub(super) async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Resul
     Err("net/http: too many 1xx informational responses".to_owned())
 }
 
-async fn read_single_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, String> {
-    let mut stream = stream.take(HEAD_BYTES_MAX);
-    let mut bytes = Vec::new();
-    read_line(&mut stream, &mut bytes).await?;
-    if bytes.is_empty() {
-        return Err("EOF".to_owned());
+async fn read_single_head(stream: &mut Connection<impl AsyncRead + Unpin>) -> Result<Head, String> {
+    let mut line = Vec::new();
+    // The repair does not bound text that is not HTTP.
+    read_line(&mut stream.take(HEAD_BYTES_MAX as u64), &mut line).await?;
+    if line.is_empty() {
+        let is_truncated = stream.get_ref().has_partial_head();
+        return Err(if is_truncated { transport_error("unexpected EOF".to_owned()) } else { "EOF".to_owned() });
     }
-    let (version, code, status) = parse_status_line(&String::from_utf8_lossy(&bytes)).map_err(transport_error)?;
-    let headers_at = bytes.len();
+    let (code, status) = parse_status_line(&String::from_utf8_lossy(&line)).map_err(transport_error)?;
+    let mut location = None;
+    let mut length = None;
+    let mut is_chunked = false;
     loop {
-        let line_at = bytes.len();
-        read_line(&mut stream, &mut bytes).await?;
-        match &bytes[line_at..] {
-            b"\n" | b"\r\n" => break,
-            [.., b'\n'] => {}
-            _ if stream.limit() == 0 => return Err(format!("the response headers exceed {HEAD_BYTES_MAX} bytes")),
-            _ => return Err(transport_error("unexpected EOF".to_owned())),
+        line.clear();
+        read_line(stream, &mut line).await?;
+        let Some(colon) = line.iter().position(|byte| *byte == b':') else { break };
+        line[..colon].make_ascii_lowercase();
+        let value = line[colon + 1..].trim_ascii();
+        match &line[..colon] {
+            b"location" if location.is_none() && !value.is_empty() => location = Some(escape_non_ascii(value)),
+            b"content-length" => length = length.or(String::from_utf8_lossy(value).parse().ok()),
+            b"transfer-encoding" => is_chunked |= value.to_ascii_lowercase().ends_with(b"chunked"),
+            _ => {}
         }
     }
-    let headers = parse_headers(&bytes[headers_at..]);
-    let value = |wanted: &str| {
-        let found = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted.as_bytes()));
-        found.map(|(_, value)| value.as_slice())
-    };
-    let text = |wanted: &str| value(wanted).map(|value| String::from_utf8_lossy(value).to_ascii_lowercase());
-    let is_chunked = version > (1, 0) && text("transfer-encoding").is_some_and(|coding| coding.ends_with("chunked"));
-    let body = match text("content-length").and_then(|length| length.parse().ok()) {
+    let body = match length {
         _ if matches!(code, 101 | 204 | 304) => BodyFraming::Length(0),
         _ if is_chunked => BodyFraming::Chunks,
         Some(length) => BodyFraming::Length(length),
         None => BodyFraming::UntilClosed,
     };
-    let location = value("location").map(escape_non_ascii).filter(|location| !location.is_empty());
     Ok(Head { code, status, location, body })
 }
 
 async fn read_line(stream: &mut (impl AsyncBufRead + Unpin), bytes: &mut Vec<u8>) -> Result<(), String> {
     match stream.read_until(b'\n', bytes).await {
+        Err(error) if error.get_ref().is_some_and(|cause| cause.is::<ResponseHeadError>()) => {
+            Err(format!("the response headers exceed {HEAD_BYTES_MAX} bytes"))
+        }
         // Treat `UnexpectedEof` as the end of the stream, because TLS reports this error when the peer closes without
         // `close_notify`.
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
@@ -109,37 +118,20 @@ fn transport_error(why: String) -> String {
     format!("net/http: HTTP/1.x transport connection broken: {why}")
 }
 
-/// Parses a status line into the version, the code, and the code with its reason phrase.
-fn parse_status_line(line: &str) -> Result<((u8, u8), u16, String), String> {
+/// Parses a status line into the code, and the code with its reason phrase.
+fn parse_status_line(line: &str) -> Result<(u16, String), String> {
     let line = line.trim_end_matches(['\r', '\n']);
     let shown = |text: &str| text.chars().take(QUOTED_CHARS_MAX).collect::<String>();
     let (protocol, status) =
         line.split_once(' ').ok_or_else(|| format!("malformed HTTP response {:?}", shown(line)))?;
-    let status = status.trim_start_matches(' ');
     let digits = status.split(' ').next().unwrap_or_default();
     let code = digits.parse().ok().filter(|_| digits.len() == 3 && digits.bytes().all(|c| c.is_ascii_digit()));
     let code = code.ok_or_else(|| format!("malformed HTTP status code {:?}", shown(digits)))?;
     let version = protocol.strip_prefix("HTTP/").and_then(|version| version.split_once('.'));
-    let version = version.and_then(|(major, minor)| Some((major.parse().ok()?, minor.parse().ok()?)));
-    Ok((version.ok_or_else(|| format!("malformed HTTP version {:?}", shown(protocol)))?, code, status.to_owned()))
-}
-
-/// Parses header names and values. A line that starts with whitespace continues the previous value.
-fn parse_headers(bytes: &[u8]) -> Vec<(&[u8], Vec<u8>)> {
-    let mut headers: Vec<(&[u8], Vec<u8>)> = Vec::new();
-    for line in bytes.split(|byte| *byte == b'\n') {
-        match (line.first(), headers.last_mut()) {
-            (Some(b' ' | b'\t'), Some((_, value))) => {
-                value.push(b' ');
-                value.extend_from_slice(line.trim_ascii());
-            }
-            _ => {
-                let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
-                headers.push((line[..colon].trim_ascii(), line[colon + 1..].trim_ascii().to_vec()));
-            }
-        }
+    if !version.is_some_and(|(major, minor)| major.parse::<u8>().is_ok() && minor.parse::<u8>().is_ok()) {
+        return Err(format!("malformed HTTP version {:?}", shown(protocol)));
     }
-    headers
+    Ok((code, status.to_owned()))
 }
 
 /// Percent-encodes the non-ASCII bytes of a URL, whatever their encoding.
@@ -187,7 +179,7 @@ mod tests {
 
     /// Parses a response into its status, location and body.
     async fn read(answer: &[u8]) -> Result<(String, Option<String>, String), String> {
-        let mut stream = answer;
+        let mut stream = buffered_connection(answer);
         let head = read_head(&mut stream).await?;
         let mut tail = TailBuffer::new(100);
         read_body(&mut stream, &head, &mut tail).await;
@@ -212,16 +204,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn status_lines_are_parsed_as_in_go() {
+    async fn a_malformed_status_line_gets_the_error_of_go() {
         for (line, expected) in [
             ("HTTP/1.1 200", Ok("200")),
-            ("HTTP/1.1 200 ", Ok("200 ")),
+            ("HTTP/1.1 200 ", Ok("200")),
             ("HTTP/1.1  200 OK", Ok("200 OK")),
             ("HTTP/2.0 099 caf\u{e9}", Ok("099 caf\u{e9}")),
             ("HTTP/1.1 20 OK", Err("malformed HTTP status code \"20\"")),
             ("HTTP/1 200 OK", Err("malformed HTTP version \"HTTP/1\"")),
             ("ICY 200 OK", Err("malformed HTTP version \"ICY\"")),
-            ("", Err("malformed HTTP response \"\"")),
+            ("Hello", Err("malformed HTTP response \"Hello\"")),
+            ("\r\nHTTP/1.1 200 OK", Ok("200 OK")),
         ] {
             let found = read(format!("{line}\n\n").as_bytes()).await.map(|(status, ..)| status);
             assert_eq!(found, expected.map(str::to_owned).map_err(|why| transport_error(why.to_owned())), "{line}");
@@ -238,7 +231,7 @@ mod tests {
         ] {
             assert_eq!(read(answer.as_bytes()).await, Err(error.to_owned()), "{answer}");
         }
-        let endless = "HTTP/1.1 200 OK\r\nX: ".to_owned() + &"y".repeat(HEAD_BYTES_MAX as usize);
+        let endless = "HTTP/1.1 200 OK\r\nX: ".to_owned() + &"y".repeat(HEAD_BYTES_MAX);
         assert_eq!(read(endless.as_bytes()).await, Err("the response headers exceed 1048576 bytes".to_owned()));
     }
 
@@ -250,7 +243,7 @@ mod tests {
             ("HTTP/1.1 200 OK\r\nContent-Length: x\r\n\r\nhi", "hi"),
             ("HTTP/1.1 200 OK\r\nTransfer-Encoding: Chunked\r\n\r\n1;x\r\nh\r\n01\r\ni\r\n0\r\n\r\nmore", "hi"),
             ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\nhi", ""),
-            ("HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi", "2\r\nhi"),
+            ("HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi", "hi"),
             ("HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\nhi", ""),
         ] {
             assert_eq!(read(answer.as_bytes()).await.map(|(.., body)| body), Ok(expected.to_owned()), "{answer}");

@@ -69,7 +69,7 @@ pub(super) async fn collect_diagnostics(api: &Arc<ServerApi>, request: &mut Requ
     let limits: Vec<AclRuleSet> = caller.rights.intersection_parts().iter().map(AclRuleSet::from).collect();
     let subject = parse_diagnostics_kind(request)?;
     let nodes = select_nodes(api, request)?;
-    let Ok(_slot) = api.diagnostics.requests.try_acquire() else {
+    let Ok(_slot) = api.site_node.diagnostics.requests.try_acquire() else {
         let message = "the site is already serving several diagnostic requests: retry later";
         return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, message));
     };
@@ -143,7 +143,7 @@ async fn diagnose_node(
     // Query even a failed member, because the problem may be only with its gossip.
     let reply = match name == api.identity.node_name {
         true => Ok(Box::pin(node::answer_query(&Api::Server(Arc::clone(api)), query)).await),
-        false => api.diagnostics.query_node(&name, query, extra_time(api, member.as_ref()).await).await,
+        false => api.site_node.diagnostics.query_node(&name, query, extra_time(api, member.as_ref()).await).await,
     };
     let reply =
         reply.unwrap_or_else(|error| NodeDiagnostics::from_error(explain_missing_reply(member.as_ref(), error)));

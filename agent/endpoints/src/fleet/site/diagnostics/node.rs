@@ -39,7 +39,7 @@ type PollResult = Result<Vec<u8>, StatusError>;
 
 /// Answers the leader's queries while `fleet.allow_diagnostics` is set. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>) {
-    let mut setting = api.diagnostics.is_allowed.subscribe();
+    let mut setting = api.site_node.diagnostics.is_allowed.subscribe();
     loop {
         let is_allowed = *setting.borrow_and_update();
         tokio::select! {
@@ -76,7 +76,7 @@ pub async fn answer_query(
     api: &Api,
     DiagnosticsQuery { subject, limits, bytes_max, .. }: DiagnosticsQuery,
 ) -> NodeDiagnostics {
-    let is_allowed = *api.diagnostics.is_allowed.borrow();
+    let is_allowed = *api.site_node.diagnostics.is_allowed.borrow();
     if !is_allowed {
         return NodeDiagnostics::from_error(NodeError::NotAllowed);
     }
@@ -90,7 +90,7 @@ pub async fn answer_query(
             Err(error) => NodeDiagnostics::from_error(error),
         },
     };
-    diagnostics.allows_repair = *api.diagnostics.allows_repair.borrow();
+    diagnostics.allows_repair = *api.site_node.diagnostics.allows_repair.borrow();
     diagnostics.shrink_to(bytes_max.min(RESPONSE_BYTES_MAX));
     diagnostics
 }
@@ -152,10 +152,10 @@ async fn long_poll_at_leader(
     let next_query = async {
         if leadership.is_self {
             if let Some((id, reply)) = decode::<(u64, NodeDiagnostics)>(&payload).map_err(|_| StatusError::Malformed)? {
-                api.diagnostics.accept_reply(node, id, reply);
+                api.site_node.diagnostics.accept_reply(node, id, reply);
             }
             drop(payload);
-            return Ok(encode(&api.diagnostics.next_query(node).await));
+            return Ok(encode(&api.site_node.diagnostics.next_query(node).await));
         }
         let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;
         let head = RequestHead::CatalogAs(

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::ServerApi;
 use crate::audit::forward::{AuditedPortForward, ConnectionSide};
-use crate::fleet::site::update_documents_with_retry;
+use crate::write::update_documents_with_retry;
 
 /// The buffer size for a connection that is forwarded through a client agent.
 const BUFFER_BYTES: usize = 16 << 10;

@@ -67,7 +67,7 @@ fn decode_forward_request(request: &Request) -> Result<PortForwardRequest, ApiEr
         site: request.path_after_route().to_ascii_lowercase(),
         target: target.map_err(ApiError::bad_request)?,
         time_limit: time_limit.map_err(ApiError::bad_request)?,
-        client: request.peer,
+        client: request.sender.client_address(),
     })
 }
 

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use agent_compat::go::format_io_error;
 use agent_compat::hcl::outline::Node;
 use agent_core::state::blob::BlobRef;
+use agent_fleet::release_files::compute_blob_ref;
 use agent_fleet_records::release::{ReleasePart, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
-use agent_runtime::release_files::compute_blob_ref;
 use serde_json::Value;
 
 use super::syntax::{LineError, error, list_elements};

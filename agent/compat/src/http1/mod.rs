@@ -1,12 +1,13 @@
 //! Repairs the malformed HTTP/1 response heads that embedded web servers send and browsers accept.
 //!
-//! The repair joins folded lines, removes stray spaces and drops lines that are not headers. The repair never guesses
-//! where a response ends. After a wrong guess, the rest of one response could reach the next client that uses the same
-//! pooled connection.
+//! The repair joins folded lines, removes stray spaces and drops lines that are not headers. Its output suits a strict
+//! parser. `agent_runtime::repaired_stream` applies it to a connection.
+
+mod chunks;
 
 use std::mem::take;
 
-use super::response_chunks::ChunkRepairer;
+use chunks::ChunkRepairer;
 
 /// The headers that decide where a response ends.
 const FRAMING_HEADERS: [&[u8]; 2] = [b"content-length", b"transfer-encoding"];
@@ -14,6 +15,15 @@ const FRAMING_HEADERS: [&[u8]; 2] = [b"content-length", b"transfer-encoding"];
 /// The initial capacity of the buffer that collects a response's status line and headers. For most responses, this
 /// capacity avoids several reallocations.
 const TYPICAL_HEAD_BYTES: usize = 512;
+
+/// How many requests a connection carries, which decides what happens to a response that cannot be repaired safely.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionUse {
+    /// The response is rejected. After a wrong guess about its end, its rest could reach the connection's next client.
+    Pooled,
+    /// An ambiguous line is dropped. Text that is not HTTP is passed on, so that the parser can quote it.
+    OneRequest,
+}
 
 /// Why a response head (the status line and headers) is rejected instead of being corrected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,6 +49,7 @@ pub struct ResponseHeadRepairer {
     /// How many more bytes may arrive before the size limit is reached. The heads of any 1xx responses and of the final
     /// response share one limit.
     bytes_left: usize,
+    connection: ConnectionUse,
     /// The bytes of the current line that have arrived so far.
     line: Vec<u8>,
     head: RepairedResponseHead,
@@ -70,13 +81,20 @@ enum PreviousLineKind {
 impl ResponseHeadRepairer {
     /// Creates a repairer that accepts heads of up to `bytes_max` in total.
     #[must_use]
-    pub fn new(bytes_max: usize) -> ResponseHeadRepairer {
+    pub fn new(bytes_max: usize, connection: ConnectionUse) -> ResponseHeadRepairer {
         ResponseHeadRepairer {
             bytes_left: bytes_max,
+            connection,
             line: Vec::new(),
             head: RepairedResponseHead::default(),
             chunks: None,
         }
+    }
+
+    /// Whether a part of a head has been fed, but not its end.
+    #[must_use]
+    pub fn has_partial_head(&self) -> bool {
+        !self.line.is_empty() || !self.head.bytes.is_empty()
     }
 
     /// Returns true if the next `length` bytes need no repair. They must then not be fed.
@@ -106,10 +124,15 @@ impl ResponseHeadRepairer {
                 &self.line[..]
             };
             if self.head.bytes.is_empty() && !may_be_status_line(line) {
-                return Err(ResponseHeadError::NotHttp);
+                if self.connection == ConnectionUse::Pooled {
+                    return Err(ResponseHeadError::NotHttp);
+                }
+                output.extend_from_slice(line);
+                output.extend_from_slice(input);
+                return Ok(true);
             }
             let Some(line) = line.strip_suffix(b"\n") else { break };
-            let is_complete = self.head.add_line(line.strip_suffix(b"\r").unwrap_or(line))?;
+            let is_complete = self.head.add_line(line.strip_suffix(b"\r").unwrap_or(line), self.connection)?;
             self.line.clear();
             if is_complete {
                 let head = take(&mut self.head);
@@ -129,17 +152,24 @@ impl ResponseHeadRepairer {
 
 impl RepairedResponseHead {
     /// Adds a line without its ending. Returns whether the line ends the head.
-    fn add_line(&mut self, line: &[u8]) -> Result<bool, ResponseHeadError> {
-        if memchr::memchr2(b'\r', 0, line).is_some() {
+    fn add_line(&mut self, line: &[u8], connection: ConnectionUse) -> Result<bool, ResponseHeadError> {
+        let is_pooled = connection == ConnectionUse::Pooled;
+        if is_pooled && memchr::memchr2(b'\r', 0, line).is_some() {
             return Err(ResponseHeadError::AmbiguousLine);
         }
-        match line.first() {
-            _ if self.bytes.is_empty() => self.add_status_line(line.trim_ascii()),
-            None => return self.finish_framing().map(|()| true),
-            Some(b' ' | b'\t') => self.add_folded_line(line.trim_ascii())?,
-            Some(_) => self.add_header(line)?,
+        if self.bytes.is_empty() {
+            self.add_status_line(line.trim_ascii());
+            return Ok(false);
         }
-        Ok(false)
+        let added = match line.first() {
+            None => self.finish_framing(),
+            Some(b' ' | b'\t') => self.add_folded_line(line.trim_ascii()),
+            Some(_) => self.add_header(line),
+        };
+        if is_pooled {
+            added?;
+        }
+        Ok(line.is_empty())
     }
 
     fn is_informational(&self) -> bool {
@@ -148,13 +178,12 @@ impl RepairedResponseHead {
 
     /// HTTP/1.0 has no chunks, but devices send them. Their connections are not reused, as HTTP/1.0 has it.
     fn finish_framing(&mut self) -> Result<(), ResponseHeadError> {
-        let is_outdated = self.is_chunked && self.bytes.starts_with(b"HTTP/1.0");
-        if self.has_repaired_framing && self.framing_headers > 1 || self.has_identity_encoding && self.is_chunked {
-            return Err(ResponseHeadError::AmbiguousFraming);
-        }
-        if is_outdated {
+        if self.is_chunked && self.bytes.starts_with(b"HTTP/1.0") {
             self.bytes["HTTP/1.".len()] = b'1';
             self.bytes.extend_from_slice(b"\r\nConnection: close");
+        }
+        if self.has_repaired_framing && self.framing_headers > 1 || self.has_identity_encoding && self.is_chunked {
+            return Err(ResponseHeadError::AmbiguousFraming);
         }
         Ok(())
     }
@@ -244,7 +273,11 @@ mod tests {
 
     /// Repairs a response that arrives in pieces of `size` bytes.
     fn repair_response(response: &str, size: usize) -> Result<String, ResponseHeadError> {
-        let mut repairer = ResponseHeadRepairer::new(200);
+        repair_response_on(ConnectionUse::Pooled, response, size)
+    }
+
+    fn repair_response_on(connection: ConnectionUse, response: &str, size: usize) -> Result<String, ResponseHeadError> {
+        let mut repairer = ResponseHeadRepairer::new(200, connection);
         let mut output = Vec::new();
         let mut is_done = false;
         for piece in response.as_bytes().chunks(size) {
@@ -301,6 +334,25 @@ mod tests {
             repair_response("HTTP/1.1 200 OK\r\nA: 1\rB: 2\r\n\r\n", 100),
             Err(ResponseHeadError::AmbiguousLine)
         );
+    }
+
+    #[test]
+    fn a_connection_for_one_request_drops_ambiguous_lines_and_passes_other_protocols_on() {
+        for (sent, repaired) in [
+            (
+                "HTTP/1.1   200 OK\nA: 1\r\0\n Content-Length: 1\nContent-Length 2\n\nhi",
+                "HTTP/1.1 200 OK\r\nA: 1  \r\n\r\nhi",
+            ),
+            ("Hello\n\nHTTP/1.1", "Hello\n\nHTTP/1.1"),
+        ] {
+            for size in 1..=sent.len() {
+                assert_eq!(
+                    repair_response_on(ConnectionUse::OneRequest, sent, size).as_deref(),
+                    Ok(repaired),
+                    "{size}"
+                );
+            }
+        }
     }
 
     #[test]

@@ -14,13 +14,12 @@ use std::sync::{Arc, OnceLock};
 use agent_core::digest::Digest;
 use agent_core::state::blob::BlobRef;
 use agent_fleet_records::release::transfer::{BlobHasher, CHUNK_BYTES, FetchError};
+use agent_runtime::disk_space::available_bytes;
+use agent_runtime::durable_file;
+use agent_runtime::task::spawn_blocking;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::watch;
-
-use crate::disk_space::available_bytes;
-use crate::durable_file;
-use crate::task::spawn_blocking;
 
 /// The maximum total size of the stored release files.
 const STORE_BYTES_MAX: u64 = 4 << 30;
