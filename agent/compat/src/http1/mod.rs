@@ -158,7 +158,7 @@ impl RepairedResponseHead {
             return Err(ResponseHeadError::AmbiguousLine);
         }
         if self.bytes.is_empty() {
-            self.add_status_line(line.trim_ascii());
+            self.add_status_line(line);
             return Ok(false);
         }
         let added = match line.first() {
@@ -195,7 +195,9 @@ impl RepairedResponseHead {
         self.is_interim = words.peek().is_some_and(|status| status.starts_with(b"1") && **status != *b"101");
         self.bytes.reserve(TYPICAL_HEAD_BYTES);
         self.bytes.extend(version.iter().map(u8::to_ascii_uppercase));
+        let has_empty_reason = words.clone().count() == 1 && line.ends_with(b" ");
         words.for_each(|word| self.append_text(word));
+        self.bytes.extend(has_empty_reason.then_some(b' '));
     }
 
     fn add_folded_line(&mut self, text: &[u8]) -> Result<(), ResponseHeadError> {
