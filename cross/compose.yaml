@@ -1,11 +1,11 @@
 # Three servers and a client on one host. Load the image first:
-#   docker load -i dist/lictor-0.11.0-image-amd64.tar
+#   docker load -i dist/lictor-0.12.0-image-amd64.tar
 #   docker compose -f cross/compose.yaml up -d
 #   curl -s 127.0.0.1:8500/v1/catalog/nodes
 # Arguments and variables are those of Consul's image. `limits.memory` is below `mem_limit`: the agent turns requests away before the
 # kernel kills it.
 x-server: &server
-  image: lictor:0.11.0
+  image: lictor:0.12.0
   restart: unless-stopped
   command: agent -server -bootstrap-expect=3 -retry-join=server1 -retry-join=server2 -retry-join=server3 -hcl='limits { memory = "224MiB" }'
   environment:
@@ -26,7 +26,7 @@ services:
     hostname: server3
     volumes: [server3:/consul/data]
   client:
-    image: lictor:0.11.0
+    image: lictor:0.12.0
     restart: unless-stopped
     hostname: client
     command: agent -client=0.0.0.0 -retry-join=server1 -retry-join=server2 -retry-join=server3 -hcl='limits { memory = "56MiB" }'

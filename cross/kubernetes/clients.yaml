@@ -22,7 +22,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: lictor
-          image: lictor:0.11.0
+          image: lictor:0.12.0
           args:
             - agent
             - -profile=edge

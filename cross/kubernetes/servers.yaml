@@ -59,7 +59,7 @@ spec:
                   matchLabels: { app: lictor, role: server }
       containers:
         - name: lictor
-          image: lictor:0.11.0
+          image: lictor:0.12.0
           args:
             - agent
             - -server

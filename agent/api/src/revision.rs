@@ -58,3 +58,14 @@ pub struct MissingBlob {
     /// The byte offset at which the blob's upload continues.
     pub offset: u64,
 }
+
+/// What a fleet directory can select, besides the sites that `/v1/sites` lists.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct SelectableTargets {
+    /// The hub's own datacenter and the members of its federation. Empty unless the hub is their primary.
+    pub datacenters: std::collections::BTreeSet<String>,
+    /// Whether the hub has ever invited a site.
+    pub has_invited_sites: bool,
+}

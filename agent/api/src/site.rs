@@ -98,6 +98,9 @@ pub struct SiteWithHealth {
     pub findings: Vec<Problem>,
     /// The nodes that have left or are in maintenance mode, each with the time at which the hub learned of it.
     pub missing_nodes: BTreeMap<String, String>,
+    /// Why a datacenter that a revision selects is offline. Empty for a site.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub offline_reason: String,
 }
 
 /// The maintenance window of a site. The window is currently closed if `opens` or `error` is set, and open otherwise.

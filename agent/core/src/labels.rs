@@ -13,6 +13,20 @@ pub const LABEL_VALUE_BYTES_MAX: usize = 128;
 /// The selector key that matches the name of a site.
 pub const NAME_LABEL: &str = "name";
 
+/// The only label of a datacenter that is the target of a fleet directory. No site can have it, because its key is not
+/// a valid name.
+const DATACENTER_LABEL: (&str, &str) = ("lictor:kind", "datacenter");
+
+/// The labels of the hub's own datacenter, or of a datacenter in its federation.
+pub fn datacenter_labels() -> Labels {
+    Labels::from([(DATACENTER_LABEL.0.to_owned(), DATACENTER_LABEL.1.to_owned())])
+}
+
+/// Whether these are the [labels of a datacenter](datacenter_labels), and not those of a site.
+pub fn is_datacenter(labels: &Labels) -> bool {
+    labels.contains_key(DATACENTER_LABEL.0)
+}
+
 /// Whether `name` can name a site, a label or a policy.
 pub fn is_valid_name(name: &str) -> bool {
     (1..=63).contains(&name.len()) && name.bytes().all(is_name_byte)

@@ -16,6 +16,12 @@ pub struct OutdatedPeer {
     version: String,
 }
 
+/// Whether a server can work for a hub in its own datacenter or federation. A leader of 0.11 would stop the definitions
+/// from such a hub.
+pub fn supports_datacenter_targets(version: Option<&str>) -> bool {
+    version.and_then(|text| Version::parse(text).ok()).is_some_and(|it| (it.major, it.minor) >= (0, 12))
+}
+
 /// Checks the version that a peer states, if it states one.
 ///
 /// # Errors

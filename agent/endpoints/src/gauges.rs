@@ -148,7 +148,7 @@ pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<G
         values.map(|(metric, value)| Some(labeled(metric, "site", &site.name, value?)))
     };
     let mut gauges: Vec<Gauge> =
-        sites.iter().filter(|site| site.record.device.is_some()).flat_map(of_site).flatten().collect();
+        sites.iter().filter(|site| site.record.is_target()).flat_map(of_site).flatten().collect();
     gauges.extend(
         fleet.hubs().iter().map(|name| labeled("hub.up", "hub", name, fleet.connections.is_connected(name).into())),
     );

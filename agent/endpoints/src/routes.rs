@@ -99,6 +99,8 @@ pub enum ServingLocation {
     /// In the primary datacenter, if the affected record is replicated from there. Otherwise in the datacenter that
     /// `?dc=` names.
     Primary,
+    /// In the datacenter that `?dc=` names, or else at this datacenter's hub, which can be the primary datacenter.
+    Hub,
     /// At the cluster peer that `?peer=` names. Without `?peer=`, the request is served in the datacenter that `?dc=`
     /// names. Peers may also call the route to query the services that are exported to them.
     Peers,
@@ -294,6 +296,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     coordinate::ROUTES,
     event::ROUTES,
     super::fleet::blob::ROUTES,
+    super::fleet::datacenters::ROUTES,
     super::fleet::hold::ROUTES,
     super::fleet::history::ROUTES,
     super::fleet::release::ROUTES,

@@ -19,7 +19,7 @@ import { linkTo } from './route.js';
 /**
  * @typedef {{ Name: string, Status: 'online' | 'offline' | 'pending' | 'removed', Since: string | null, Labels: Record<string, string>,
  *   Device: Device | null, Pending: Device[], HubServer: string | null, Transport: string | null, ClockSkewMs: number | null,
- *   KeepAliveSeconds?: number | null, BytesThisMonth?: number | null,
+ *   KeepAliveSeconds?: number | null, BytesThisMonth?: number | null, OfflineReason?: string,
  *   CurrentHealth?: string, WarningCount?: number, Warnings?: Problem[], FindingCount?: number, Findings?: Problem[], MissingNodes?: Record<string, string>,
  *   Duplicate: string | null, Health: string, DesiredRevision: number | null, Behind: boolean, Report: Report | null,
  *   Window: { Name: string, Opens: string | null, Error: string | null, Waiting: boolean } | null }} Site

@@ -38,16 +38,17 @@ function Known({ site, route, path }) {
   const { Name: name, Status: status, Since: since } = site;
   const isOnline = status === 'online';
   const [mayReadAgent] = useAllowed(['agent', 'read', site.Device?.Node]);
-  const view = (isOnline && route.query.get('view')) || '';
+  const isDatacenter = site.Labels['lictor:kind'] === 'datacenter';
+  const view = (isOnline && !isDatacenter && route.query.get('view')) || '';
   const presence = { online: 'Online', offline: 'Offline', pending: 'Waiting for approval', removed: 'Removed' }[status];
   return html`
     <div class="headline">
       <h1><${State} of=${conditionOf(site)} />${name}</h1>
-      <p>${presence}${since && ` for ${duration(at - Date.parse(since))}`}${site.Transport && `, connected to ${site.HubServer} over ${site.Transport.toUpperCase()}`}. <a href=${linkToHistory({ site: name })}>History</a></p>
+      <p>${presence}${since && ` for ${duration(at - Date.parse(since))}`}${site.OfflineReason && `, because ${site.OfflineReason}`}${!isDatacenter && site.Transport && `, connected to ${site.HubServer} over ${site.Transport.toUpperCase()}`}. <a href=${linkToHistory({ site: name })}>History</a></p>
       <p class="tags">${labelsOf(site).map(label => html`<a href=${linkToFleet('', { label })}><i>${label}</i></a>`)}</p>
     </div>
     ${isOnline && html`<nav class="tools" aria-label="Views of the site"><div class="choice">
-      ${mayReadAgent && Object.entries(VIEWS).map(([id, title]) => html`<a class="button" href=${linkToFleet(name, { view: id })} aria-current=${id === view ? 'page' : undefined}>${title}</a>`)}
+      ${mayReadAgent && !isDatacenter && Object.entries(VIEWS).map(([id, title]) => html`<a class="button" href=${linkToFleet(name, { view: id })} aria-current=${id === view ? 'page' : undefined}>${title}</a>`)}
       <a class="button" href=${linkTo('services', '', { dc: name })}>Services</a>
     </div></nav>`}
     ${view === 'log' ? html`<${Log} route=${route} path=${`${path}/agent/monitor`} />`
@@ -69,7 +70,7 @@ function Details({ site, at, route }) {
     ${warningCount > 0 && html`<${Problems} problems=${site.Warnings} count=${warningCount} noun="Warning" />`}
     ${findingCount > 0 && html`<${Problems} problems=${site.Findings} count=${findingCount} noun="Finding" />`}
     ${missing.length > 0 && html`<p class="note">Missing or in maintenance: ${missing.join(', ')}.</p>`}
-    ${device && html`<${Values} site=${site.Name} route=${route} />`}
+    ${(device || report) && html`<${Values} site=${site.Name} route=${route} />`}
     ${report && html`<${Services} report=${report} dc=${site.Status === 'online' ? site.Name : ''} />`}
     ${site.Pending.length > 0 && html`<section aria-label="Pending devices"><h2>Pending devices</h2><${PendingDevices} sites=${[site]} /></section>`}`;
 }
@@ -95,7 +96,7 @@ function Facts({ site: { Report: report, DesiredRevision: desired, Behind: isBeh
     ${typeof bytes === 'number' && html`<div><dt>Traffic this month</dt><dd>${(bytes / 1e6).toFixed(1)} MB</dd></div>`}
     <div><dt>Node</dt><dd>${device.Node}</dd></div>
     <div><dt>Address</dt><dd>${device.Address}</dd></div>
-    <div><dt>Fingerprint</dt><dd><${Copy} text=${device.Fingerprint} /></dd></div>
+    ${device.Fingerprint && html`<div><dt>Fingerprint</dt><dd><${Copy} text=${device.Fingerprint} /></dd></div>`}
   </dl>`;
 }
 

@@ -141,7 +141,7 @@ pub struct FleetAlertSource {
 impl FleetAlertSource {
     /// Sets the list of sites to monitor. Sites that have not been admitted are ignored.
     pub fn set_sites(&mut self, mut sites: Vec<SiteOverview>) {
-        sites.retain(|site| site.record.device.is_some());
+        sites.retain(|site| site.record.is_target());
         self.sites = sites;
         self.request_rescan();
     }

@@ -12,6 +12,7 @@
 pub mod alerts;
 pub mod applied;
 pub mod clients;
+pub mod datacenters;
 pub mod delivery;
 pub mod desired;
 pub mod evidence;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use agent_core::ca::enrollment::{VersionedRecord, delete_datacenter_ca_op};
 use agent_core::ca::pinned::PinnedCa;
-use agent_core::labels::{LabelError, Labels, check_labels};
+use agent_core::labels::{LabelError, Labels, check_labels, datacenter_labels, is_datacenter};
 use agent_core::sites::SITE_DOCUMENT_PREFIX;
 use agent_core::sites::record::{decode, encode, load_record, new_record};
 use agent_core::state::State;
@@ -190,6 +190,22 @@ impl Site {
     /// The labels that the site had before the hub's restore at `restored_ms`, if they are known.
     pub fn labels_lost_in_restore(&self, restored_ms: UnixMs) -> Option<&Labels> {
         self.lost_labels.as_ref().filter(|lost| lost.restored_ms == restored_ms).map(|lost| &lost.labels)
+    }
+
+    /// The record of a datacenter that a revision selects. It is never stored, and admits no device.
+    pub fn of_datacenter() -> Site {
+        Site { labels: datacenter_labels(), ..Site::default() }
+    }
+
+    /// Whether the hub delivers revisions to this site or datacenter.
+    pub fn is_target(&self) -> bool {
+        self.target_since_ms().is_some()
+    }
+
+    /// When the site's device was admitted, which tells its reports from those of an earlier device. Zero for a
+    /// datacenter, and `None` unless this is a target.
+    pub fn target_since_ms(&self) -> Option<UnixMs> {
+        self.device.as_ref().map(|device| device.since_ms).or(is_datacenter(&self.labels).then_some(0))
     }
 
     /// Decodes a document of [`State::site_documents`].

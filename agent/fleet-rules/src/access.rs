@@ -27,6 +27,10 @@ pub enum RequiredPermission {
     WriteKeyPrefix(String),
     #[error("write on the service {0:?}")]
     WriteService(String),
+    #[error("read on the query {0:?}")]
+    ReadQuery(String),
+    #[error("write on the query {0:?}")]
+    WriteQuery(String),
     #[error("read on all keys")]
     ReadAllKeys,
     #[error("read on all services")]
@@ -48,6 +52,8 @@ impl RequiredPermission {
             RequiredPermission::WriteKey(key) => token.allows(Access::Write, Resource::Key(key)),
             RequiredPermission::WriteKeyPrefix(prefix) => token.allows(Access::Write, Resource::KeyPrefix(prefix)),
             RequiredPermission::WriteService(name) => token.allows(Access::Write, Resource::Service(name)),
+            RequiredPermission::ReadQuery(name) => token.allows(Access::Read, Resource::Query(name)),
+            RequiredPermission::WriteQuery(name) => token.allows(Access::Write, Resource::Query(name)),
             RequiredPermission::ReadAllKeys => token.allows_all_names(Access::Read, |name| Resource::Key(name)),
             RequiredPermission::ReadAllServices => token.allows_all_names(Access::Read, |name| Resource::Service(name)),
             RequiredPermission::WriteAllServices => {
@@ -156,6 +162,8 @@ impl RevisionItemAuthorizer<'_> {
             (ItemKind::Key, _) => vec![RequiredPermission::ReadKey(name.clone())],
             (ItemKind::Policy, Access::Write) => vec![RequiredPermission::WriteAcls],
             (ItemKind::Policy, _) => vec![RequiredPermission::ReadAcls],
+            (ItemKind::Query, Access::Write) => vec![RequiredPermission::WriteQuery(name.clone())],
+            (ItemKind::Query, _) => vec![RequiredPermission::ReadQuery(name.clone())],
             (ItemKind::Plugin | ItemKind::PluginFile | ItemKind::PluginSignature, _) => {
                 vec![RequiredPermission::WriteKey(plugin_version_key(name))]
             }
@@ -193,7 +201,9 @@ fn changed_items<'a>(old: &'a Revision, new: &'a Revision) -> impl Iterator<Item
     for pair in changed_assignments(old, new) {
         let [before, after] = pair.map(item_versions);
         let differing: Vec<_> = match pair {
-            [Some(old), Some(new)] if (old.tier, &old.sites) == (new.tier, &new.sites) => {
+            [Some(old), Some(new)]
+                if (old.tier, &old.sites, &old.datacenters) == (new.tier, &new.sites, &new.datacenters) =>
+            {
                 before.symmetric_difference(&after).collect()
             }
             _ => before.union(&after).collect(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use agent_cluster::wan::site_connections::ServerName;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::report::ReportRecords;
 use agent_fleet_records::rollout::TargetRevisions;
 
@@ -26,6 +27,7 @@ struct RegistryChangeIndexes {
     /// Two indexes: when a site was last removed from the registry, and when the sites' target revisions last changed.
     /// Either event can affect any site.
     fleet: (Index, Index),
+    datacenters: Index,
 }
 
 /// Collects the sites whose record, connection or report has changed since a task's previous pass.
@@ -40,12 +42,14 @@ impl ChangedSites {
         let now = RegistryChangeIndexes {
             records: state.last_document_change_index(Collection::Site),
             fleet: (state.last_document_removal_index(Collection::Site), TargetRevisions::last_change_index(state)),
+            datacenters: state.selected_datacenters_index(),
         };
         let mut names = self.names.take_changed_names();
         // Restoring a snapshot without sites removes them all, but leaves no removal index.
         let has_sites = state.site_documents().next().is_some();
-        let is_comparable =
-            |seen: &RegistryChangeIndexes| seen.fleet == now.fleet && (has_sites || seen.records == now.records);
+        let is_comparable = |seen: &RegistryChangeIndexes| {
+            (seen.fleet, seen.datacenters) == (now.fleet, now.datacenters) && (has_sites || seen.records == now.records)
+        };
         let Some(seen) = self.seen.replace(now).filter(is_comparable) else {
             return SitesToVisit::All;
         };

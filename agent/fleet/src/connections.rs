@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use agent_cluster::wan::site_connections::ServerName;
 use agent_core::state::tables::UnixMs;
+use agent_fleet_records::datacenters::SessionError;
 use agent_fleet_records::report::{ConnectionDetails, SiteOverview};
 use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::repair::route_name;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
+use crate::context::Context;
 use crate::quota::FORWARDED_REQUESTS_PER_DESTINATION_MAX;
 use crate::sorted_lookup::SortedCursor;
 use crate::tunnel_quota::TunnelQuota;
@@ -29,13 +31,22 @@ pub(super) fn build_connection_details(
     server: ServerInfo,
     wall_ms: UnixMs,
 ) -> ConnectionDetails {
-    let since_ms = fleet.context.env.clock.wall_ms();
     ConnectionDetails {
-        holder: fleet.context.identity.node.clone(),
-        server,
-        instance: 0,
         address: uplink.address(),
         is_tcp: uplink.transport() == Transport::Tcp,
+        ..details_of_new_connection(&fleet.context, server, wall_ms)
+    }
+}
+
+/// Describes a connection or session that begins now, without its address and transport.
+pub(super) fn details_of_new_connection(context: &Context, server: ServerInfo, wall_ms: UnixMs) -> ConnectionDetails {
+    let since_ms = context.env.clock.wall_ms();
+    ConnectionDetails {
+        holder: context.identity.node.clone(),
+        server,
+        instance: 0,
+        address: SocketAddr::from(([0; 4], 0)),
+        is_tcp: false,
         since_ms,
         clock_skew_ms: wall_ms.checked_signed_diff(since_ms).unwrap_or(i64::MAX),
         duplicate: None,
@@ -98,7 +109,9 @@ struct RouteTable {
     /// The routes to each site or hub, newest first. A site has several routes only while it moves between servers.
     /// A repair connection has its own entry, under [`route_name`].
     routes: BTreeMap<ServerName, Vec<Route>>,
-    /// When the last route to each site or hub was lost.
+    /// The sessions with datacenters, or why there is none. They are not shared with the other servers.
+    sessions: BTreeMap<ServerName, Result<Arc<ConnectionDetails>, SessionError>>,
+    /// When the last route to each site or hub was lost, or the last session with a datacenter.
     lost_ms: BTreeMap<ServerName, UnixMs>,
     /// The connections of devices that wait for approval, by name and fingerprint.
     waiting: BTreeMap<(String, String), Uplink>,
@@ -304,14 +317,42 @@ impl Connections {
         Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
     }
 
+    /// Records the start of a session with a datacenter, or why there is none.
+    pub(crate) fn set_session(&self, name: &str, session: Result<Arc<ConnectionDetails>, SessionError>) {
+        let name = ServerName::from(name);
+        let mut table = self.table.lock();
+        let before = table.sessions.insert(Arc::clone(&name), session.clone());
+        if matches!(before, Some(Ok(_))) {
+            table.lost_ms.insert(Arc::clone(&name), self.env.clock.wall_ms());
+        }
+        if before != Some(session) {
+            self.signal_site_change(&name);
+        }
+    }
+
+    /// This server's session with a datacenter, or why it has none.
+    pub(crate) fn session(&self, name: &str) -> Option<Result<Arc<ConnectionDetails>, SessionError>> {
+        self.table.lock().sessions.get(name).cloned()
+    }
+
+    pub(crate) fn has_session(&self, name: &str) -> bool {
+        matches!(self.session(name), Some(Ok(_)))
+    }
+
+    /// The newest connection of a site, or the session with a datacenter.
+    pub(crate) fn target_connection(&self, name: &str) -> Option<Arc<ConnectionDetails>> {
+        self.newest_connection_details(name).or_else(|| self.session(name)?.ok())
+    }
+
     /// Sets the `connection` field of each admitted site to the site's newest connection. `sites` must be sorted by
     /// name.
     pub(crate) fn fill_in_connections(&self, sites: &mut [SiteOverview]) {
         let table = self.table.lock();
         let mut routes = SortedCursor::new(table.routes.iter());
-        for site in sites.iter_mut().filter(|site| site.record.device.is_some()) {
+        for site in sites.iter_mut().filter(|site| site.record.is_target()) {
             let newest = routes.advance_to(&site.name).and_then(|routes| routes.first());
-            site.connection = newest.map(|route| Arc::clone(&route.presence));
+            let session = || table.sessions.get(site.name.as_str())?.clone().ok();
+            site.connection = newest.map(|route| Arc::clone(&route.presence)).or_else(session);
         }
         for (name, route) in
             table.routes.iter().filter_map(|(name, routes)| Some((name.split_once('/')?.0, routes.first()?)))

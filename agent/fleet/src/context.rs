@@ -7,12 +7,15 @@ use agent_cluster::acl::AccessControl;
 use agent_cluster::leader::LeaderScope;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::load_shedding::ResponseBudget;
+use agent_cluster::wan::site_connections::ServerName;
 use agent_cluster::wan::{ServerIdentity, Wan};
 use agent_core::ca::invitation::Invitation;
 use agent_core::sites::FleetMembership;
 use agent_core::state::State;
-use agent_core::state::tables::DocumentOp;
+use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::store::Store;
+use agent_core::watch::Topic;
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::hub::HubRecords;
 use agent_fleet_records::invitation::became_hub_topic;
 use agent_fleet_records::wire::ServerInfo;
@@ -74,6 +77,27 @@ impl Context {
         while !self.store.read(State::is_hub) {
             (&mut changed).await;
         }
+    }
+
+    /// Resolves once this datacenter is a hub of sites, or has a revision that selects datacenters.
+    pub(crate) async fn wait_until_targets_are_possible(&self) {
+        let mut changed = self.store.watch(&[became_hub_topic(), Topic::documents(Collection::Revision)]);
+        while !self.store.read(|state| state.is_hub() || state.selected_datacenters_index() > 0) {
+            (&mut changed).await;
+        }
+    }
+
+    /// The name of the primary datacenter, which can be this one.
+    pub(crate) fn primary(&self) -> &str {
+        match self.access.settings.primary.as_str() {
+            "" => &self.identity.datacenter,
+            primary => primary,
+        }
+    }
+
+    /// This server's name in the WAN pool.
+    pub(crate) fn wan_name(&self) -> ServerName {
+        format!("{}.{}", self.identity.node, self.identity.datacenter).into()
     }
 
     /// Whether this server lost contact with the leader at least `LEADER_CONTACT_TIMEOUT` ago. Such a server serves no

@@ -33,6 +33,7 @@ use crate::Fleet;
 use crate::accept::SITE_ADMISSION_TIMEOUT;
 use crate::connections::build_connection_details;
 use crate::dialer::keep_alive::{HubConnectionRef, MOVE_TO_TCP_REASON};
+use crate::hub_link::HubLink;
 use crate::inbound::{self, RemoteEnd};
 
 const HANDSHAKE_RESPONSE_BYTES_MAX: usize = 32 << 10;
@@ -405,20 +406,19 @@ impl HubConnection {
         tracing::info!(hub = name, address = %uplink.address(), transport = uplink.transport().name(), "site connection established");
         fleet.dialer.set_keep_alive_interval(name, uplink.effective_keep_alive_interval(self.keep_alive_interval()));
         let path = HubConnectionRef { hub: name, address: dialed, uplink };
+        let link = HubLink::Site(uplink.clone());
         let mut replacement = None;
         let announces_servers = welcome.configured_addresses.is_empty();
         let reason = tokio::select! {
             biased;
             reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub(name.clone())) => reason,
-            never = crate::reporting::run(fleet, &self.links.deps.gossip, name, uplink) => match never {},
+            never = fleet.follow_hub(&self.links.deps.gossip, name, &link) => match never {},
             found = self.handle_silent_connection(path, announces_servers) => {
                 replacement = found;
                 uplink.closed().await
             }
             reason = fleet.disconnect_after_site_ca_rotation(&self.links, own_ca, uplink) => reason,
             reason = fleet.dialer.adapt_keep_alive(path, self.tcp_move) => reason,
-            never = fleet.receiver.subscribe_to_desired_state(name, uplink) => match never {},
-            never = fleet.outbox.send_values(name, uplink) => match never {},
         };
         self.record_connection_failure(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
         Ok(replacement)

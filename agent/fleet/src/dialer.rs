@@ -29,6 +29,7 @@ use tokio::time::sleep;
 
 use crate::connections::Connections;
 use crate::context::Context;
+use crate::datacenters::Session;
 use crate::dial::HubConnectionAttempts;
 use crate::records::Registry;
 
@@ -53,6 +54,8 @@ pub(crate) struct HubDialer {
     pub retired_by: watch::Sender<Option<String>>,
     /// Whether the managing hub has removed or replaced this device.
     pub is_unregistered: watch::Sender<bool>,
+    /// On the leader of a datacenter that is not a site: its session with the hub.
+    pub session: watch::Sender<Option<Arc<Session>>>,
 }
 
 impl HubDialer {
@@ -67,6 +70,7 @@ impl HubDialer {
             redial: Notify::default(),
             retired_by: watch::Sender::default(),
             is_unregistered: watch::Sender::default(),
+            session: watch::Sender::default(),
         })
     }
 

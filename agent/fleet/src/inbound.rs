@@ -302,20 +302,12 @@ impl Connection {
         &self,
         site: &str,
         request: ReleaseRequest,
-        mut stream: Box<dyn Stream>,
+        stream: Box<dyn Stream>,
     ) -> io::Result<()> {
         match request {
-            ReleaseRequest::ReleaseRevision(revision) => {
-                let reply = encode(&self.fleet.releases.check_whether_revision_is_stable(site, revision).await);
-                write_message(&mut stream, &(), &reply).await
+            ReleaseRequest::ReleaseRevision(_) | ReleaseRequest::StableRevision(_) => {
+                self.fleet.releases.answer_revision_query(site, request, stream).await
             }
-            ReleaseRequest::StableRevision(revision) => tokio::select! {
-                biased;
-                () = until_closed(&mut stream) => Ok(()),
-                reply = Box::pin(self.fleet.releases.respond_once_stable(site, revision)) => {
-                    write_message(&mut stream, &(), &encode(&reply)).await
-                }
-            },
             ReleaseRequest::ReleaseChunk(chunk) => {
                 let size = chunk.blob.size.min(FILE_BYTES_MAX);
                 let hashing = if chunk.offset == 0 { size / HASHING_COST_DIVISOR } else { 0 };

@@ -6,8 +6,8 @@ use std::time::Duration;
 use agent_cluster::leader::Leader;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::evidence::ops_to_update_known_nodes;
-use agent_fleet_records::hub::HubRecords;
 use tokio::time::sleep;
 
 use crate::Fleet;
@@ -35,7 +35,7 @@ pub(super) async fn maintain_known_nodes(fleet: &Fleet, leader: Leader) {
             }
             continue;
         }
-        let is_site_leader = store.read(|state| state.hubs().next().is_some());
+        let is_site_leader = store.read(|state| state.is_target_of_any_hub());
         tokio::select! {
             biased;
             () = records => {}

@@ -10,6 +10,8 @@
 //! changed_sites.rs   tracks changed sites for the hub's periodic tasks
 //! clients.rs         the hub admits and revokes the client agents of a site
 //! connections.rs     the site connections of all servers in this datacenter
+//! datacenters/       the sessions of a hub with its own datacenter, and with those of its federation
+//! hub_link.rs        a site connection or such a session, as a target's leader uses it
 //! delivery/          sends the desired state to sites, and applies it there
 //! forward.rs         carries the connections of `site forward`
 //! known_nodes.rs     the site remembers the nodes that have shut down
@@ -108,11 +110,13 @@ mod changed_sites;
 mod clients;
 mod connections;
 mod context;
+mod datacenters;
 mod delivery;
 mod dial;
 mod dialer;
 pub mod first_contact;
 pub mod forward;
+mod hub_link;
 mod hub_updates;
 mod inbound;
 mod known_nodes;
@@ -139,11 +143,13 @@ mod tunnel_quota;
 mod values;
 mod windows;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::AccessControl;
+use agent_cluster::gossip::GossipHandle;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::load_shedding::ResponseBudget;
 use agent_cluster::wan::Wan;
@@ -154,6 +160,7 @@ use agent_fleet_records::wire::ServerInfo;
 use agent_fleet_rules::clients::relay_limit::RelayRateLimiter;
 use agent_fleet_rules::rejected_devices::RejectedDevices;
 use agent_raft::Consensus;
+use agent_runtime::env::BoxFuture;
 use agent_runtime::telemetry::Metrics;
 use agent_uplink::{KEEP_ALIVE_DEFAULT, ProxySettings};
 use tokio::sync::watch;
@@ -163,6 +170,7 @@ use context::Context;
 use delivery::BundleSender;
 use dialer::HubDialer;
 use forward::PortForwards;
+use hub_link::HubLink;
 use windows::MaintenanceWindows;
 
 pub use connections::Connections;
@@ -270,6 +278,7 @@ pub struct Fleet {
     /// On a hub: the addresses of the live servers; empty if `wan.addresses` is set.
     server_addresses: watch::Sender<Vec<SocketAddr>>,
     rejected: parking_lot::Mutex<RejectedDevices>,
+    sessions: datacenters::HubSessions,
 }
 
 impl Fleet {
@@ -308,10 +317,35 @@ impl Fleet {
             admissions: tokio::sync::Mutex::default(),
             relay_limit: parking_lot::Mutex::default(),
             rejected: parking_lot::Mutex::default(),
+            sessions: watch::Sender::default(),
             server_addresses: watch::Sender::default(),
         });
         wan.attach_site_connections(fleet.clone(), Arc::clone(&fleet.context.store));
         fleet
+    }
+
+    /// Runs the tasks of a hub and of a target that need no WAN port, until the future is dropped.
+    pub fn run_tasks(self: Arc<Self>, gossip: GossipHandle) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(
+                self.receiver.confirm_bundles(&gossip, &self.releases),
+                self.run_hub_maintenance(),
+                self.outbox.clear_queue_after_each_term(),
+                self.context.leader_scope().run(|leader| known_nodes::maintain_known_nodes(&self, leader)),
+                rollout::run(&self),
+                datacenters::offer_sessions(&self, datacenters::Transport::InProcess(gossip.clone()))
+            );
+        })
+    }
+
+    /// On a target's leader: receives the desired state from `hub`, and sends it reports and values.
+    async fn follow_hub(&self, gossip: &GossipHandle, hub: &str, link: &HubLink) -> Infallible {
+        tokio::select! {
+            biased;
+            never = reporting::run(self, gossip, hub, link) => never,
+            never = self.receiver.subscribe_to_desired_state(hub, link) => never,
+            never = self.outbox.send_values(hub, link) => never,
+        }
     }
 
     /// The fleet settings, which come from the `wan` and `remote_write` blocks of the configuration.

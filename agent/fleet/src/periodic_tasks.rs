@@ -23,7 +23,7 @@ const LEADER_CONTACT_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 impl Fleet {
     pub(super) async fn run_hub_maintenance(&self) {
-        self.context.wait_until_datacenter_is_hub().await;
+        self.context.wait_until_targets_are_possible().await;
         tokio::join!(
             self.context.leader_scope().run(|leader| self.store_site_statuses_periodically(leader)),
             self.disconnect_sites_when_isolated(),

@@ -1,6 +1,6 @@
 //! Caches decoded site records and policies, which every request and listing needs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use agent_core::sites::caller::AclRuleSet;
@@ -8,6 +8,7 @@ use agent_core::sites::policy::{self, CompiledPolicies};
 use agent_core::state::State;
 use agent_core::state::bundle::RevisionId;
 use agent_core::state::tables::{Document, Index};
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::registry::{self, Site};
 use agent_fleet_records::rollout::TargetRevisions;
 use parking_lot::Mutex;
@@ -22,6 +23,9 @@ pub struct Registry {
     targets: TargetRevisionsCache,
     sites: Mutex<BTreeMap<String, (Index, Arc<Site>)>>,
     policies: Mutex<(Index, Arc<CompiledPolicies>)>,
+    datacenters: Mutex<(Index, Arc<BTreeSet<String>>)>,
+    /// The record that all of those datacenters share.
+    datacenter_record: Arc<Site>,
 }
 
 impl Registry {
@@ -31,6 +35,8 @@ impl Registry {
             targets: TargetRevisionsCache::default(),
             sites: Mutex::default(),
             policies: Mutex::default(),
+            datacenters: Mutex::default(),
+            datacenter_record: Arc::new(Site::of_datacenter()),
         })
     }
 
@@ -44,8 +50,45 @@ impl Registry {
         Some(site)
     }
 
-    /// All records, sorted by name.
+    /// The datacenters that are targets of this hub. Only a primary that is no site has any.
+    pub fn datacenters(&self, state: &State) -> Arc<BTreeSet<String>> {
+        let own = &self.context.identity.datacenter;
+        let index = state.selected_datacenters_index();
+        if index == 0 || self.context.primary() != own || state.has_hub() {
+            return Arc::default();
+        }
+        let mut cached = self.datacenters.lock();
+        if cached.0 != index {
+            *cached = (index, Arc::new(state.selected_datacenters(own)));
+        }
+        Arc::clone(&cached.1)
+    }
+
+    fn selected_datacenter(&self, name: &str) -> Option<Arc<Site>> {
+        let is_selected = self.context.store.read(|state| self.datacenters(state).contains(name));
+        is_selected.then(|| Arc::clone(&self.datacenter_record))
+    }
+
+    /// The record of an admitted site or of a selected datacenter.
+    pub fn target(&self, name: &str) -> Option<Arc<Site>> {
+        self.site(name).or_else(|| self.selected_datacenter(name))
+    }
+
+    /// The records of all sites and of the selected datacenters, sorted by name.
     pub(crate) fn all_sites(&self, state: &State) -> Vec<(String, Arc<Site>)> {
+        let mut all = self.stored_sites(state);
+        for name in self.datacenters(state).iter() {
+            let record = Arc::clone(&self.datacenter_record);
+            match all.binary_search_by(|(other, _)| other.cmp(name)) {
+                Ok(position) if all[position].1.is_target() => {}
+                Ok(position) => all[position].1 = record,
+                Err(position) => all.insert(position, (name.clone(), record)),
+            }
+        }
+        all
+    }
+
+    fn stored_sites(&self, state: &State) -> Vec<(String, Arc<Site>)> {
         let cached: Vec<(&str, &Arc<Document>, Option<Arc<Site>>)> = {
             let sites = self.sites.lock();
             let mut sites = SortedCursor::new(sites.iter());

@@ -21,7 +21,6 @@ use agent_fleet_records::wire::SiteRequest;
 use agent_fleet_rules::report::{PacingDecision, ReportPacer, ReportUpdate};
 use agent_gossip::{Member, Status};
 use agent_monitor_rules::node_status::{NodeState, NodeStatusMessage, NodeStatuses, SharedFinding};
-use agent_uplink::Uplink;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -29,6 +28,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::Fleet;
 use crate::context::Context;
+use crate::hub_link::HubLink;
 
 /// How long the leader delays its response to a node's status request (a long poll). The node sends its status again
 /// when it receives the response.
@@ -208,18 +208,18 @@ impl Fleet {
 }
 
 /// Sends reports to a hub for as long as the connection lasts.
-pub(super) async fn run(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink: &Uplink) -> Infallible {
+pub(super) async fn run(fleet: &Fleet, gossip: &GossipHandle, hub: &str, link: &HubLink) -> Infallible {
     loop {
-        let Err(error) = Box::pin(stream_reports(fleet, gossip, hub, uplink)).await;
+        let Err(error) = Box::pin(stream_reports(fleet, gossip, hub, link)).await;
         tracing::debug!(hub, %error, "could not send this site's report to the hub; retrying");
         sleep(REPORT_STREAM_RETRY_DELAY).await;
     }
 }
 
-async fn stream_reports(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink: &Uplink) -> io::Result<Infallible> {
+async fn stream_reports(fleet: &Fleet, gossip: &GossipHandle, hub: &str, link: &HubLink) -> io::Result<Infallible> {
     // Wait for a read barrier, because a new leader may not have applied all earlier writes yet.
     fleet.context.server().barrier().await.map_err(io::Error::other)?;
-    let (mut from_hub, mut to_hub) = tokio::io::split(uplink.open_stream().await.map_err(io::Error::other)?);
+    let (mut from_hub, mut to_hub) = tokio::io::split(link.open_stream().await?);
     write_message(&mut to_hub, &SiteRequest::Reports, &[]).await?;
     let (requests_tx, requests_rx) = watch::channel(0);
     tokio::select! {

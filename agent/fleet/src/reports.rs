@@ -24,6 +24,7 @@ use agent_fleet_records::report::{
 use agent_fleet_rules::batches::split_into_batches;
 use agent_fleet_rules::report::{RelabeledSites, ReportUpdate, SiteIndex};
 use agent_runtime::env::Stream;
+use agent_runtime::silence::UNMEASURED_PAUSE;
 use agent_uplink::Uplink;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
@@ -206,7 +207,7 @@ impl Reports {
     /// Returns the last report of a site. Every hub server has the report, not only the server that the site is
     /// connected to.
     pub fn report(&self, site: &str) -> Option<StoredReport> {
-        self.current_report(&self.context.store.snapshot(), site, &*self.registry.site(site)?)
+        self.current_report(&self.context.store.snapshot(), site, &*self.registry.target(site)?)
     }
 
     /// Asks a site to build and send a report now, regardless of the site's report pacing.
@@ -214,6 +215,9 @@ impl Reports {
     /// # Errors
     /// The site is offline or did not respond. See [`RefreshError`].
     pub async fn refresh_report(&self, site: &str) -> Result<Arc<Report>, RefreshError> {
+        if self.connections.has_session(site) {
+            return Ok(self.request_report(site).await.ok_or(RefreshError::NoResponse)?.report);
+        }
         let route = self.registry.site(site).and_then(|_| self.connections.routes(site).into_iter().next());
         let route = route.ok_or(RefreshError::Offline)?;
         let refreshed = async {
@@ -243,14 +247,21 @@ impl Reports {
                 }
                 // The site has no report stream yet. Give up if it is not connected. Otherwise wait, because a site
                 // opens the stream right after the handshake.
-                self.connections.local_route(site)?;
+                self.report_timeout(site)?;
                 sleep(Duration::from_millis(100)).await;
             };
             answered.wait_for(|answered| *answered >= number).await.ok()?;
             self.report(site)
         };
-        let route = self.connections.local_route(site)?;
-        timeout(route.extend_timeout_for_rtt(REPORT_REFRESH_TIMEOUT), exchange).await.ok()?
+        timeout(self.report_timeout(site)?, exchange).await.ok()?
+    }
+
+    /// How long to wait for a requested report. `None` unless the target is connected to this server.
+    fn report_timeout(&self, name: &str) -> Option<Duration> {
+        match self.connections.local_route(name) {
+            Some(route) => Some(route.extend_timeout_for_rtt(REPORT_REFRESH_TIMEOUT)),
+            None => self.connections.has_session(name).then_some(REPORT_REFRESH_TIMEOUT + UNMEASURED_PAUSE),
+        }
     }
 
     /// Serves the report stream of a site. A newer stream from the same site replaces this stream.
@@ -279,8 +290,7 @@ impl Reports {
         requests: &Arc<ReportRequestCounters>,
     ) -> Result<std::convert::Infallible, StreamEndReason> {
         let revoked = || io::Error::from(io::ErrorKind::PermissionDenied);
-        let device_ms =
-            self.registry.site(site).and_then(|site| Some(site.device.as_ref()?.since_ms)).ok_or_else(revoked)?;
+        let device_ms = self.registry.target(site).and_then(|site| site.target_since_ms()).ok_or_else(revoked)?;
         let mut report = Arc::<Report>::default();
         loop {
             let length = from_site.read_u32().await? as usize;
@@ -317,7 +327,7 @@ impl Reports {
         device_ms: UnixMs,
         stream: &Arc<ReportRequestCounters>,
     ) -> Option<()> {
-        let record = self.registry.site(name)?;
+        let record = self.registry.target(name)?;
         let are_labels_known = || {
             let previous = self.current_report(&self.context.store.snapshot(), name, &record);
             previous.is_some_and(|previous| previous.site_labels_if_same_bundle(report).is_some())
@@ -328,7 +338,7 @@ impl Reports {
             self.bundles.bundle_items_digest(name, &record, report.applied).await
         };
         // Read the site's record again, because the device may have been replaced during the `await` above.
-        let site = self.registry.site(name)?;
+        let site = self.registry.target(name)?;
         let state = self.context.store.snapshot();
         let route = self.connections.local_route(name);
         let mut table = self.table.lock();
@@ -349,7 +359,7 @@ impl Reports {
 
     /// Adds a connection's traffic since the previous count to the monthly total that is stored with the site's report.
     pub(super) fn count_traffic(&self, name: &str, uplink: &Uplink) {
-        let Some(site) = self.registry.site(name) else { return };
+        let Some(site) = self.registry.target(name) else { return };
         let state = self.context.store.snapshot();
         let mut table = self.table.lock();
         let Some(mut stored) = table.current_report(&state, name, &site) else { return };
@@ -363,7 +373,7 @@ impl Reports {
     /// the check that the report belongs to the site's current device is deferred until the report is read.
     fn store_report_from_sibling(&self, name: ServerName, mut stored: StoredReport) {
         self.table.lock().summaries.deduplicate_limits(&mut stored.report);
-        let current_ms = self.registry.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
+        let current_ms = self.registry.target(&name).and_then(|site| site.target_since_ms());
         let received = &mut self.table.lock().received;
         let is_newer = |known: &StoredReport| {
             stored.supersedes(known) || known.device_ms != stored.device_ms && current_ms == Some(stored.device_ms)
@@ -486,7 +496,7 @@ impl Reports {
         // Also keep the report of any connected site, because the site's registry record may not have been replicated
         // to this server yet.
         let is_current =
-            |name: &str, stored: &StoredReport| self.registry.site(name).is_some_and(|site| stored.belongs_to(&site));
+            |name: &str, stored: &StoredReport| self.registry.target(name).is_some_and(|site| stored.belongs_to(&site));
         table.received.retain(|name, stored| is_current(name, stored) || self.connections.is_connected(name));
         table.summaries.evict_unused();
     }

@@ -155,7 +155,7 @@ impl Fleet {
     pub fn sites_for_rollout(&self) -> Sites {
         let sites = self.reports.basic_site_overviews(&self.context.store.snapshot());
         let has_windows = self.windows.has_maintenance_windows();
-        let admitted = sites.into_iter().filter(|site| site.record.device.is_some());
+        let admitted = sites.into_iter().filter(|site| site.record.is_target());
         let facts = admitted.map(|SiteOverview { name, record, connection, report, .. }| {
             let stored = connection.and(report);
             let (report, attribution) = stored.map(|stored| (stored.report, stored.attribution)).unzip();

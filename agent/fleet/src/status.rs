@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use agent_api::site::{DeviceView, ReportDetails, ServiceHealth, SiteDetails, SiteWithHealth, timestamp};
 use agent_cluster::wan::LinkView;
 use agent_core::state::tables::{Collection, Index, UnixMs};
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::registry::{Device, Site};
 use agent_fleet_records::report::{SiteOverview, StoredReport};
 use agent_fleet_records::rollout::TargetRevisions;
@@ -103,7 +104,9 @@ impl Fleet {
     /// client's. It does not do so for an implausibly high index.
     pub fn blocking_query_index(&self, of_client: Index) -> Index {
         let replicated = self.context.store.read(|state| {
-            state.last_document_change_index(Collection::Site) + TargetRevisions::last_change_index(state)
+            state.last_document_change_index(Collection::Site)
+                + TargetRevisions::last_change_index(state)
+                + state.selected_datacenters_index()
         });
         let theirs = of_client.saturating_sub(replicated);
         let changes = &self.connections.changes;
@@ -124,6 +127,11 @@ impl Fleet {
     pub fn build_site_details(&self, site: &SiteOverview, is_listed: impl Fn(&str) -> bool) -> SiteWithHealth {
         let mut view = SiteWithHealth::default();
         (view.site, view.current_health) = (self.describe_site(site, is_listed), site.current_health().to_owned());
+        if site.record.device.is_none()
+            && let Some(Err(error)) = self.connections.session(&site.name)
+        {
+            view.offline_reason = error.to_string();
+        }
         if let Some(StoredReport { report, departures, .. }) = &site.report {
             (view.warning_count, view.warnings) = (report.details.warning_count, report.details.warnings.clone());
             (view.finding_count, view.findings) = (report.details.finding_count, report.details.findings.clone());
@@ -164,19 +172,29 @@ impl Fleet {
             );
             report.problem_count = report.problem_count.saturating_add(1);
         }
-        let (Some(device), Some(stored)) = (&mut view.device, &record.device) else { return view };
+        let Some(admitted_ms) = record.target_since_ms() else { return view };
         let Some(presence) = &site.connection else {
-            let since_ms = self.connections.offline_since(&view.name, record.offline_since_ms).max(stored.since_ms);
+            let since_ms = self.connections.offline_since(&view.name, record.offline_since_ms).max(admitted_ms);
             return SiteDetails { since: Some(timestamp(since_ms)), ..view };
         };
         let ServerInfo { node, version, .. } = presence.server.clone();
         let address = self.connections.local_route(&view.name).map_or(presence.address, |route| route.uplink.address());
-        (device.node, device.version, device.address) = (node, version, address);
+        let (fingerprint, invitation, since) = match view.device.take() {
+            Some(device) => (device.fingerprint, device.invitation, device.since),
+            None => (String::new(), None, timestamp(presence.since_ms)),
+        };
+        view.device = Some(DeviceView { fingerprint, node, version, address, invitation, since });
+        let transport = match &record.device {
+            Some(_) if presence.is_tcp => "tcp",
+            Some(_) => "quic",
+            None if site.name == self.context.identity.datacenter => "local",
+            None => "federation",
+        };
         let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_DEVICE_WARNING_TTL_MS);
         SiteDetails {
             since: Some(timestamp(presence.since_ms)),
             hub_server: Some(presence.holder.clone()),
-            transport: Some(if presence.is_tcp { "tcp" } else { "quic" }.to_owned()),
+            transport: Some(transport.to_owned()),
             keep_alive_seconds: site.last_report().and_then(|report| report.details.keep_alive_s),
             clock_skew_ms: Some(presence.clock_skew_ms),
             duplicate: duplicate.map(|(address, _)| address),

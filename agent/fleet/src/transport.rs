@@ -20,10 +20,12 @@ use agent_monitor_rules::node_status::SharedFinding;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::WanTls;
 use agent_uplink::{Dialer, TrafficClass, Uplink};
+use bytes::Bytes;
 use tokio::sync::watch;
 
+use crate::datacenters::{self, Transport};
 use crate::outbound::Destination;
-use crate::{Fleet, accept, dial, known_nodes, rollout};
+use crate::{Fleet, accept, dial};
 
 impl SiteConnections for Fleet {
     fn run(self: Arc<Self>, links: Arc<Links>) -> BoxFuture<'static, ()> {
@@ -31,12 +33,8 @@ impl SiteConnections for Fleet {
             tokio::join!(
                 self.dialer.store_configured_invitations(),
                 dial::maintain_hub_connections(&self, &links),
-                self.receiver.confirm_bundles(&links.deps.gossip, &self.releases),
-                self.run_hub_maintenance(),
-                self.outbox.clear_queue_after_each_term(),
                 self.track_server_addresses(&links),
-                self.context.leader_scope().run(|leader| known_nodes::maintain_known_nodes(&self, leader)),
-                rollout::run(&self)
+                datacenters::offer_sessions(&self, Transport::Federation(Arc::clone(&links)))
             );
         })
     }
@@ -76,6 +74,15 @@ impl SiteConnections for Fleet {
         class: TrafficClass,
     ) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(self.serve_sibling_request(request, stream, class))
+    }
+
+    fn serve_datacenter(
+        self: Arc<Self>,
+        links: Arc<Links>,
+        request: Bytes,
+        stream: Box<dyn Stream>,
+    ) -> BoxFuture<'static, io::Result<()>> {
+        datacenters::serve(self, Transport::Federation(links), request, stream)
     }
 
     fn with_history_events(&self, ops: Vec<DocumentOp>) -> Vec<DocumentOp> {

@@ -130,7 +130,7 @@ impl MaintenanceWindows {
 
     /// Describes the maintenance window of an admitted site.
     pub(super) fn maintenance_window_view(&self, site: &SiteOverview) -> Option<SiteWindowView> {
-        let status = self.window_status(&site.name, &site.record).filter(|_| site.record.device.is_some())?;
+        let status = self.window_status(&site.name, &site.record).filter(|_| site.record.is_target())?;
         Some(SiteWindowView {
             opens: status.next_opening_ms().map(timestamp),
             waiting: self.window_blocking_site(site).is_some(),

@@ -38,6 +38,9 @@ pub struct CrashSeries {
     last_s: u64,
     /// The time between the last two crashes.
     interval_s: u64,
+    /// Whether the hub's definitions are new, and their rollout has not completed.
+    #[serde(skip)]
+    pub is_during_trial: bool,
 }
 
 impl CrashSeries {
@@ -46,12 +49,13 @@ impl CrashSeries {
     pub fn with_crash(self, now: Duration) -> CrashSeries {
         let interval_s = now.as_secs().saturating_sub(self.last_s);
         let earlier = if interval_s < CRASH_INTERVAL_MAX.as_secs() { self.count } else { 0 };
-        CrashSeries { count: earlier.saturating_add(1), last_s: now.as_secs(), interval_s }
+        CrashSeries { count: earlier.saturating_add(1), last_s: now.as_secs(), interval_s, ..self }
     }
 
-    /// The number of crashes to report as a problem. A single crash is not reported.
+    /// The number of crashes to report as a problem. A single crash is reported only during a trial, so that
+    /// the rollout's gate fails.
     pub fn reported_count(self) -> Option<u32> {
-        Some(self.count).filter(|count| *count > 1)
+        Some(self.count).filter(|count| *count > 1 || *count == 1 && self.is_during_trial)
     }
 
     /// How long the restarted agent must run to show that the crashes have ended.

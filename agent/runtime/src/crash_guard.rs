@@ -71,8 +71,11 @@ fn lock_crash_guard() -> Option<MutexGuard<'static, CrashGuard>> {
 }
 
 /// Starts the crash guard, which keeps its record file in `data_dir`. Returns false if another agent is running
-/// there. Does blocking I/O.
+/// there. The directory must exist, so call this again after creating it. Does blocking I/O.
 pub fn start(data_dir: &Path) -> bool {
+    if GUARD.get().is_some() {
+        return true;
+    }
     match CrashGuard::open(data_dir) {
         Ok(guard) => {
             if guard.probation_end.is_some() {

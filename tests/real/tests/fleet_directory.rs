@@ -119,7 +119,10 @@ fn a_fleet_directory_is_previewed_by_fleet_plan_and_stored_by_fleet_apply() {
     );
 
     write(&Path::new(&path).join("fleet.hcl"), r#"site "typo" { keys "c/" {} }"#);
-    assert_exit_code_and_output(fleet(&["apply"]), 1, &["- key c/price (1 site: shop)", "pass -allow-empty"]);
+    assert_exit_code_and_output(fleet(&["apply"]), 1, &["selects nothing", "pass -allow-empty"]);
+    assert_exit_code_and_output(fleet(&["plan", "-allow-empty"]), 0, &["- key c/price (1 site: shop)"]);
+    write(&Path::new(&path).join("fleet.hcl"), r#"site "typo" { keys "c/" {} } assignment "all" {}"#);
+    assert_exit_code_and_output(fleet(&["apply"]), 1, &["removes every item", "pass -allow-empty"]);
     assert_exit_code_and_output(
         run_lictor(shop.address, "", &["fleet", "apply", &path]),
         1,
@@ -142,7 +145,10 @@ fn only_one_fleet_apply_succeeds_when_several_run_concurrently() {
     let agents: Vec<Agent> = addresses.iter().enumerate().map(start).collect();
     let directory = |index: usize| -> PathBuf {
         let root = disk.path().join(format!("fleet{index}"));
-        write(&root.join("fleet.hcl"), r#"assignment "all" { keys "c/" { source = "files" } }"#);
+        write(
+            &root.join("fleet.hcl"),
+            r#"assignment "all" { datacenters = { name = "*" } keys "c/" { source = "files" } }"#,
+        );
         write(&root.join("files/own"), vec![index as u8; 400_000]);
         write(&root.join("files/shared"), vec![9; 400_000]);
         (0..300).for_each(|key| write(&root.join(format!("files/small/{key}")), key.to_string()));

@@ -72,3 +72,16 @@ fn a_datacenter_behind_nat_reconnects_soon_after_a_short_or_long_outage() {
         scenarios::reconnection(Duration::from_secs(outage), Duration::from_secs(limit)).assert_passed();
     }
 }
+
+#[test]
+fn rollouts_reach_30_datacenters_and_their_sites_through_lost_leaders_a_partition_and_a_new_primary() {
+    Seeds { ci: 1, all: 10 }.assert_all_pass(|seed| sim::datacenter_loss::rollouts::run(seed, 30));
+}
+
+#[test]
+fn a_revision_adds_at_most_a_tenth_to_the_traffic_of_an_idle_federation() {
+    let time = std::time::Duration::from_secs(1_800);
+    let without = sim::datacenter_loss::idle_traffic(1, time).unwrap();
+    let with = sim::datacenter_loss::rollouts::idle_traffic_with_revision(1, time).unwrap();
+    assert!(with <= without + without / 10, "{with} bytes instead of {without}");
+}

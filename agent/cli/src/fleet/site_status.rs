@@ -152,7 +152,7 @@ fn format_site_revision(site: &SiteDetails) -> String {
     }
 }
 
-fn describe_problem(Problem { kind, node, service, name, .. }: &Problem) -> String {
+pub(super) fn describe_problem(Problem { kind, node, service, name, .. }: &Problem) -> String {
     let service = if service.is_empty() { String::new() } else { format!(" of service {service}") };
     match name.as_str() {
         "" => format!("node {node}"),
@@ -180,8 +180,10 @@ fn describe_revert(report: &ReportDetails) -> Option<String> {
 }
 
 /// The current health, and what an offline site reported last.
-fn format_health(SiteWithHealth { site, current_health, .. }: &SiteWithHealth) -> String {
+pub(super) fn format_health(SiteWithHealth { site, current_health, .. }: &SiteWithHealth) -> String {
+    let is_starting = site.report.as_ref().is_some_and(|report| report.applied_revision > 0 && !report.converged);
     match (site.status, site.health, current_health.as_str()) {
+        (SiteStatus::Online, Health::Passing, "" | "passing") if is_starting => "starting".to_owned(),
         (SiteStatus::Offline, Health::Warning | Health::Failing, "" | "unknown") => {
             format!("unknown (was {})", site.health.name())
         }
@@ -196,6 +198,7 @@ fn site_table_row(view @ SiteWithHealth { site, .. }: &SiteWithHealth) -> Vec<St
     let others = site.pending.iter().filter(|pending| Some(*pending) != device);
     let mut notes: Vec<String> =
         others.map(|pending| format!("new device at {} awaits approval", pending.address)).collect();
+    notes.extend(Some(view.offline_reason.clone()).filter(|reason| !reason.is_empty()));
     notes.extend(site.duplicate.map(|address| format!("duplicate device at {address} uses this site's key")));
     notes.extend(site.window.as_ref().and_then(site_window_note));
     if let Some(report) = &site.report {
@@ -260,7 +263,8 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
 
 fn format_site_details(view @ SiteWithHealth { site, .. }: &SiteWithHealth) -> String {
     let describe = |DeviceView { fingerprint, node, version, address, since, .. }: &DeviceView| {
-        format!("{fingerprint} (node {node}, version {version}, at {address}, since {since})")
+        let server = format!("node {node}, version {version}, at {address}, since {since}");
+        if fingerprint.is_empty() { server } else { format!("{fingerprint} ({server})") }
     };
     let report = site.report.as_ref();
     let starting = if report.is_some_and(|report| !report.converged) { ", still starting on some nodes" } else { "" };
@@ -268,6 +272,7 @@ fn format_site_details(view @ SiteWithHealth { site, .. }: &SiteWithHealth) -> S
         ("Name", Some(site.name.clone())),
         ("Status", Some(site.status.name().to_owned())),
         ("Since", site.since.clone()),
+        ("Reason", Some(view.offline_reason.clone()).filter(|reason| !reason.is_empty())),
         ("Labels", Some(format_labels(&site.labels))),
         ("Device", site.device.as_ref().map(describe)),
         ("Invitation", site.device.as_ref().and_then(|device| device.invitation.clone())),

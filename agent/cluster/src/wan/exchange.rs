@@ -70,6 +70,8 @@ pub enum WanRequest<'a> {
     CheckName(String),
     /// The only request of a connection on which a secondary datacenter fetches its tokens.
     Enroll(Box<WanInvitation>),
+    /// A stream between a hub and a datacenter that it manages. The payload says what for, and both sides then send.
+    Fleet,
 }
 
 impl WanRequest<'_> {

@@ -85,6 +85,8 @@ enum DispatchOutcome {
     /// The request was relayed to another server. The first stream leads to the requester, and the second to that
     /// server.
     Relayed(Box<dyn Stream>, Box<dyn Stream>),
+    /// Like `Relayed`, but the requester keeps sending.
+    RelayedBothWays(Box<dyn Stream>, Box<dyn Stream>),
     /// The request opened a tunnel, whose data must be copied between the two streams.
     Tunnel(Box<dyn Stream>, Box<dyn Stream>, TunnelSlot),
     /// This server handles the request itself. The future produces the response, which must be sent on the stream.
@@ -104,6 +106,7 @@ async fn serve_request(
         DispatchOutcome::Relayed(asking, answering) => {
             Box::pin(relay(asking, answering, links.deps.serve.response_budget())).await
         }
+        DispatchOutcome::RelayedBothWays(asking, answering) => Box::pin(relay_both_ways(asking, answering)).await,
         DispatchOutcome::Tunnel(asking, answering, memory) => {
             Box::pin(copy_tunnel_data(asking, answering, memory)).await
         }
@@ -231,11 +234,13 @@ async fn read_and_dispatch_request(
         };
         return match passed {
             Ok((mut onward, tunnel)) => {
+                let is_two_way = matches!(asks, WanRequest::Fleet);
                 write_message(&mut onward, &RequestEnvelope { through: rest.to_vec(), asks }, &payload)
                     .await
                     .map_err(io_error_text)?;
                 Ok(match tunnel {
                     Some(memory) => DispatchOutcome::Tunnel(stream, onward, memory),
+                    None if is_two_way => DispatchOutcome::RelayedBothWays(stream, onward),
                     None => DispatchOutcome::Relayed(stream, onward),
                 })
             }
@@ -258,6 +263,10 @@ async fn read_and_dispatch_request(
             }
             _ => _ = keep_alive::answer_ping(&payload, stream).await.map_err(io_error_text)?,
         },
+        WanRequest::Fleet => Arc::clone(&links.fleet)
+            .serve_datacenter(Arc::clone(links), payload, stream)
+            .await
+            .map_err(io_error_text)?,
         WanRequest::Datacenters => sharing::publish(links, &payload, stream).await.map_err(io_error_text)?,
         WanRequest::CheckName(name) => {
             write_message(&mut stream, &admission::check_name(links, &name), &[]).await.map_err(io_error_text)?
@@ -301,6 +310,21 @@ async fn read_and_dispatch_request(
 /// Resolves when the remote side has closed its half of the stream.
 pub async fn until_closed(from: &mut (impl AsyncRead + Unpin)) {
     while matches!(from.read(&mut [0; 16]).await, Ok(1..)) {}
+}
+
+/// Relays both directions until one of them ends.
+async fn relay_both_ways(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
+    let (mut question, mut to_asker) = tokio::io::split(asking);
+    let (mut reply, mut to_server) = tokio::io::split(answering);
+    let copied = tokio::select! {
+        biased;
+        copied = tokio::io::copy(&mut reply, &mut to_asker) => copied,
+        copied = tokio::io::copy(&mut question, &mut to_server) => copied,
+    };
+    // After a failed copy, dropping the stream resets it.
+    if copied.is_ok() {
+        let _ = to_asker.shutdown().await;
+    }
 }
 
 /// Relays the response until it ends or the requester cancels.

@@ -13,8 +13,12 @@ use agent_http::message::{Request, Response};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::WanTls;
 use agent_uplink::{Dialer, TrafficClass, Uplink};
+use agent_wan_rules::Server;
+use agent_wan_rules::pool::Status;
+use bytes::Bytes;
+use tokio::sync::watch;
 
-use super::exchange::SiblingRequest;
+use super::exchange::{SiblingRequest, WanRequest};
 use super::{DialFailureView, RemoteError};
 use crate::rpc::frame::ProxyAddress;
 
@@ -80,6 +84,14 @@ pub trait SiteConnections: Send + Sync {
         class: TrafficClass,
     ) -> BoxFuture<'_, io::Result<()>>;
 
+    /// Serves a stream that [`Links::open_fleet_stream`] has opened with `request`.
+    fn serve_datacenter(
+        self: Arc<Self>,
+        links: Arc<Links>,
+        request: Bytes,
+        stream: Box<dyn Stream>,
+    ) -> BoxFuture<'static, io::Result<()>>;
+
     /// Returns `ops` together with the history events that describe them.
     fn with_history_events(&self, ops: Vec<DocumentOp>) -> Vec<DocumentOp>;
 
@@ -119,4 +131,29 @@ pub trait SiteConnections: Send + Sync {
         route: SiteRoute<'a>,
         to: &'a ProxyAddress<'a>,
     ) -> BoxFuture<'a, Result<Box<dyn Stream>, RemoteError>>;
+}
+
+impl Links {
+    /// Opens a stream to the fleet of another server in the WAN pool, and sends `request` on it.
+    ///
+    /// # Errors
+    /// There is no working route to the server.
+    pub async fn open_fleet_stream(&self, server: &str, request: &[u8]) -> io::Result<Box<dyn Stream>> {
+        let path = self.best_path_to(server).ok_or(io::ErrorKind::NotConnected)?;
+        path.open(WanRequest::Fleet, request).await.map_err(io::Error::other)
+    }
+
+    /// The live servers of a datacenter to which this server has a route.
+    pub fn reachable_servers(&self, datacenter: &str) -> Vec<Server> {
+        let members = self
+            .members()
+            .into_iter()
+            .filter(|(server, status)| *status == Status::Alive && *server.datacenter == *datacenter);
+        members.map(|(server, _)| server).filter(|server| self.best_path_to(&server.name).is_some()).collect()
+    }
+
+    /// Returns a receiver that is notified when the members of the pool or the routes to them change.
+    pub fn watch_pool(&self) -> watch::Receiver<u64> {
+        self.changed.subscribe()
+    }
 }

@@ -283,6 +283,9 @@ async fn start_agent(
     };
     let StoredIdentity { node_id, expects_import } =
         data_directory::prepare(config, env).map_err(StartFailure::of_data)?;
+    if let Some(data_dir) = config.data_dir.as_ref().filter(|_| prepared.owns_data_dir) {
+        crash_guard::start(data_dir);
+    }
     if let Some(name) = banner.take() {
         log.print(&banner::banner_text(name, config, &node_id));
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));

@@ -315,6 +315,7 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
         plugin_trust: api.limits.plugin_trust.clone(),
         memory: api.shedding.data.clone(),
     };
+    running.spawn_until_stopped(Arc::clone(&api.fleet).run_tasks(api.gossip.clone()));
     running.spawn_until_stopped(Arc::clone(&api.fleet.receiver).apply_desired_state());
     running.spawn_until_stopped(Arc::clone(&api.fleet.releases).maintain_release_files());
     running.spawn_until_stopped(Arc::clone(&api.replication).run(api.leader_scope(), copying));

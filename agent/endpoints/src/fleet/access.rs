@@ -1,20 +1,27 @@
 //! Authorizes a caller that lacks `acl:write` but has a `fleet` or `rollout` ACL rule. The authorization logic is in
 //! [`agent_fleet_rules::access`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_api::definition::{self, Defaults};
-use agent_core::acl::ResolvedToken;
+use agent_core::acl::record::Record;
+use agent_core::acl::resolve::{TokenResolutionContext, resolve};
 use agent_core::acl::rules::ResourceKind;
+use agent_core::acl::{DefaultPolicy, ResolvedToken};
 use agent_core::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::bundle::RevisionId;
+use agent_core::state::tables::Collection;
+use agent_fleet_records::datacenters::DatacenterTargets;
+use agent_fleet_records::desired::plan::changed_assignments;
 use agent_fleet_records::desired::{Definition, ItemKind, Revision, RevisionRecords, store};
 use agent_fleet_records::release::ReleasePart;
 use agent_fleet_rules::access::{RequiredPermission, RevisionItemAuthorizer, has_policy_changes};
 use agent_fleet_rules::rollout::operations::RolloutError;
 use agent_http::message::authorize::{Access, Resource, permission_denied_error};
 use agent_http::message::{ApiError, Request};
+use agent_wan_rules::replication::records::is_local_token;
 
 use super::blob::spawn_blocking_if_large;
 use super::rollout::api_error;
@@ -31,7 +38,14 @@ impl UnprivilegedCaller {
     /// `role` is the kind of ACL rule that the route requires: `fleet` or `rollout`. A caller that has neither
     /// `acl:write` nor a rule of that kind is denied.
     pub fn of(request: &Request, role: ResourceKind) -> Result<Option<UnprivilegedCaller>, ApiError> {
-        match request.permissions_to_enforce()?.filter(|token| !token.rights.allows(Access::Write, Resource::Acl)) {
+        UnprivilegedCaller::with_token(request.permissions_to_enforce()?, role)
+    }
+
+    fn with_token(
+        token: Option<&Arc<ResolvedToken>>,
+        role: ResourceKind,
+    ) -> Result<Option<UnprivilegedCaller>, ApiError> {
+        match token.filter(|token| !token.rights.allows(Access::Write, Resource::Acl)) {
             Some(token) if !token.rights.has_rule(role) => Err(permission_denied_error(format!(
                 "the token lacks permission '{}:write' or 'acl:write'",
                 role.resource_keyword()
@@ -90,6 +104,67 @@ impl UnprivilegedCaller {
             Err(permission_denied_error("the token may not read any item with this content"))
         }
     }
+}
+
+/// Authorizes replacing the revision `from` with `to` in the other datacenters that this changes. The token must
+/// permit the change in each of them, as it would have to if that datacenter were the hub.
+///
+/// `role` is [`ResourceKind::Rollout`] for an undo, which needs no permissions for the items.
+pub(super) async fn authorize_in_other_datacenters(
+    api: &ServerApi,
+    request: &Request,
+    role: ResourceKind,
+    [from, to]: [RevisionId; 2],
+) -> Result<(), ApiError> {
+    if request.permissions_to_enforce()?.is_none() || api.store.read(State::selected_datacenters_index) == 0 {
+        return Ok(());
+    }
+    let own = api.identity.datacenter.clone();
+    let secret = request.authorizer.token().to_owned();
+    let now_ms = api.env.clock.wall_ms();
+    let authorize = move |state: &State| {
+        let revisions = [stored_revision(state, from)?, stored_revision(state, to)?];
+        let mut authorized = BTreeSet::new();
+        for datacenter in other_changed_datacenters(state, &revisions, &own) {
+            let denied = |why: &str| {
+                permission_denied_error(format!("the revision selects the datacenter {datacenter:?}, where {why}"))
+            };
+            let is_global =
+                Record::by_name(state, Collection::AclToken, &secret).is_some_and(|token| !is_local_token(&token));
+            // The hub does not know the default policy of another datacenter.
+            let context = TokenResolutionContext { datacenter: datacenter.clone(), default: DefaultPolicy::Deny };
+            let token = resolve(state, &secret, now_ms, &context).filter(|_| is_global);
+            let token = Arc::new(token.ok_or_else(|| denied("the token is not valid: use a global token"))?);
+            if !authorized.insert(token.mark) {
+                continue;
+            }
+            let resource = if role == ResourceKind::Rollout { Resource::Rollout } else { Resource::Fleet };
+            let caller = UnprivilegedCaller::with_token(Some(&token), role)
+                .ok()
+                .filter(|_| token.rights.allows(Access::Write, resource));
+            let caller = caller
+                .ok_or_else(|| denied(&format!("the token lacks permission '{}:write'", role.resource_keyword())))?;
+            if let Some(caller) = caller.filter(|_| role == ResourceKind::Fleet) {
+                let change = caller.authorizer(state).authorize_change(&revisions[0], &revisions[1]);
+                change.map_err(|error| denied(&error.to_string()))?;
+            }
+        }
+        Ok(())
+    };
+    spawn_blocking_if_blobs_are_large(api, authorize).await?
+}
+
+/// The members of the federation that the changed assignments select. A pattern stands for the members that join later,
+/// in which only policies without `Datacenters` are sure to apply.
+fn other_changed_datacenters(state: &State, [from, to]: &[Revision; 2], own: &str) -> BTreeSet<String> {
+    let changed = changed_assignments(from, to).into_iter().flatten().flatten();
+    let patterns: BTreeSet<&str> =
+        changed.flat_map(|assignment| assignment.datacenters.values()).map(String::as_str).collect();
+    let mut names = state.selectable_datacenters(own);
+    names.retain(|name| patterns.iter().any(|pattern| agent_compat::go::matches(pattern, name)));
+    names.extend(patterns.into_iter().map(str::to_owned));
+    names.remove(own);
+    names
 }
 
 /// Whether two stored revisions differ in their ACL policies.

@@ -23,13 +23,13 @@ use crate::write::update_documents_with_retry;
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/blob/" => download)
         .with_permission(Access::Read, Resource::Fleet)
-        .with_serving_location(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Hub),
     route!(PUT "/v1/fleet/blob/" => upload)
         .with_permission(Access::Write, Resource::Fleet)
-        .with_serving_location(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Hub),
     route!(PUT "/v1/fleet/blobs" => upload_small_blobs)
         .with_permission(Access::Write, Resource::Fleet)
-        .with_serving_location(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Hub),
 ];
 
 /// Runs `work` on the current state. Uses a blocking thread if `work` reads more than `CHUNK_BYTES`. The caller passes

@@ -11,6 +11,7 @@ use agent_core::digest::Digest;
 use agent_core::labels::is_valid_name;
 use agent_core::signature::{self, PublicKey};
 use agent_core::state::blob::BlobRef;
+use agent_fleet_records::applied::query::check_query;
 use agent_fleet_records::desired::check::check_node_selector;
 use agent_fleet_records::desired::placeholder::PlaceholderText;
 use agent_fleet_records::desired::{Assignment, Definition, Item, ItemKind, PolicyItem, Revision};
@@ -18,6 +19,7 @@ use agent_local::plugin::settings::{self, PluginOrigin};
 use agent_local::plugin::trust::{parse_sig_file, signature_error_message};
 use agent_node_rules::health::spec::{CheckKind, CheckSpec};
 use agent_node_rules::plugin::release::{Release, storage_name_for_releases};
+use agent_query_rules::prepared::Query;
 use agent_wasm::Host;
 use serde_json::{Map, Value};
 
@@ -178,6 +180,17 @@ pub fn check_policy(policy: &PolicyItem) -> Result<(), String> {
     rules::validate(&policy.rules, RuleSyntax::Current).map_err(|error| error.to_string())
 }
 
+/// Decodes and validates the body of a `query` block, which has the fields of the HTTP API.
+///
+/// # Errors
+/// The query is invalid.
+pub fn decode_query_block(name: &str, body: &serde_json::Value) -> Result<Query, String> {
+    let query =
+        crate::query::body::decode(body, agent_api::definition::Source::File).map_err(|error| error.to_string())?;
+    check_query(name, &query).map_err(|error| error.to_string())?;
+    Ok(query)
+}
+
 /// Returns a warning for each ACL policy in `revision` whose rules name an unknown resource. Identical policies get one
 /// warning.
 pub(super) fn policy_warnings(revision: &Revision, content: impl Fn(&BlobRef) -> Option<Vec<u8>>) -> Vec<String> {
@@ -322,6 +335,8 @@ fn check_item_content(
     match item.kind {
         ItemKind::Prefix | ItemKind::Key | ItemKind::PluginSignature => Ok(()),
         ItemKind::Policy => check_policy(&serde_json::from_slice(&bytes).map_err(malformed)?),
+        ItemKind::Query => check_query(&item.name, &serde_json::from_slice(&bytes).map_err(malformed)?)
+            .map_err(|error| error.to_string()),
         ItemKind::PluginFile => {
             let signature = role.signature.as_ref().map(read).transpose()?;
             check_plugin_file(&bytes, signature.as_deref(), role.file.map(|file| file.digest), trusted)

@@ -13,13 +13,14 @@ use agent_http::message::{ApiError, Request, Response};
 
 use crate::ServerApi;
 use crate::read::{ReadOptions, read};
-use crate::routes::{Route, route};
+use crate::routes::{Route, ServingLocation, route};
 use crate::write::update_documents_with_retry;
 
 const LIMIT_DEFAULT: usize = 100;
 
-pub(crate) const ROUTES: &[Route] =
-    &[route!(GET "/v1/fleet/history" => list).with_permission(Access::Read, Resource::Rollout)];
+pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/fleet/history" => list)
+    .with_permission(Access::Read, Resource::Rollout)
+    .with_serving_location(ServingLocation::Hub)];
 
 fn number_parameter<T: FromStr>(request: &Request, name: &str) -> Result<Option<T>, ApiError> {
     let number = request.parameter(name).map(str::parse).transpose();
@@ -70,7 +71,7 @@ pub(crate) async fn update_documents_and_record_history<Ops: IntoIterator<Item =
 /// restore replaces the whole state.
 pub(crate) async fn record_restore(api: &ServerApi, request: &Request) {
     let event = |state: &State| -> Result<Vec<DocumentOp>, ApiError> {
-        if !state.is_hub() {
+        if !state.is_hub() && state.rollout_head().is_none() {
             return Ok(Vec::new());
         }
         let stable = state.rollout_head().map(|head| head.stable);

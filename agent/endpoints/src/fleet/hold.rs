@@ -2,12 +2,14 @@
 
 use agent_api::hold::{ConfirmEffect, HeldSite, HoldView};
 use agent_api::site::timestamp;
+use agent_core::acl::rules::ResourceKind;
 use agent_core::state::State;
 use agent_fleet_records::rollout::{HoldRecord, RolloutRecords};
 use agent_fleet_rules::rollout::operations;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
+use super::access::authorize_in_other_datacenters;
 use super::history::update_documents_and_record_history;
 use super::rollout::api_error;
 use crate::ServerApi;
@@ -15,10 +17,12 @@ use crate::read::{ReadOptions, barrier};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/rollout/hold" => show_delivery_hold).with_permission(Access::Read, Resource::Rollout),
+    route!(GET "/v1/fleet/rollout/hold" => show_delivery_hold)
+        .with_permission(Access::Read, Resource::Rollout)
+        .with_serving_location(ServingLocation::Hub),
     route!(PUT "/v1/fleet/rollout/confirm" => confirm_restored_revision)
         .with_permission(Access::Write, Resource::Fleet)
-        .with_serving_location(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Hub),
 ];
 
 async fn show_delivery_hold(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -49,6 +53,10 @@ async fn confirm_restored_revision(api: &ServerApi, request: &Request) -> Result
     let revision = request.parameter("revision").and_then(|text| text.parse().ok());
     let revision =
         revision.ok_or_else(|| ApiError::bad_request("the ?revision= parameter must be the stable revision"))?;
+    api.server().barrier().await?;
+    if api.store.read(State::rollout_head).is_some_and(|head| head.stable == revision) {
+        authorize_in_other_datacenters(api, request, ResourceKind::Fleet, [0, revision]).await?;
+    }
     update_documents_and_record_history(api, request, |state| {
         operations::confirm_restored_revision(state, revision).map_err(api_error)
     })

@@ -3,6 +3,7 @@
 mod access;
 pub(crate) mod blob;
 pub mod content;
+pub(crate) mod datacenters;
 pub mod definitions;
 pub(crate) mod history;
 pub(crate) mod hold;
@@ -16,6 +17,7 @@ pub(crate) mod rollout;
 pub(crate) mod site;
 pub(crate) mod window;
 
+pub(crate) use datacenters::forward_to_hub;
 pub use node::SiteNode;
 pub use site::diagnostics::DiagnosticsState;
 pub use site::diagnostics::broken::diagnose_stopped_server;

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use agent_api::revision::{MissingBlob, RevisionRequest};
 use agent_compat::json::DecodeError;
 use agent_core::acl::rules::ResourceKind;
+use agent_core::labels::datacenter_labels;
 use agent_core::signature::PublicKey;
 use agent_core::state::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::state::restore::issued_ids::{newest_revision_id, next_revision_id};
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
+use agent_fleet_records::datacenters::op_to_add_selected_datacenters;
 use agent_fleet_records::desired::check::{self, LabelsBySite};
 use agent_fleet_records::desired::limits::{MANIFEST_BYTES_MAX, blob_storage_bytes};
 use agent_fleet_records::desired::store::{self, GarbageCollection, STORE_BYTES_MAX};
@@ -30,19 +32,22 @@ use hyper::StatusCode;
 use super::access::UnprivilegedCaller;
 use super::blob::{reject_upload_at_site, run_blob_sweep, spawn_blocking_if_large};
 use super::content;
+use super::datacenters::selectable_datacenters;
 use super::history::history_event_origin;
 use crate::ServerApi;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/revisions" => list).with_permission(Access::Read, Resource::Operator),
+    route!(GET "/v1/fleet/revisions" => list)
+        .with_permission(Access::Read, Resource::Operator)
+        .with_serving_location(ServingLocation::Hub),
     route!(GET "/v1/fleet/revision/" => show)
         .with_permission(Access::Read, Resource::Fleet)
-        .with_serving_location(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Hub),
     route!(PUT "/v1/fleet/revision" => create)
         .with_permission(Access::Write, Resource::Fleet)
-        .with_serving_location(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Hub),
 ];
 
 /// The maximum number of errors in one response.
@@ -78,6 +83,9 @@ struct RevisionSubmission {
     accessor: String,
     caller: Option<UnprivilegedCaller>,
     trusted: Vec<PublicKey>,
+    /// The datacenters that the revision can select.
+    datacenters: BTreeSet<String>,
+    can_servers_handle_datacenters: bool,
     now_ms: u64,
 }
 
@@ -102,7 +110,17 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let trusted = api.limits.plugin_trust.clone();
     let now_ms = api.env.clock.wall_ms();
     let caller = UnprivilegedCaller::of(request, ResourceKind::Fleet)?;
-    let submission = Arc::new(RevisionSubmission { request: body, accessor, caller, trusted, now_ms });
+    let datacenters = api.store.read(|state| selectable_datacenters(api, state));
+    let can_servers_handle_datacenters = api.fleet.can_servers_handle_datacenters(&api.gossip);
+    let submission = Arc::new(RevisionSubmission {
+        request: body,
+        accessor,
+        caller,
+        trusted,
+        datacenters,
+        can_servers_handle_datacenters,
+        now_ms,
+    });
     let bytes = api.store.read(store::stored_bytes);
     let header = loop {
         let submission = Arc::clone(&submission);
@@ -171,7 +189,8 @@ impl RevisionSubmission {
             newest.id != head.rollout.to
                 && *newest == RevisionHeader { id: newest.id, created_ms: newest.created_ms, ..header.clone() }
         });
-        let ops = store::ops_to_put_revision(state, &header);
+        let mut ops = store::ops_to_put_revision(state, &header);
+        ops.extend(op_to_add_selected_datacenters(state, &revision));
         let warnings = content::policy_warnings(&revision, |blob| state.blob(blob));
         Ok(stable.or(repeated).map_or(SubmissionStep::Store(header, ops, warnings), SubmissionStep::Exists))
     }
@@ -188,7 +207,19 @@ impl RevisionSubmission {
         if revision.items().next().is_none() && !self.request.allow_empty {
             return Err(ApiError::bad_request("the revision has no items: set AllowEmpty to store it anyway"));
         }
-        fail_if_any_errors(check::check(&revision, &labels_by_site(state)))?;
+        if self.datacenters.is_empty() && revision.datacenter_patterns().next().is_some() {
+            return Err(ApiError::bad_request(
+                "only the primary datacenter can select datacenters: apply the directory there",
+            ));
+        }
+        if !self.can_servers_handle_datacenters && revision.datacenter_patterns().next().is_some() {
+            return Err(ApiError::bad_request(
+                "to select datacenters, first upgrade all servers of this one to lictor 0.12",
+            ));
+        }
+        let mut targets = labels_by_site(state);
+        targets.extend(self.datacenters.iter().map(|name| (name.clone(), datacenter_labels())));
+        fail_if_any_errors(check::check(&revision, &targets))?;
         Ok(revision)
     }
 }

@@ -19,7 +19,8 @@ use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::access::{UnprivilegedCaller, policies_differ};
+use super::access::{UnprivilegedCaller, authorize_in_other_datacenters, policies_differ};
+use super::datacenters::reject_first_stages_of_new_primary;
 use crate::ServerApi;
 use crate::fleet::history::update_documents_and_record_history;
 use crate::read::{ReadOptions, read};
@@ -28,11 +29,13 @@ use crate::routes::{Route, ServingLocation, route};
 const FAILED_SITES_MAX: usize = 100;
 
 const fn route_requiring_write(resource: Resource<'static>, route: Route) -> Route {
-    route.with_permission(Access::Write, resource).with_serving_location(ServingLocation::Ours)
+    route.with_permission(Access::Write, resource).with_serving_location(ServingLocation::Hub)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/rollout" => show).with_permission(Access::Read, Resource::Rollout),
+    route!(GET "/v1/fleet/rollout" => show)
+        .with_permission(Access::Read, Resource::Rollout)
+        .with_serving_location(ServingLocation::Hub),
     route_requiring_write(Resource::Fleet, route!(PUT "/v1/fleet/rollout" => start)),
     route_requiring_write(Resource::Rollout, route!(PUT "/v1/fleet/rollout/pause" => pause)),
     route_requiring_write(Resource::Fleet, route!(PUT "/v1/fleet/rollout/resume" => resume)),
@@ -88,9 +91,13 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     let (stages, policy) = PolicyText::from(&body).parse().map_err(ApiError::bad_request)?;
     let start = StartRequest { revision: body.revision, base: body.base, stages, policy, is_emergency: body.emergency };
     let caller = UnprivilegedCaller::of(request, ResourceKind::Fleet)?;
+    api.server().barrier().await?;
     if let Some(caller) = &caller {
-        api.server().barrier().await?;
         caller.authorize_revision_change(api, start.base, start.revision).await?;
+    }
+    authorize_in_other_datacenters(api, request, ResourceKind::Fleet, [start.base, start.revision]).await?;
+    if start.base == 0 && !start.stages.is_empty() {
+        reject_first_stages_of_new_primary(api)?;
     }
     let sites = api.fleet.sites_for_rollout();
     let now_ms = api.env.clock.wall_ms();
@@ -132,11 +139,12 @@ async fn expedite(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 /// Applies an action that sends the revision to more sites. The caller therefore needs the same permissions as for
 /// starting the rollout.
 async fn resume_or_expedite_rollout(api: &ServerApi, request: &Request, action: Action) -> Result<Response, ApiError> {
-    let Some(caller) = UnprivilegedCaller::of(request, ResourceKind::Fleet)? else {
-        return apply_rollout_action(api, request, action, |_| Ok(())).await;
-    };
+    let caller = UnprivilegedCaller::of(request, ResourceKind::Fleet)?;
     let authorized = latest_rollout(api).await?;
-    caller.authorize_revision_change(api, authorized.from, authorized.to).await?;
+    if let Some(caller) = caller {
+        caller.authorize_revision_change(api, authorized.from, authorized.to).await?;
+    }
+    authorize_in_other_datacenters(api, request, ResourceKind::Fleet, [authorized.from, authorized.to]).await?;
     apply_rollout_action(api, request, action, |latest| require_same_rollout(&authorized, latest)).await
 }
 
@@ -147,11 +155,10 @@ async fn resume_or_expedite_rollout(api: &ServerApi, request: &Request, action: 
 /// One case needs `acl:write`: undoing a finished rollout that changed an ACL policy. That could bring back revoked
 /// permissions.
 async fn undo(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    if UnprivilegedCaller::of(request, ResourceKind::Rollout)?.is_none() {
-        return apply_rollout_action(api, request, Action::Undo, |_| Ok(())).await;
-    }
+    let caller = UnprivilegedCaller::of(request, ResourceKind::Rollout)?;
     let authorized = latest_rollout(api).await?;
-    let changes_policies = policies_differ(api, authorized.from, authorized.to).await?;
+    authorize_in_other_datacenters(api, request, ResourceKind::Rollout, [authorized.from, authorized.to]).await?;
+    let changes_policies = caller.is_some() && policies_differ(api, authorized.from, authorized.to).await?;
     let authorize = |latest: &Rollout| match changes_policies && latest.phase == Phase::Complete {
         true => {
             Err(permission_denied_error("undoing a complete rollout that changed an ACL policy needs acl = \"write\""))

@@ -11,11 +11,13 @@ use crate::read::{ReadOptions, barrier};
 use crate::routes::{Route, ServingLocation, route};
 
 const fn route_requiring_operator_write(route: Route) -> Route {
-    route.with_permission(Access::Write, Resource::Operator).with_serving_location(ServingLocation::Ours)
+    route.with_permission(Access::Write, Resource::Operator).with_serving_location(ServingLocation::Hub)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/sites/windows" => list).with_permission(Access::Read, Resource::Operator),
+    route!(GET "/v1/sites/windows" => list)
+        .with_permission(Access::Read, Resource::Operator)
+        .with_serving_location(ServingLocation::Hub),
     route_requiring_operator_write(route!(PUT "/v1/sites/window/" => write)),
     route_requiring_operator_write(route!(DELETE "/v1/sites/window/" => delete)),
 ];

@@ -63,17 +63,19 @@ const FAILOVER_TARGET_SCHEMA: SectionSchema =
 const DNS_SCHEMA: SectionSchema = SectionSchema("structs.QueryDNSOptions", "QueryDNSOptions.DNS", &["TTL"]);
 
 impl SectionSchema {
-    fn fields<'a>(&self, value: &'a Value) -> Result<Fields<'a>, DecodeError> {
+    fn fields<'a>(&self, value: &'a Value, source: Source) -> Result<Fields<'a>, DecodeError> {
         let SectionSchema(go_type, owner, members) = self;
         reject_other_namespace_in(value)?;
-        Ok(Fields::open(value, members, Source::Http, go_type)?.of(owner))
+        Ok(Fields::open(value, members, source, go_type)?.of(owner))
     }
 
     /// Returns the fields of this section, which is nested in `whole` under the key `name`. A missing section is empty.
     fn nested_fields<'a>(&self, whole: &Fields<'a>, name: &str) -> Result<Fields<'a>, DecodeError> {
         match whole.get(name) {
-            Some(value) if !value.is_object() => Err(whole.mismatch(value, name, self.0)),
-            part => self.fields(part.unwrap_or(&Value::Null)),
+            Some(value) if !value.is_object() && whole.source() == Source::Http => {
+                Err(whole.mismatch(value, name, self.0))
+            }
+            part => self.fields(part.unwrap_or(&Value::Null), whole.source()),
         }
     }
 }
@@ -82,8 +84,8 @@ impl SectionSchema {
 ///
 /// # Errors
 /// A field is unknown or has the wrong type.
-pub(super) fn decode(body: &Value) -> Result<Query, DecodeError> {
-    let fields = QUERY_SCHEMA.fields(body)?;
+pub(crate) fn decode(body: &Value, source: Source) -> Result<Query, DecodeError> {
+    let fields = QUERY_SCHEMA.fields(body, source)?;
     let template = TEMPLATE_SCHEMA.nested_fields(&fields, "Template")?;
     Ok(Query {
         id: fields.string("ID")?,
@@ -131,7 +133,7 @@ fn decode_failover_datacenters(failover: &Fields<'_>) -> Result<Option<Vec<Strin
     };
     let targets: Vec<String> = targets
         .iter()
-        .map(|target| FAILOVER_TARGET_SCHEMA.fields(target)?.string("Datacenter"))
+        .map(|target| FAILOVER_TARGET_SCHEMA.fields(target, failover.source())?.string("Datacenter"))
         .collect::<Result<_, _>>()?;
     Ok(if targets.is_empty() { named } else { Some(named.into_iter().flatten().chain(targets).collect()) })
 }
@@ -150,7 +152,7 @@ mod tests {
     #[test]
     fn failover_targets_are_decoded_into_an_ordered_list_of_datacenters() {
         let datacenters = |failover: Value| {
-            let query = decode(&json!({"Service": {"Service": "web", "Failover": failover}}));
+            let query = decode(&json!({"Service": {"Service": "web", "Failover": failover}}), Source::Http);
             query.map(|query| query.service.failover.datacenters).map_err(|error| error.http_text())
         };
         let named = |names: &[&str]| Ok(Some(names.iter().map(ToString::to_string).collect()));

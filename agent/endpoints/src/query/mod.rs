@@ -1,7 +1,8 @@
 //! `/v1/query`: manages and executes prepared queries, with failover to other datacenters.
 
-mod body;
+pub(crate) mod body;
 
+use agent_api::definition::Source;
 use agent_cluster::wan::QueryClient;
 use agent_compat::go::{StrconvError, strconv_error, uuid_error};
 use agent_core::split_mix::shuffle;
@@ -159,7 +160,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 /// Decodes the query in the request body.
 fn query_from_body(request: &Request) -> Result<Query, ApiError> {
-    Ok(body::decode(&parse_json_body(&request.body)?)?)
+    Ok(body::decode(&parse_json_body(&request.body)?, Source::Http)?)
 }
 
 /// Looks up a query by ID or name.

@@ -268,6 +268,11 @@ async fn run(api: &Api, request: &mut Request, route: &Route, place: &Place) -> 
                 return Box::pin(server.forward_to_primary(&primary, request)).await;
             }
         }
+        Place::Hub => {
+            if let Some(answered) = Box::pin(crate::fleet::forward_to_hub(server, request)).await {
+                return answered;
+            }
+        }
         Place::Leader => {
             if let Some(answered) = Box::pin(server.forward_to_leader(request)).await {
                 return answered;

@@ -18,6 +18,8 @@ pub(super) enum Place {
     Leader,
     /// In the primary datacenter if that owns the record, and otherwise on any server. Only the current state tells.
     RecordOwner,
+    /// On a server that knows the targets of this datacenter's fleet, which can be in the primary datacenter.
+    Hub,
     /// In this other datacenter, which authorizes the request with its own tokens.
     Datacenter(String),
     /// At this peer, once a server has authorized the request.
@@ -52,6 +54,7 @@ pub(super) fn place_of(request: &Request, route: &Route, datacenter: &str) -> Re
     Ok(match (peer, route.reach, route.kind) {
         (Some(peer), ..) => Place::Peer(peer.to_owned()),
         (_, ServingLocation::Leader, _) => Place::Leader,
+        (_, ServingLocation::Hub, _) => Place::Hub,
         (_, ServingLocation::Primary, _) | (_, _, RouteKind::OwnToken | RouteKind::AclRecord(Some(_))) => {
             Place::RecordOwner
         }
@@ -108,6 +111,7 @@ mod tests {
             ("PUT /v1/catalog/register?dc=south", Ok(Place::AnyServer)),
             ("PUT /v1/operator/invitation?dc=south", Err(500)),
             ("GET /v1/operator/autopilot/health", Ok(Place::Leader)),
+            ("PUT /v1/fleet/revision", Ok(Place::Hub)),
             ("PUT /v1/config", Ok(Place::RecordOwner)),
             ("GET /v1/acl/token/self", Ok(Place::RecordOwner)),
             ("GET /v1/health/service/web?peer=east", Ok(Place::Peer("east".into()))),

@@ -15,6 +15,7 @@ use agent_node_rules::plugin::release;
 use serde::de::DeserializeOwned;
 
 use super::definitions::DEFINITION_KINDS;
+use super::query::{InvalidQuery, check_query, is_query_name_taken};
 use super::{NamedDefinition, plan};
 use crate::desired::plugin_scope::declared_plugin;
 use crate::desired::{Bundle, ItemKind, Items, PolicyItem};
@@ -24,7 +25,24 @@ use crate::report::ReportedLimits;
 
 /// A function that validates a definition against the `fleet` block and the hub's permissions. The agent's
 /// configuration code provides the function, because only that code can decode all blocks.
-pub type DefinitionValidator = Arc<dyn Fn(&NamedDefinition, &HubPermissions) -> Result<(), String> + Send + Sync>;
+pub type DefinitionValidator =
+    Arc<dyn Fn(&NamedDefinition, &HubPermissions) -> Result<(), RejectedDefinition> + Send + Sync>;
+
+/// Why a node does not accept a definition.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct RejectedDefinition {
+    /// The text that the site reports.
+    pub reason: String,
+    /// The setting, in HCL, that the `fleet` block lacks. It quotes the definition, so a report must not contain it.
+    pub missing_setting: Option<String>,
+}
+
+impl From<String> for RejectedDefinition {
+    fn from(reason: String) -> RejectedDefinition {
+        RejectedDefinition { reason, missing_setting: None }
+    }
+}
 
 /// The permissions that `wan.hub_policy` grants to the hub. The default allows everything.
 #[derive(Clone, Default)]
@@ -77,6 +95,7 @@ impl HubPermissions {
             ItemKind::Prefix => self.require(Access::Write, Resource::KeyPrefix(name), "write on all keys below it"),
             ItemKind::Key => self.require(Access::Write, Resource::Key(name), "write on this key"),
             ItemKind::Policy => self.require(Access::Write, Resource::Acl, "acl = \"write\""),
+            ItemKind::Query => self.require(Access::Write, Resource::Query(name), "write on this query"),
             ItemKind::PluginFile | ItemKind::PluginSignature | ItemKind::Plugin => {
                 let key = plugin_key(if kind == ItemKind::Plugin { declared_plugin(name) } else { name });
                 self.require(Access::Write, Resource::Key(&key), &format!("write on the key {key}"))
@@ -99,6 +118,12 @@ pub enum RejectionCause {
     /// An ACL policy has the name of one of the site's own policies.
     #[error("the site has its own ACL policy with this name: rename one of the two policies")]
     PolicyNameTaken,
+    /// A prepared query has the name of one of the datacenter's own queries.
+    #[error("the datacenter has its own prepared query with this name: delete that query, or rename one of the two")]
+    QueryNameTaken,
+    /// A prepared query is invalid.
+    #[error(transparent)]
+    Query(#[from] InvalidQuery),
     /// The rules of an ACL policy are invalid.
     #[error(transparent)]
     Rules(#[from] RulesError),
@@ -108,9 +133,9 @@ pub enum RejectionCause {
     /// The content is missing or invalid.
     #[error(transparent)]
     Content(#[from] ContentError),
-    /// The [`DefinitionValidator`] rejected a definition with this message.
-    #[error("{0}")]
-    Definition(String),
+    /// The [`DefinitionValidator`] rejected a definition.
+    #[error(transparent)]
+    Definition(Box<RejectedDefinition>),
 }
 
 /// An item that a site does not accept.
@@ -166,7 +191,7 @@ impl<F: Fn(&BlobRef) -> Option<Vec<u8>>> ItemContentSource for F {
 /// Whether [`SiteLimits::check`] reads the content of items of this kind. The content of other items can be transferred
 /// after the validation.
 pub fn validation_needs_content(kind: ItemKind) -> bool {
-    DEFINITION_KINDS.contains(&kind) || matches!(kind, ItemKind::Policy | ItemKind::PluginSignature)
+    DEFINITION_KINDS.contains(&kind) || matches!(kind, ItemKind::Policy | ItemKind::Query | ItemKind::PluginSignature)
 }
 
 impl SiteLimits {
@@ -188,7 +213,7 @@ impl SiteLimits {
     pub fn check(&self, state: &State, bundle: &Bundle) -> Result<(), RejectedItem> {
         bundle.items.iter().try_for_each(|((kind, name), content)| {
             let checked = self.check_item(state, &bundle.items, (*kind, name), content);
-            let checked = checked.and_then(|()| check_policy_name_available(state, *kind, name));
+            let checked = checked.and_then(|()| check_name_available(state, *kind, name));
             checked.map_err(|cause| RejectedItem { kind: *kind, name: name.clone(), cause })
         })
     }
@@ -220,6 +245,7 @@ impl SiteLimits {
             ItemKind::Policy => {
                 Ok(validate(&decode_item_content::<PolicyItem>(source, content)?.rules, RuleSyntax::Current)?)
             }
+            ItemKind::Query => Ok(check_query(name, &decode_item_content(source, content)?)?),
             ItemKind::PluginFile => {
                 let signature = plugin_signature(source, items, name)?;
                 signature::check_file_signature(&content.digest, signature.as_ref(), &self.plugin_trust)
@@ -228,16 +254,22 @@ impl SiteLimits {
             ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => {
                 let named =
                     NamedDefinition { kind, name: name.to_owned(), definition: decode_item_content(source, content)? };
-                (self.definitions)(&named, &self.permissions).map_err(RejectionCause::Definition)
+                (self.definitions)(&named, &self.permissions)
+                    .map_err(|error| RejectionCause::Definition(Box::new(error)))
             }
         }
     }
 }
 
-fn check_policy_name_available(state: &State, kind: ItemKind, name: &str) -> Result<(), RejectionCause> {
-    let is_taken = kind == ItemKind::Policy
-        && Record::by_name(state, Collection::AclPolicy, name).is_some_and(|found| found.id != plan::policy_id(name));
-    if is_taken { Err(RejectionCause::PolicyNameTaken) } else { Ok(()) }
+fn check_name_available(state: &State, kind: ItemKind, name: &str) -> Result<(), RejectionCause> {
+    let is_own_policy = |found: Record| found.id != plan::policy_id(name);
+    match kind {
+        ItemKind::Policy if Record::by_name(state, Collection::AclPolicy, name).is_some_and(is_own_policy) => {
+            Err(RejectionCause::PolicyNameTaken)
+        }
+        ItemKind::Query if is_query_name_taken(state, name) => Err(RejectionCause::QueryNameTaken),
+        _ => Ok(()),
+    }
 }
 
 fn signature_error_message(error: SignatureError) -> String {

@@ -15,6 +15,7 @@ pub mod confirmation;
 mod definitions;
 pub mod limits;
 pub mod plan;
+pub mod query;
 pub mod replaced_keys;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::datacenters::DatacenterTargets;
 use crate::hub::HubRecords;
 
 pub use definitions::{AppliedDefinitions, NamedDefinition, NodeDefinitions};
@@ -137,6 +139,9 @@ impl AppliedRecords for State {
     }
 
     fn managing_hub(&self, configured: Option<&str>) -> Option<String> {
+        if let Some(hub) = self.datacenter_hub() {
+            return configured.is_none_or(|configured| configured == hub).then_some(hub);
+        }
         let hubs: Vec<&str> = self.hubs().map(|(name, _)| name).collect();
         if let Some(configured) = configured {
             return hubs.contains(&configured).then(|| configured.to_owned());

@@ -16,12 +16,14 @@ use agent_node_rules::plugin::release;
 use serde::Serialize;
 
 use super::limits::{ContentError, HubPermissions, decode_item_content, plugin_signature};
+use super::query::{put_query_op, query_id};
 use super::replaced_keys::ops_to_restore_keys;
 use super::{
     APPLIED_BUNDLE_DOCUMENT_ID, AppliedBundleRecord, ITEM_DOCUMENT_ID_PREFIX, PREVIOUS_BLOBS_DOCUMENT_ID,
     PreviousRevisionBlobs, confirmation, item_id,
 };
 use crate::applied::AppliedRecords;
+use crate::datacenters::DatacenterTargets;
 use crate::delivery::BundleVersion;
 use crate::desired::{Bundle, Item, ItemKind, Items, PolicyItem};
 use crate::evidence::{BUNDLE_CHANGE_DOCUMENT_ID, BundleChange};
@@ -30,7 +32,11 @@ use crate::hub::HubRecords;
 /// Returns the ID of a policy from a hub. The ID depends only on the name, so tokens stay linked even if the policy is
 /// removed and added again.
 pub(crate) fn policy_id(name: &str) -> String {
-    let hex = Digest::of(format!("lictor fleet policy\n{name}").as_bytes()).hex();
+    id_from_name("policy", name)
+}
+
+pub(super) fn id_from_name(kind: &str, name: &str) -> String {
+    let hex = Digest::of(format!("lictor fleet {kind}\n{name}").as_bytes()).hex();
     format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
 }
 
@@ -65,6 +71,7 @@ pub(super) fn ops_to_apply_bundle(
         match (kind, allowed.require_write_access(*kind, name)) {
             (ItemKind::Key, Ok(())) => ops.push(BundleOp::DeleteKey(name.clone())),
             (ItemKind::Policy, Ok(())) => ops.push(delete_record_op(Collection::AclPolicy, policy_id(name))),
+            (ItemKind::Query, Ok(())) => ops.push(delete_record_op(Collection::Query, query_id(name))),
             _ => {}
         }
     }
@@ -80,6 +87,7 @@ pub(super) fn ops_to_apply_bundle(
                 ops.push(BundleOp::PutKey(name.clone(), *content))
             }
             ItemKind::Policy => ops.extend(put_policy_op(state, name, decode_item_content(state, content)?)),
+            ItemKind::Query => ops.extend(put_query_op(state, name, decode_item_content(state, content)?)),
             _ => {}
         }
     }
@@ -94,7 +102,8 @@ pub(super) fn ops_to_apply_bundle(
 /// bundle. The bundle's KV keys, policies and plugin files stay at the site.
 pub fn command_to_delete_bundle_records(state: &State) -> Option<Command> {
     let hub = state.applied_bundle_record()?.hub;
-    if state.hubs().any(|(name, _)| name == hub) {
+    // A datacenter keeps the bundle of its former primary until the new one has a revision for it.
+    if state.hubs().any(|(name, _)| name == hub) || state.datacenter_hub().is_some() {
         return None;
     }
     let items = state
@@ -113,6 +122,7 @@ pub fn topics_of_bundle_items(bundle: &Bundle) -> Vec<Topic> {
         ItemKind::Prefix => Some(Topic::KvPrefix(name.clone())),
         ItemKind::Key if !prefixes.iter().any(|prefix| name.starts_with(*prefix)) => Some(Topic::KvKey(name.clone())),
         ItemKind::Policy => Some(Topic::documents(Collection::AclPolicy)),
+        ItemKind::Query => Some(Topic::documents(Collection::Query)),
         ItemKind::PluginFile => Some(Topic::PLUGINS),
         _ => None,
     });

@@ -4,7 +4,7 @@
 //! the key. Only a return to an earlier revision restores it: a later revision that drops the key means to delete it.
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use agent_core::digest::Digest;
 use agent_core::state::blob::{self, BlobRef};
@@ -52,14 +52,20 @@ fn manages(items: &Items, key: &str) -> bool {
         || items_of_kind(items, ItemKind::Prefix).any(|(prefix, _)| key.starts_with(prefix))
 }
 
-/// Returns the site's own keys that applying `bundle` would overwrite or delete.
+/// Returns the site's own keys that applying `bundle` would overwrite or delete, and whose current value is not saved.
 pub fn keys_replaced_by(state: &State, bundle: &Bundle) -> BTreeSet<String> {
     let before = state.applied_bundle().items;
     let added = |kind| items_of_kind(&bundle.items, kind).map(|(name, _)| name);
     let overwritten = added(ItemKind::Key).filter(|key| state.kv_get_ref(key).value.is_some());
     let pruned =
         added(ItemKind::Prefix).flat_map(|prefix| state.kv.entries_with_prefix(prefix)).map(|entry| &entry.key);
-    overwritten.chain(pruned).filter(|key| !manages(&before, key)).cloned().collect()
+    let saved: BTreeMap<String, ReplacedKey> = saved_keys(state).map(|saved| (saved.key.clone(), saved)).collect();
+    let is_saved = |key: &str| {
+        saved.get(key).zip(state.kv_get_ref(key).value).is_some_and(|(saved, entry)| {
+            (saved.revision, saved.flags, saved.content) == (bundle.revision, entry.flags, BlobRef::of(&entry.value))
+        })
+    };
+    overwritten.chain(pruned).filter(|key| !manages(&before, key) && !is_saved(key)).cloned().collect()
 }
 
 /// Returns the commands that save `key` before `revision` replaces it. The last one completes the copy.

@@ -8,12 +8,13 @@ use agent_core::acl::{Access, Resource};
 use agent_core::digest::Digest;
 use agent_core::signature::SigningKey;
 use agent_core::state::blob::{self, BlobRef, CHUNK_BYTES};
+use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::tables::Collection;
 use agent_core::state::test_harness::StateHarness;
 use agent_core::state::{Command, Reply};
 
 use super::limits::{HubPermissions, SiteLimits};
-use super::{plan, transfer};
+use super::{plan, replaced_keys, transfer};
 use crate::applied::{AppliedDefinitions, AppliedRecords, item_id};
 use crate::delivery::{BaseBundleMismatch, BundleUpdate};
 use crate::desired::{Bundle, ItemKind};
@@ -263,4 +264,23 @@ fn a_site_takes_its_desired_state_from_one_hub_until_it_leaves_that_hub() {
 #[test]
 fn a_key_is_recorded_where_the_state_machine_looks_for_it() {
     assert_eq!(item_id(ItemKind::Key, "a/b"), format!("{}a/b", agent_core::state::bundle::APPLIED_KEY_ID_PREFIX));
+}
+
+#[test]
+fn an_undo_restores_a_key_that_was_written_after_its_first_copy() {
+    let mut site = new_site_state();
+    let contents: &BundleContents<'_> = &[(Prefix, "a/", b""), (Key, "a/b", b"hub")];
+    let bundle = build_bundle(1, contents);
+    for value in ["early", "late"] {
+        site.apply(Command::Kv(KvOp::Set(KvWrite { key: "a/b".into(), value: value.as_bytes().into(), flags: 0 })));
+        assert_eq!(replaced_keys::keys_replaced_by(&site.state, &bundle), ["a/b".to_owned()].into());
+        for command in replaced_keys::commands_to_save_key(&site.state, "a/b", 1, 1) {
+            site.apply(command);
+        }
+        assert!(replaced_keys::keys_replaced_by(&site.state, &bundle).is_empty());
+    }
+
+    apply(&mut site, 1, contents);
+    apply(&mut site, 0, &[]);
+    assert_eq!(stored_keys(&site), ["a/b=late"]);
 }

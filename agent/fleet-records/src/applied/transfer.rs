@@ -11,9 +11,10 @@ use agent_core::state::tables::{Collection, DocumentOp, UnixMs};
 
 use super::plan::expect_bundle_unchanged_op;
 use crate::applied::AppliedRecords;
+use crate::datacenters::DatacenterTargets;
 use crate::delivery::{BYTES_PER_FETCH_MAX, CHUNKS_PER_FETCH_MAX, ChunkId};
 use crate::desired::Bundle;
-use crate::desired::store::RevisionStorage;
+use crate::desired::store::{RevisionStorage, op_to_bump_optimistic_lock};
 use crate::hub::HubRecords;
 
 /// Chunks that are requested and stored together.
@@ -76,7 +77,7 @@ impl ChunkBatch {
 /// Whether blobs remain from a hub that this site has left.
 pub fn has_blobs_of_former_hub(state: &State) -> bool {
     let has_blobs = state.documents_with_id_prefix(Collection::Blob, "").next().is_some();
-    has_blobs && state.has_left_all_hubs() && !state.is_hub()
+    has_blobs && state.has_left_all_hubs() && !state.is_hub() && state.datacenter_hub().is_none()
 }
 
 /// Returns the commands that delete unused blobs. The commands keep the `upcoming` blobs, the blobs of `target`, and
@@ -88,5 +89,12 @@ pub fn ops_to_delete_unused_blobs(state: &State, target: &Bundle, upcoming: &[Bl
     kept.extend(target.items.values().chain(upcoming).map(|content| content.digest));
     let ops: Vec<_> =
         state.blob_digests().difference(&kept).flat_map(|digest| blob::ops_to_delete_blob(state, digest)).collect();
-    ops.chunks(OPS_MAX - 1).map(|ops| [&[expect_bundle_unchanged_op(state)], ops].concat()).collect()
+    let mut conditions = vec![expect_bundle_unchanged_op(state)];
+    let mut batches_max = usize::MAX;
+    if state.datacenter_hub().is_some() {
+        // A new revision may be about to use one of the blobs. The lock permits one command, so the rest has to wait.
+        conditions.push(op_to_bump_optimistic_lock(state));
+        batches_max = 1;
+    }
+    ops.chunks(OPS_MAX - conditions.len()).take(batches_max).map(|ops| [&conditions, ops].concat()).collect()
 }

@@ -31,6 +31,9 @@ pub enum ItemKind {
     Check,
     /// A `template` block, named by its destination. The content is a [`Definition`] in JSON.
     Template,
+    /// A prepared query. The content is a [`agent_query_rules::prepared::Query`] in JSON, without its name and ID. Only
+    /// datacenters get this kind, which a site of version 0.11 could not decode.
+    Query,
 }
 
 impl ItemKind {
@@ -46,6 +49,7 @@ impl ItemKind {
             ItemKind::Service => "service",
             ItemKind::Check => "check",
             ItemKind::Template => "template",
+            ItemKind::Query => "query",
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent_core::labels::{LabelError, Labels, check_selector, is_valid_name};
+use agent_core::labels::{
+    LabelError, Labels, NAME_LABEL, check_selector, datacenter_labels, is_datacenter, is_valid_name,
+};
 use agent_core::state::blob::BlobRef;
 
 use super::limits::{
@@ -11,6 +13,7 @@ use super::limits::{
 };
 use super::plugin_scope::can_share;
 use super::{Assignment, AssignmentTier, ItemKind, Revision};
+use crate::release;
 
 /// The labels of each site, by name.
 pub type LabelsBySite = BTreeMap<String, Labels>;
@@ -110,6 +113,9 @@ pub enum AssignmentError {
     /// The `sites` selector is invalid.
     #[error("sites: {0}")]
     Sites(LabelError),
+    /// The `datacenters` selector is invalid.
+    #[error("datacenters must have only a name, such as {{ name = \"*\" }}, because a datacenter has no labels")]
+    Datacenters,
     /// The `nodes` selector of a definition is invalid.
     #[error("nodes: {0}")]
     Nodes(LabelError),
@@ -123,8 +129,11 @@ pub fn check_name_and_selector(assignment: &Assignment) -> Result<(), Assignment
     if !is_valid_name(&assignment.name) {
         return Err(AssignmentError::InvalidName);
     }
-    if assignment.tier == AssignmentTier::Site && !assignment.sites.is_empty() {
+    if assignment.tier == AssignmentTier::Site && !(assignment.sites.is_empty() && assignment.datacenters.is_empty()) {
         return Err(AssignmentError::SelectorInSiteBlock);
+    }
+    if assignment.datacenters.keys().any(|key| key != NAME_LABEL) || check_selector(&assignment.datacenters).is_err() {
+        return Err(AssignmentError::Datacenters);
     }
     check_selector(&assignment.sites).map_err(AssignmentError::Sites)
 }
@@ -167,6 +176,20 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
             Ok(()) if item.kind == ItemKind::Key && !has_prefix(&item.name) => {
                 "the key is not below a prefix of this assignment".to_owned()
             }
+            Ok(()) if !assignment.datacenters.is_empty() && item.kind == ItemKind::Policy => {
+                "only sites get policies: create it with `lictor acl policy create`, which covers a federation"
+                    .to_owned()
+            }
+            Ok(())
+                if !assignment.datacenters.is_empty()
+                    && item.kind == ItemKind::Key
+                    && item.name.starts_with(release::KEY_PREFIX) =>
+            {
+                "only sites get releases: move it to an assignment without datacenters".to_owned()
+            }
+            Ok(()) if assignment.can_select_sites() && item.kind == ItemKind::Query => {
+                "only datacenters get queries: move it to an assignment with datacenters and without sites".to_owned()
+            }
             Ok(()) => continue,
         };
         let violation = violation(format!("{} {:?}: {reason}", item.kind.name(), item.name));
@@ -202,16 +225,22 @@ fn group_sites_by_assignments(revision: &Revision, sites: &LabelsBySite) -> BTre
     for (name, labels) in sites.iter().chain(unregistered) {
         add(
             revision.matching_selector_positions(name, labels),
-            format!("site {name}"),
-            revision.position(AssignmentTier::Site, name),
+            format!("{} {name}", if is_datacenter(labels) { "datacenter" } else { "site" }),
+            revision.site_block_position(name, labels),
         );
     }
     // Also check sites that do not exist yet. For each selector, add a hypothetical site with exactly the selector's
     // labels. Other selectors may match that site too: a site with `ring=1 land=ch` also matches the selector `ring=1`.
-    for assignment in shared {
-        let is_implied = |other: &Assignment| other.sites.iter().all(|(key, is)| assignment.sites.get(key) == Some(is));
+    for assignment in shared.iter().filter(|assignment| assignment.can_select_sites()) {
+        let is_implied = |other: &Assignment| {
+            other.can_select_sites() && other.sites.iter().all(|(key, is)| assignment.sites.get(key) == Some(is))
+        };
         let selection = (0..shared.len()).filter(|position| is_implied(&shared[*position])).collect();
         add(selection, format!("the sites of {}", assignment.title()), None);
+    }
+    for pattern in revision.datacenter_patterns() {
+        let selection = revision.matching_selector_positions(pattern, &datacenter_labels());
+        add(selection, format!("the datacenters named {pattern:?}"), None);
     }
     groups
 }

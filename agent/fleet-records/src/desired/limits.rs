@@ -67,6 +67,7 @@ pub fn item_bytes_max(kind: ItemKind) -> u64 {
         ItemKind::PluginSignature => 1 << 10,
         ItemKind::PluginFile => BLOB_BYTES_MAX,
         ItemKind::Key => VALUE_BYTES_MAX as u64,
+        ItemKind::Query => 16 << 10,
         ItemKind::Policy | ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => 256 << 10,
     }
 }
@@ -108,7 +109,7 @@ pub fn check_item(kind: ItemKind, name: &str, size: u64) -> Result<(), ItemError
         ItemKind::Policy if name == "global-management" => {
             return Err(ItemError::InvalidName { rule: "the built-in policy cannot be changed: choose another name" });
         }
-        ItemKind::Policy if !is_valid_name(name) => {
+        ItemKind::Policy | ItemKind::Query if !is_valid_name(name) => {
             return Err(ItemError::InvalidName {
                 rule: "the name must have 1 to 63 lowercase letters, digits, dashes or underscores",
             });
@@ -117,7 +118,7 @@ pub fn check_item(kind: ItemKind, name: &str, size: u64) -> Result<(), ItemError
         ItemKind::Template if !name.starts_with('/') || name.split('/').any(|part| part == "..") => {
             return Err(ItemError::InvalidName { rule: "destination must be an absolute path without \"..\"" });
         }
-        ItemKind::Policy | ItemKind::Service | ItemKind::Check | ItemKind::Template => {}
+        ItemKind::Policy | ItemKind::Query | ItemKind::Service | ItemKind::Check | ItemKind::Template => {}
     }
     match item_bytes_max(kind) {
         max if size > max => Err(ItemError::TooLarge { size, max }),

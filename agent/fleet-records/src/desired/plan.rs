@@ -158,7 +158,8 @@ impl Plan {
 
 /// Returns the effect of a site's own block. A plugin in that block also removes the scoped blocks of that plugin.
 fn site_block_overrides(revision: &Revision, site: &str, labels: &Labels) -> ItemOverrides {
-    let Some(block) = find_assignment(revision, AssignmentTier::Site, site) else { return ItemOverrides::new() };
+    let Some(position) = revision.site_block_position(site, labels) else { return ItemOverrides::new() };
+    let block = &revision.assignments[position];
     let mut overrides = block.item_overrides();
     let scoped = revision.scoped_plugins(&revision.matching_selector_positions(site, labels)).into_iter();
     let replaced = scoped.filter(|scoped| block.content_of(ItemKind::Plugin, &scoped.item.name).is_some());
@@ -169,10 +170,6 @@ fn site_block_overrides(revision: &Revision, site: &str, labels: &Labels) -> Ite
 /// The key of the changed item in its assignment.
 fn item_key(Change { kind, name, .. }: &Change) -> ItemKey {
     (*kind, if *kind == ItemKind::Plugin { declared_plugin(name) } else { name }.to_owned())
-}
-
-fn find_assignment<'a>(revision: &'a Revision, tier: AssignmentTier, name: &str) -> Option<&'a Assignment> {
-    revision.position(tier, name).map(|position| &revision.assignments[position])
 }
 
 /// The old and new versions of the assignments that differ.

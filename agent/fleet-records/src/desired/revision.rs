@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use agent_compat::sort::CompactSort;
-use agent_core::labels::{Labels, matches_selector};
+use agent_core::labels::{Labels, is_datacenter, matches_selector};
 use agent_core::state::State;
 use agent_core::state::blob::BlobRef;
 use agent_core::state::bundle::RevisionId;
@@ -37,9 +37,12 @@ pub struct Assignment {
     pub name: String,
     /// The assignment's precedence over other assignments that set the same item.
     pub tier: AssignmentTier,
-    /// Selects sites by name and label. Empty selects all sites.
+    /// Selects sites by name and label. Empty selects all sites, unless `datacenters` is set.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub sites: Labels,
+    /// Selects the hub's own datacenter and those of its federation, by name. Empty selects none.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub datacenters: Labels,
     /// The key prefixes and definitions whose content is never printed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sensitive: Vec<String>,
@@ -65,9 +68,20 @@ impl Assignment {
         (self.tier, &self.name)
     }
 
-    /// Whether the assignment applies to a site.
-    pub fn selects(&self, site: &str, labels: &Labels) -> bool {
-        if self.tier == AssignmentTier::Site { self.name == site } else { matches_selector(&self.sites, site, labels) }
+    /// Whether the assignment applies to a site or datacenter.
+    pub fn selects(&self, name: &str, labels: &Labels) -> bool {
+        match self.tier {
+            _ if is_datacenter(labels) => {
+                !self.datacenters.is_empty() && matches_selector(&self.datacenters, name, labels)
+            }
+            AssignmentTier::Site => self.name == name,
+            _ => self.can_select_sites() && matches_selector(&self.sites, name, labels),
+        }
+    }
+
+    /// False if the assignment is only for datacenters.
+    pub fn can_select_sites(&self) -> bool {
+        self.datacenters.is_empty() || !self.sites.is_empty()
     }
 
     /// Returns the content of an item, if this assignment has the item.
@@ -153,7 +167,7 @@ impl Revision {
     /// the same bundle, before placeholders are expanded.
     pub fn matching_assignment_positions(&self, site: &str, labels: &Labels) -> Vec<usize> {
         let mut selection = self.matching_selector_positions(site, labels);
-        selection.extend(self.position(AssignmentTier::Site, site));
+        selection.extend(self.site_block_position(site, labels));
         selection
     }
 
@@ -168,6 +182,16 @@ impl Revision {
     pub(super) fn matching_selector_positions(&self, site: &str, labels: &Labels) -> Vec<usize> {
         let shared = self.shared_assignments().iter().enumerate();
         shared.filter(|(_, assignment)| assignment.selects(site, labels)).map(|(position, _)| position).collect()
+    }
+
+    /// Returns the index of a site's own `site` block. A datacenter has none.
+    pub(super) fn site_block_position(&self, site: &str, labels: &Labels) -> Option<usize> {
+        self.position(AssignmentTier::Site, site).filter(|_| !is_datacenter(labels))
+    }
+
+    /// The name patterns with which the assignments select datacenters.
+    pub fn datacenter_patterns(&self) -> impl Iterator<Item = &str> {
+        self.assignments.iter().flat_map(|assignment| assignment.datacenters.values()).map(String::as_str)
     }
 
     pub(super) fn position(&self, tier: AssignmentTier, name: &str) -> Option<usize> {

@@ -10,15 +10,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use agent_compat::sort::CompactSort;
-
-use crate::desired::RevisionRecords;
-use crate::rollout::RolloutRecords;
-
 use agent_core::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::blob::{self, BlobRef, BlobVerificationError, CHUNK_BYTES};
 use agent_core::state::bundle::RevisionId;
 use agent_core::state::document::{OPS_MAX, TEXT_BYTES_MAX};
+
+use crate::applied::AppliedRecords;
+use crate::desired::RevisionRecords;
+use crate::rollout::RolloutRecords;
 pub use agent_core::state::restore::issued_ids::newest_revision_id;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
@@ -51,7 +51,7 @@ fn document_unchanged_precondition(state: &State, collection: Collection, id: &s
     DocumentOp::Expect { collection, id: id.to_owned(), index: document_modify_index(state, collection, id) }
 }
 
-fn op_to_bump_optimistic_lock(state: &State) -> DocumentOp {
+pub(crate) fn op_to_bump_optimistic_lock(state: &State) -> DocumentOp {
     let index = document_modify_index(state, Collection::Revision, OPTIMISTIC_LOCK_DOCUMENT_ID);
     let document =
         Document::new(Collection::Revision, OPTIMISTIC_LOCK_DOCUMENT_ID, format!("{{\"Previous\":{index}}}").into());
@@ -181,6 +181,8 @@ impl GarbageCollection {
         let is_pinned = |id: RevisionId| id == sweep.newest || pinned.contains(&id);
         let mut headers: Vec<_> = state.revision_headers().into_iter().rev().enumerate().collect();
         headers.compact_sort_by_key(|(_, header)| !is_pinned(header.id));
+        // A hub can be a target too, and has one store of blobs for both roles.
+        let applied = state.applied_blobs();
         let mut used = BTreeSet::new();
         let mut bytes = 0;
         let mut expired = Vec::new();
@@ -197,7 +199,9 @@ impl GarbageCollection {
             }
         }
         sweep.revisions = expired;
-        let unused = blob_modify_indexes(state).into_iter().filter(|(digest, _)| !used.contains(digest));
+        let unused = blob_modify_indexes(state)
+            .into_iter()
+            .filter(|(digest, _)| !used.contains(digest) && !applied.contains(digest));
         sweep.blobs = unused.filter(|(digest, index)| !is_spared(digest, *index)).map(|(digest, _)| digest).collect();
         sweep
     }

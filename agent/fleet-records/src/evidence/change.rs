@@ -120,13 +120,14 @@ impl BundleChange {
             }
         }
         let has_changed_policy = changed.iter().any(|(kind, _)| *kind == ItemKind::Policy);
-        self.has_unknown_readers |= has_changed_policy || !unnamed.is_empty();
+        let may_affect_applications = !unnamed.is_empty() || changed.iter().any(|(kind, _)| *kind == ItemKind::Query);
+        self.has_unknown_readers |= has_changed_policy || may_affect_applications;
         // If a policy has changed, any definition might be affected.
         //
         // If a changed key appears in no template, an application probably reads it directly. Services and checks might
         // then be affected, because their health shows whether the applications still work.
         let may_depend = |kind: ItemKind| {
-            has_changed_policy || !unnamed.is_empty() && matches!(kind, ItemKind::Service | ItemKind::Check)
+            has_changed_policy || may_affect_applications && matches!(kind, ItemKind::Service | ItemKind::Check)
         };
         let dependents = definitions.iter().filter(|((kind, _), _)| may_depend(*kind));
         self.possibly_affected.extend(dependents.map(|(_, definition)| definition.nodes.clone()));

@@ -9,7 +9,7 @@ use agent_core::state::State;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Node, UnixMs};
 use serde::{Deserialize, Serialize};
 
-use crate::hub::HubRecords;
+use crate::datacenters::DatacenterTargets;
 
 /// The prefix of a node record's document ID in [`Collection::Applied`]. The rest of the ID is the case-folded node
 /// name.
@@ -67,8 +67,7 @@ pub(super) fn metadata_by_node(state: &State) -> BTreeMap<String, Labels> {
 pub fn ops_to_update_known_nodes(state: &State, now_ms: UnixMs) -> Vec<DocumentOp> {
     let documents = state.documents_with_id_prefix(Collection::Applied, NODE_DOCUMENT_PREFIX);
     let stored: BTreeMap<&str, KnownNode> = documents.map(|(folded, document)| (folded, decode(document))).collect();
-    let wanted =
-        if state.hubs().next().is_some() { nodes_to_remember(state, &stored, now_ms) } else { BTreeMap::new() };
+    let wanted = if state.is_target_of_any_hub() { nodes_to_remember(state, &stored, now_ms) } else { BTreeMap::new() };
     let id = |folded: &str| format!("{NODE_DOCUMENT_PREFIX}{folded}");
     let forgotten = stored.keys().filter(|folded| !wanted.contains_key(*folded));
     let deletes =

@@ -41,7 +41,7 @@ pub struct ReportedLimits {
     #[serde(skip_serializing_if = "is_default")]
     pub grants_urls: bool,
     /// The rules of `wan.hub_policy`, which limit what the hub may change at the site. Lists only the kinds of rule
-    /// that a revision can need: `acl`, `key`, `node` and `service`.
+    /// that a revision can need: `acl`, `key`, `node`, `query` and `service`.
     #[serde(skip_serializing_if = "is_default")]
     pub hub_policy: Option<Vec<Rule>>,
     /// `plugin_trust`.
@@ -54,6 +54,18 @@ pub struct ReportedLimits {
 }
 
 impl ReportedLimits {
+    /// What a node without a `fleet` block reports.
+    pub fn of_empty_fleet_block() -> ReportedLimits {
+        ReportedLimits {
+            directories: Some(Vec::new()),
+            commands: Some(Vec::new()),
+            methods: Some(Vec::new()),
+            proxies: Some(false),
+            grants: Some("{}".to_owned()),
+            ..ReportedLimits::default()
+        }
+    }
+
     /// Removes the fields that the hub may not see. Then removes the largest fields until the summary fits its size
     /// limit. `node` is the sending node.
     ///
@@ -69,7 +81,14 @@ impl ReportedLimits {
                 rules.retain(|rule| rule.grant != Grant::Deny);
             }
             rules.retain(|rule| {
-                matches!(rule.kind, ResourceKind::Acl | ResourceKind::Key | ResourceKind::Node | ResourceKind::Service)
+                matches!(
+                    rule.kind,
+                    ResourceKind::Acl
+                        | ResourceKind::Key
+                        | ResourceKind::Node
+                        | ResourceKind::Query
+                        | ResourceKind::Service
+                )
             });
             self.hub_policy = Some(rules);
         }

@@ -99,11 +99,11 @@ pub struct SiteOverview {
 impl SiteOverview {
     /// The status.
     pub fn status(&self) -> SiteStatus {
-        match (&self.record.device, &self.connection) {
-            (Some(_), Some(_)) => SiteStatus::Online,
-            (Some(_), None) => SiteStatus::Offline,
-            (None, _) if self.record.pending.is_empty() => SiteStatus::Removed,
-            (None, _) => SiteStatus::Pending,
+        match (self.record.is_target(), &self.connection) {
+            (true, Some(_)) => SiteStatus::Online,
+            (true, None) => SiteStatus::Offline,
+            (false, _) if self.record.pending.is_empty() => SiteStatus::Removed,
+            (false, _) => SiteStatus::Pending,
         }
     }
 

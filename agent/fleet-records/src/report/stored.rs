@@ -160,7 +160,7 @@ impl StoredReport {
 
     /// Whether the report is from the site's current device.
     pub fn belongs_to(&self, site: &Site) -> bool {
-        site.device.as_ref().is_some_and(|device| device.since_ms == self.device_ms)
+        site.target_since_ms() == Some(self.device_ms)
     }
 
     /// Encodes the fields that the postcard encoding omits, as JSON. Send these bytes after the report when sharing it

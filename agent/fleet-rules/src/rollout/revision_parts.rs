@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use agent_core::labels::{Labels, matches_selector};
+use agent_core::labels::{Labels, datacenter_labels, matches_selector};
 use agent_fleet_records::desired::Revision;
 use agent_fleet_records::rollout::RevisionPart;
 
@@ -49,7 +49,12 @@ pub(super) fn revision_parts_for_site_groups(from: &Revision, to: &Revision) -> 
     let old = from.shared_assignments();
     let new = to.shared_assignments();
     let changed = old.iter().filter(|it| !new.contains(it)).chain(new.iter().filter(|it| !old.contains(it)));
-    changed.filter(|it| !it.sites.is_empty()).map(|it| RevisionPart::Sites(it.sites.clone())).collect()
+    let selectors = changed.flat_map(|it| {
+        let datacenters = (!it.datacenters.is_empty())
+            .then(|| it.datacenters.clone().into_iter().chain(datacenter_labels()).collect());
+        [it.sites.clone()].into_iter().chain(datacenters)
+    });
+    selectors.filter(|selector| !selector.is_empty()).map(RevisionPart::Sites).collect()
 }
 
 /// Finds the untested change that the next stage would deliver to the most sites. Changes that would reach fewer than

@@ -27,6 +27,7 @@ use agent_fleet_records::applied::replaced_keys::{
 };
 use agent_fleet_records::applied::upcoming::{ReleaseManifests, UpcomingReleases, command_to_set_upcoming_releases};
 use agent_fleet_records::applied::{AppliedRecords, plan, transfer};
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::delivery::ChunkId;
 use agent_fleet_records::desired::{Bundle, ItemKind, check_bundle};
 use agent_fleet_records::window::prefetch;
@@ -42,6 +43,9 @@ const APPLY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 /// The delay before a local change to a hub-managed item is reverted. Each revert is a write, so the delay limits how
 /// many such writes a local client can cause.
 const REVERT_DELAY: Duration = Duration::from_secs(1);
+
+/// How often the leader looks for newly written keys to save. A client that never stops writing must not block a bundle.
+const KEY_SAVING_ROUNDS_MAX: usize = 8;
 
 /// The maximum length of a rejection reason, in characters.
 const REASON_CHARS_MAX: usize = 500;
@@ -144,7 +148,14 @@ impl BundleReceiver {
         if self.context.store.read(transfer::has_blobs_of_former_hub) {
             self.delete_unreferenced_blobs(leader, &Bundle::default(), &[]).await?;
         }
-        if let Some(offer) = offer.filter(|_| !*is_rejected) {
+        // A new primary's first rollout has not reached this datacenter yet, which keeps what the former one has sent.
+        let is_premature = |offer: &Arc<BundleOffer>| {
+            offer.bundle.revision == 0
+                && self.context.store.read(|state| {
+                    !state.has_hub() && state.applied_bundle_record().is_some_and(|applied| applied.hub != offer.hub)
+                })
+        };
+        if let Some(offer) = offer.filter(|offer| !*is_rejected && !is_premature(offer)) {
             let revision = offer.bundle.revision;
             self.rejected.send_if_modified(|last| last.take_if(|last| last.revision != revision).is_some());
             if self.is_bundle_blocked_by_revert(leader, &offer).await? {
@@ -166,6 +177,10 @@ impl BundleReceiver {
                 }
                 Err(error) => return Err(error),
             }
+            return Ok(());
+        }
+        // The definitions go on, because a new primary may take over. The keys belong to this datacenter again.
+        if self.context.store.read(State::is_datacenter_hub_removed) {
             return Ok(());
         }
         self.revert_local_changes(leader, limits).await
@@ -225,9 +240,8 @@ impl BundleReceiver {
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
         self.store_blobs(leader, offer, bundle.items.values().copied().collect(), false).await?;
         let trusts_open_connection = self.must_confirm_over_existing_connection(offer).await?;
-        self.save_replaced_keys(leader, offer).await?;
+        let state = self.save_replaced_keys(leader, offer).await?;
 
-        let state = self.context.store.snapshot();
         let planned = Arc::clone(offer);
         let site = Arc::clone(limits);
         let before = state.applied_bundle_record();
@@ -259,21 +273,29 @@ impl BundleReceiver {
         Ok(())
     }
 
-    /// Saves the site's own keys that the offered bundle is about to replace.
-    async fn save_replaced_keys(&self, leader: &Leader, offer: &Arc<BundleOffer>) -> Result<(), ApplyError> {
-        let state = self.context.store.snapshot();
-        let planned = Arc::clone(offer);
-        let now_ms = self.context.env.clock.wall_ms();
-        for key in
-            run_cpu_work(estimate_bytes_to_read(&offer.bundle), move || keys_replaced_by(&state, &planned.bundle)).await
-        {
-            for command in
-                self.context.store.read(|state| commands_to_save_key(state, &key, offer.bundle.revision, now_ms))
-            {
-                leader.update(command).await?;
+    /// Saves the site's own keys that the offered bundle is about to replace, including those that are written meanwhile.
+    /// Returns the state from which to plan the change.
+    async fn save_replaced_keys(&self, leader: &Leader, offer: &Arc<BundleOffer>) -> Result<Arc<State>, ApplyError> {
+        for _ in 0..KEY_SAVING_ROUNDS_MAX {
+            let state = self.context.store.snapshot();
+            let searched = Arc::clone(&state);
+            let planned = Arc::clone(offer);
+            let search = move || keys_replaced_by(&searched, &planned.bundle);
+            let unsaved = run_cpu_work(estimate_bytes_to_read(&offer.bundle), search).await;
+            if unsaved.is_empty() {
+                return Ok(state);
+            }
+            drop(state);
+            let now_ms = self.context.env.clock.wall_ms();
+            for key in unsaved {
+                for command in
+                    self.context.store.read(|state| commands_to_save_key(state, &key, offer.bundle.revision, now_ms))
+                {
+                    leader.update(command).await?;
+                }
             }
         }
-        Ok(())
+        Ok(self.context.store.snapshot())
     }
 
     /// Gives the nodes the releases of a bundle that the site has rejected, or that waits for its maintenance window.

@@ -157,6 +157,13 @@ impl BundleReceiver {
         due.is_none_or(|(revision, _)| *self.settled_releases.lock() == Some(revision)).then_some(rejected)
     }
 
+    /// Whether `fleet.hub` is unset or names `hub`.
+    pub(crate) async fn permits_hub(&self, hub: &str) -> bool {
+        let mut limits = self.limits.subscribe();
+        let limits = limits.wait_for(Option::is_some).await;
+        limits.is_ok_and(|limits| limits.iter().flat_map(|limits| &limits.hub).all(|configured| configured == hub))
+    }
+
     /// The one hub from which this site takes its desired state.
     pub fn managing_hub(&self) -> Option<String> {
         let limits = self.limits.borrow().clone()?;

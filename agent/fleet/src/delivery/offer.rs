@@ -62,7 +62,7 @@ impl BundleSender {
         offered: &DeliveryStreamState,
     ) -> Option<NextBundleOffer> {
         let target = self.load_target_bundle_source(state, site).await?;
-        let record = self.registry.site(site)?;
+        let record = self.registry.target(site)?;
         let next = match self.windows.window_status(site, &record) {
             None => NextBundleOffer { source: Some(target), prefetch: Prefetch::default() },
             Some(_) => {
@@ -105,7 +105,7 @@ impl BundleSender {
         if !self.windows.has_maintenance_windows() {
             return false;
         }
-        let (Some(from), Some(record)) = (offered.changed_from, self.registry.site(site)) else { return false };
+        let (Some(from), Some(record)) = (offered.changed_from, self.registry.target(site)) else { return false };
         let Some(targets) = self.registry.current_target_revisions(&self.context.store.snapshot()) else {
             return false;
         };
@@ -148,25 +148,25 @@ impl BundleSender {
     /// The source of the bundle that the site had before a repair during the latest rollout.
     pub(super) async fn load_source_from_before_repair(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {
         let revision = self.revision_lost_in_repair(state, site, 0)?;
-        self.bundles.load_bundle_source(state, revision, site, self.registry.site(site)?).await
+        self.bundles.load_bundle_source(state, revision, site, self.registry.target(site)?).await
     }
 
     pub(super) fn revision_lost_in_repair(&self, state: &State, site: &str, running: RevisionId) -> Option<RevisionId> {
-        let record = self.registry.site(site)?;
+        let record = self.registry.target(site)?;
         self.registry.current_target_revisions(state)?.rollout().revision_lost_in_repair(&record, running)
     }
 
     pub(super) async fn load_target_bundle_source(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {
         let bundles = &self.bundles;
         bundles
-            .load_bundle_source(state, self.registry.target_revision(state, site)?, site, self.registry.site(site)?)
+            .load_bundle_source(state, self.registry.target_revision(state, site)?, site, self.registry.target(site)?)
             .await
     }
 
     /// The site's bundle in the active rollout, if the site has a maintenance window and may prefetch that bundle.
     pub(super) async fn bundle_of_active_rollout(&self, state: &Arc<State>, site: &str) -> Option<Arc<SiteBundle>> {
         let targets = self.registry.current_target_revisions(state)?;
-        let record = self.registry.site(site)?;
+        let record = self.registry.target(site)?;
         let rollout = targets.rollout();
         self.windows.window_status(site, &record).filter(|_| rollout.should_site_prefetch(site, &record.labels))?;
         Some(self.bundles.load_bundle_source(state, rollout.to, site, record).await?.bundle_for_site(site))
@@ -188,7 +188,7 @@ impl BundleSender {
             return Some(Arc::clone(target));
         }
         let source =
-            self.bundles.load_bundle_source(state, offered.version.revision, site, self.registry.site(site)?).await?;
+            self.bundles.load_bundle_source(state, offered.version.revision, site, self.registry.target(site)?).await?;
         Some(source.bundle_for_site(site)).filter(|bundle| bundle.position == offered.version)
     }
 }

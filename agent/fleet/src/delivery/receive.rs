@@ -18,12 +18,12 @@ use agent_fleet_records::delivery::{
 };
 use agent_fleet_records::desired::Bundle;
 use agent_fleet_records::wire::SiteRequest;
-use agent_uplink::Uplink;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::BundleReceiver;
+use crate::hub_link::HubLink;
 use crate::quota::with_silence_timeout;
 
 /// The backoff with which a site reopens its subscription to the hub's desired state, if the subscription fails but the
@@ -40,7 +40,7 @@ pub(super) struct BundleOffer {
     pub bundle: Bundle,
     pub inline: InlineContents,
     pub terms: BundleApplyOptions,
-    uplink: Uplink,
+    link: HubLink,
 }
 
 impl BundleOffer {
@@ -51,7 +51,7 @@ impl BundleOffer {
     /// Downloads the blob chunks that `batch` lists from the hub.
     pub async fn download_chunks(&self, batch: &ChunkBatch) -> io::Result<Bytes> {
         let exchange = async {
-            let mut stream = self.uplink.open_stream().await.map_err(io::Error::other)?;
+            let mut stream = self.link.open_stream().await?;
             write_message(&mut stream, &SiteRequest::Fetch(batch.chunks()), &[]).await?;
             read_message_up_to(&mut stream, batch.size() + 16).await
         };
@@ -76,7 +76,7 @@ impl Drop for DiscardBundleOfferOnDrop<'_> {
 impl BundleReceiver {
     /// Receives the desired state over a connection to `hub`. Pauses while `hub` is not the hub that provides this
     /// site's desired state.
-    pub(crate) async fn subscribe_to_desired_state(&self, hub: &str, uplink: &Uplink) -> Infallible {
+    pub(crate) async fn subscribe_to_desired_state(&self, hub: &str, link: &HubLink) -> Infallible {
         resubscribe(|| async {
             loop {
                 self.wait_for_managing_hub(hub, true).await;
@@ -88,10 +88,10 @@ impl BundleReceiver {
                     // window may have closed since the hub sent that offer, and a new subscription makes the hub check
                     // the window again.
                     Ok(()) = reverts.changed() => Ok(()),
-                    result = self.receive_updates(hub, uplink) => result,
+                    result = self.receive_updates(hub, link) => result,
                 };
                 if let Err(error) = result
-                    && !uplink.has_ended()
+                    && !link.explains_failure(&error)
                 {
                     tracing::warn!(hub, %error, "could not receive the desired state from the hub; retrying");
                 }
@@ -115,12 +115,12 @@ impl BundleReceiver {
 
     /// Receives updates to the site's bundle until the hub ends the stream. When a maintenance window closes, the hub
     /// ends the stream to withdraw a bundle that the site has not applied yet.
-    async fn receive_updates(&self, hub: &str, uplink: &Uplink) -> io::Result<()> {
+    async fn receive_updates(&self, hub: &str, link: &HubLink) -> io::Result<()> {
         let _guard = DiscardBundleOfferOnDrop(&self.offer, hub);
         // Wait for a read barrier, because a new leader's state may not contain the last bundle yet.
         self.context.server().barrier().await.map_err(io::Error::other)?;
         let mut bundle = self.context.store.snapshot().applied_bundle();
-        let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
+        let mut stream = link.open_stream().await?;
         write_message(&mut stream, &SiteRequest::Follow(BundleVersion::of(&bundle)), &[]).await?;
         let mut has_offer = false;
         loop {
@@ -132,8 +132,7 @@ impl BundleReceiver {
             let (update, terms) = split_message::<BundleUpdate>(&message).map_err(io::Error::other)?;
             let terms = trailer::decode(&terms).map_err(io::Error::other)?.unwrap_or_default();
             let inline = update.apply_to(&mut bundle).map_err(io::Error::other)?;
-            let offer =
-                BundleOffer { hub: hub.to_owned(), bundle: bundle.clone(), inline, terms, uplink: uplink.clone() };
+            let offer = BundleOffer { hub: hub.to_owned(), bundle: bundle.clone(), inline, terms, link: link.clone() };
             self.offer.send_replace(Some(Arc::new(offer)));
         }
     }

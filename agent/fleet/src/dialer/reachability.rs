@@ -11,6 +11,7 @@ use std::time::Duration;
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
 use agent_compat::sort::CompactSort;
 use agent_fleet_records::applied::confirmation::UplinkTestResult;
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::hub::HubRecords;
 use agent_fleet_records::wire::SiteRequest;
 use agent_runtime::silence;
@@ -24,6 +25,14 @@ const PING_RESPONSE_BYTES_MAX: usize = 16;
 impl HubDialer {
     /// Tests the uplink to the hub `name`.
     pub(crate) async fn test_uplink(&self, name: &str) -> UplinkTestResult {
+        if self.context.store.read(|state| state.datacenter_hub().is_some()) {
+            // A datacenter has no connection of its own to test. The hub's reply on a new stream takes its place.
+            let session = self.session.borrow().clone();
+            return match session {
+                Some(session) if session.open_stream().await.is_ok() => UplinkTestResult::NewConnection,
+                _ => UplinkTestResult::Unreachable,
+            };
+        }
         if self.can_open_connection(name).await {
             return UplinkTestResult::NewConnection;
         }

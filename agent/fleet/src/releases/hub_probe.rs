@@ -6,14 +6,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_cluster::wan::exchange::{read_message_up_to, write_message};
+use agent_cluster::wan::site_connections::until_closed;
 use agent_core::backoff::Backoff;
 use agent_core::state::bundle::RevisionId;
 use agent_core::trailer;
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::release::transfer::{ReleaseChunks, ReleaseRequest, RevisionQueryResponse};
 use agent_fleet_records::rollout::TargetRevisions;
 use agent_fleet_records::wire::SiteRequest;
 use agent_fleet_rules::release::ConnectionTestResponse;
 use agent_raft::ReadMode;
+use agent_runtime::env::Stream;
 use agent_runtime::silence;
 use tokio::time::sleep;
 
@@ -61,9 +64,12 @@ impl ReleaseFiles {
         Some(ConnectionTestResponse { has_own_connection: contact.has_own_connection || has_connected, ..contact })
     }
 
-    /// Whether a connection test has reached the hub since this process started.
+    /// Whether a connection test has reached the hub since this process started. In a datacenter that is no site, only
+    /// the leader has a way to the hub, so it is enough for the other servers to have a leader.
     pub fn has_reached_hub(&self) -> bool {
-        self.has_reached_hub.load(Ordering::Relaxed) || self.receiver.has_passed_uplink_test()
+        let relies_on_leader = self.context.consensus.remote_leader().is_some()
+            && self.context.store.read(|state| state.datacenter_hub().is_some());
+        relies_on_leader || self.has_reached_hub.load(Ordering::Relaxed) || self.receiver.has_passed_uplink_test()
     }
 
     /// At a site: resolves as soon as the hub calls `revision` stable.
@@ -78,8 +84,27 @@ impl ReleaseFiles {
         std::future::pending().await
     }
 
+    /// At a hub: answers a target's query about a revision.
+    pub(crate) async fn answer_revision_query(
+        &self,
+        site: &str,
+        request: ReleaseRequest,
+        mut stream: Box<dyn Stream>,
+    ) -> io::Result<()> {
+        let response = match request {
+            ReleaseRequest::ReleaseRevision(revision) => self.check_whether_revision_is_stable(site, revision).await,
+            ReleaseRequest::StableRevision(revision) => tokio::select! {
+                biased;
+                () = until_closed(&mut stream) => return Ok(()),
+                response = Box::pin(self.respond_once_stable(site, revision)) => response,
+            },
+            ReleaseRequest::ReleaseChunk(_) => return Err(io::ErrorKind::Unsupported.into()),
+        };
+        write_message(&mut stream, &(), &trailer::encode(&response)).await
+    }
+
     /// At a hub: returns the response to [`ReleaseRequest::StableRevision`].
-    pub(crate) async fn respond_once_stable(&self, site: &str, revision: RevisionId) -> RevisionQueryResponse {
+    async fn respond_once_stable(&self, site: &str, revision: RevisionId) -> RevisionQueryResponse {
         let mut changed = self.context.store.watch(&[TargetRevisions::topic()]);
         loop {
             match self.check_whether_revision_is_stable(site, revision).await {
@@ -93,16 +118,22 @@ impl ReleaseFiles {
     }
 
     async fn query_revision(&self, hub: &str, request: ReleaseRequest) -> io::Result<ConnectionTestResponse> {
-        self.connections.wait_for_routes(hub, ROUTE_WAIT_TIMEOUT).await;
-        let route = self.route_to_hub(hub).ok_or(io::ErrorKind::NotConnected)?;
-        let (mut stream, _) = route.open_stream(hub).await?;
+        let session = self.dialer.session.borrow().clone();
+        let (mut stream, has_own_connection) = match session {
+            Some(session) => (session.open_stream().await?, true),
+            None => {
+                self.connections.wait_for_routes(hub, ROUTE_WAIT_TIMEOUT).await;
+                let route = self.route_to_hub(hub).ok_or(io::ErrorKind::NotConnected)?;
+                (route.open_stream(hub).await?.0, route.is_local)
+            }
+        };
         write_message(&mut stream, &SiteRequest::Ping, &trailer::encode(&request)).await?;
         // Most responses are a postcard message followed by a JSON trailer. The query was sent as a ping, and the
         // response to a ping has no postcard part. So decode all of `reply` as JSON.
         let reply = read_message_up_to(&mut stream, REPLY_BYTES_MAX).await?;
         let RevisionQueryResponse { is_stable, restarts } =
             trailer::decode_required(&reply).map_err(io::Error::other)?;
-        Ok(ConnectionTestResponse { is_stable, has_own_connection: route.is_local, restarts })
+        Ok(ConnectionTestResponse { is_stable, has_own_connection, restarts })
     }
 
     /// At a hub: answers a site's query whether `revision` is stable. A node asks this before it confirms a release,

@@ -50,7 +50,7 @@ impl Reports {
         let targets = self.registry.current_target_revisions(state);
         let mut relabeled = self.relabeled.lock();
         for site in &mut *sites {
-            let targets = targets.as_ref().filter(|_| site.record.device.is_some());
+            let targets = targets.as_ref().filter(|_| site.record.is_target());
             site.desired = targets.map(|targets| targets.revision(&site.name));
             site.has_outdated_items = relabeled.has_outdated_bundle(state, site);
         }
@@ -83,9 +83,9 @@ impl Reports {
     /// Returns the state of one site in the registry.
     pub fn site_overview(&self, name: &str) -> Option<SiteOverview> {
         let state = self.context.store.snapshot();
-        let record = self.registry.registry_record(name)?;
+        let record = self.registry.target(name).or_else(|| self.registry.registry_record(name))?;
         let mut site = SiteOverview {
-            connection: self.connections.newest_connection_details(name).filter(|_| record.device.is_some()),
+            connection: self.connections.target_connection(name).filter(|_| record.is_target()),
             report: self.current_report(&state, name, &record),
             broken_servers: self.connections.broken_servers(name),
             ..site_overview_from_record(name.to_owned(), record)

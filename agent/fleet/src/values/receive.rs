@@ -124,7 +124,7 @@ impl ReceivedValues {
     }
 
     pub(super) fn close_stream(&self, site: &str, wake: &Arc<Notify>) {
-        let is_removed = self.registry.site(site).is_none();
+        let is_removed = self.registry.target(site).is_none();
         let mut table = self.table.lock();
         if table.is_current_stream(site, wake) {
             table.streams.remove(site);
@@ -144,7 +144,7 @@ impl ReceivedValues {
         received: &ReceivedBatch,
         purpose: BatchPurpose,
     ) -> io::Result<()> {
-        let record = self.registry.site(site);
+        let record = self.registry.target(site);
         let mut table = self.table.lock();
         let record = record.filter(|_| table.is_current_stream(site, wake)).ok_or(io::ErrorKind::PermissionDenied)?;
         let now_ms = self.context.env.clock.wall_ms();
@@ -253,7 +253,7 @@ impl ReceivedValues {
                 // Old values expire at once, but their delivery goes on.
                 let is_unused =
                     table.sites.get(site).is_some_and(RecentValues::is_empty) && !table.streams.contains_key(site);
-                if is_unused || self.registry.site(site).is_none() {
+                if is_unused || self.registry.target(site).is_none() {
                     table.remove_site(site, now_ms);
                 }
             };
@@ -267,7 +267,7 @@ impl ReceivedValues {
         let mut exposition = Exposition::default();
         let now_ms = self.context.env.clock.wall_ms();
         let add = |site: &ServerName, table: &mut ValueTable| {
-            let record = self.registry.site(site).filter(|record| matches_selector(selector, site, &record.labels));
+            let record = self.registry.target(site).filter(|record| matches_selector(selector, site, &record.labels));
             if let Some((record, values)) = record.zip(table.sites.get(site)) {
                 exposition.add_site(site, &record.labels, values, now_ms);
             }
@@ -278,7 +278,7 @@ impl ReceivedValues {
 
     /// The metric values that a site has recently sent; `None` if there is no such site.
     pub fn recent_values(&self, site: &str) -> Option<RecentValuesView> {
-        self.registry.site(site)?;
+        self.registry.target(site)?;
         let table = self.table.lock();
         Some(table.sites.get(site).map(|values| values.view(self.context.env.clock.wall_ms())).unwrap_or_default())
     }

@@ -23,7 +23,6 @@ use agent_fleet_rules::values::wire::{
     BatchEncoder, BatchHead, BatchPurpose, BatchTiming, Receipt, ValueStreamRequest, ValueStreamResponse,
 };
 use agent_runtime::env::Stream;
-use agent_uplink::Uplink;
 use flate2::Compression;
 use flate2::write::DeflateEncoder;
 use parking_lot::{Mutex, MutexGuard};
@@ -32,6 +31,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 
 use crate::context::Context;
+use crate::hub_link::HubLink;
 use crate::quota::with_silence_timeout;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
@@ -149,7 +149,7 @@ impl ValueOutbox {
     }
 
     /// Sends values to a hub for as long as the connection lasts. Opens no stream until there are values.
-    pub(crate) async fn send_values(&self, hub: &str, uplink: &Uplink) -> Infallible {
+    pub(crate) async fn send_values(&self, hub: &str, link: &HubLink) -> Infallible {
         let mut backoff = RETRY_BACKOFF;
         // The hub may have restarted and lost the values that this server sent earlier. So if any were sent, open a
         // stream at once. The hub's response says whether to resend the latest values.
@@ -158,7 +158,7 @@ impl ValueOutbox {
             if !std::mem::take(&mut must_open) {
                 self.wait_until_batch_is_due(hub, BatchPurpose::Delivery).await;
             }
-            if let Err(error) = Box::pin(self.run_stream(hub, uplink, &mut backoff)).await {
+            if let Err(error) = Box::pin(self.run_stream(hub, link, &mut backoff)).await {
                 tracing::debug!(hub, %error, "could not send values to the hub; retrying");
                 sleep(with_jitter(backoff.next_delay(), self.context.env.random.u64())).await;
             }
@@ -166,8 +166,8 @@ impl ValueOutbox {
     }
 
     /// Sends batches on a new stream, until no values are selected anymore.
-    async fn run_stream(&self, hub: &str, uplink: &Uplink, backoff: &mut Backoff) -> Result<(), SendError> {
-        let mut open = self.open_value_stream(hub, uplink).await?;
+    async fn run_stream(&self, hub: &str, link: &HubLink, backoff: &mut Backoff) -> Result<(), SendError> {
+        let mut open = self.open_value_stream(hub, link).await?;
         loop {
             let is_due = tokio::select! {
                 biased;
@@ -205,12 +205,12 @@ impl ValueOutbox {
         }
     }
 
-    async fn open_value_stream(&self, hub: &str, uplink: &Uplink) -> Result<ValueStream, SendError> {
+    async fn open_value_stream(&self, hub: &str, link: &HubLink) -> Result<ValueStream, SendError> {
         let (instance, acknowledged_sequence) =
             self.queue_for_hub(hub).map(|queue| (queue.instance, queue.backlog.acknowledged_sequence()))?;
         let request = trailer::encode(&ValueStreamRequest::new(instance, acknowledged_sequence));
         let exchange = async {
-            let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
+            let mut stream = link.open_stream().await?;
             write_message(&mut stream, &SiteRequest::Ping, &request).await?;
             Ok((read_message_up_to(&mut stream, RESPONSE_BYTES_MAX).await?, stream))
         };

@@ -78,11 +78,13 @@ impl LocalState {
             // definition. One probe is not always enough, because the status can lag behind: a failing check only has
             // the warning status until it has failed `failures_before_critical` times. So keep the check in the list
             // until its status matches the probe.
-            if status == outcome.status {
-                self.awaited.remove(id);
-            }
+            let was_awaited = status == outcome.status && self.awaited.remove(id);
             self.log_status(id, status, outcome.loggable_cause);
             self.set_result(now, id, CheckOutcome::new(status, outcome.output));
+            // The catalog must not keep showing the output of the previous revision.
+            if was_awaited && self.timers.is_set(&TimerId::Flush(id.to_owned())) {
+                self.pending.checks.insert(id.to_owned());
+            }
         }
     }
 

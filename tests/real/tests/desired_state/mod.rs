@@ -2,6 +2,7 @@
 
 mod bundled_plugins;
 mod check_metrics;
+mod datacenters;
 mod definitions;
 mod delivery;
 mod files;

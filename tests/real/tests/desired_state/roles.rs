@@ -21,6 +21,7 @@ impl Hub {
         );
         let hub = Hub { agent: lab.start("hub", unique_address(), &[], &config), lab };
         poll_until(WAIT_TIMEOUT, "management token", || hub.run(ROOT_TOKEN, &["acl", "token", "list"]).0.then_some(()));
+        hub.agent.invite(&["-site", "-token", ROOT_TOKEN]);
         hub
     }
 

@@ -116,6 +116,7 @@ fn fleet_plan_warns_if_a_revision_exceeds_the_limits_of_an_offline_site() {
     let (succeeded, output) = run_fleet_plan(&lab, &hub, &format!(r#"assignment "all" {{ {items} }}"#));
     assert!(succeeded && output.matches("1 site (shop) would reject this revision").count() == 3, "{output}");
     assert_contains(&output, &["\"restart\" is not in", "fleet.template_directories", "kv_max_value_size of 1024"]);
+    assert_contains(&output, &[r#"The nodes lack: fleet { commands = { "restart" = "COMMAND LINE" } }"#]);
 
     let permitted = items.replace("restart", "reload").replace("elsewhere", "out").replace("xx", "x");
     let overridden = format!(
@@ -130,6 +131,7 @@ fn fleet_plan_warns_if_a_revision_exceeds_the_limits_of_an_offline_site() {
 fn fleet_plan_warns_about_crlf_or_a_bom_or_utf_16_in_changed_files() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
+    hub.invite(&["-site"]);
     let directory = r#"assignment "all" { keys "c/" { source = "files" sensitive = true } }"#;
     lab.write("fleet/files/prices", "tea\n");
     lab.write("fleet/files/unchanged", "\u{feff}tea\r\n");

@@ -1,5 +1,6 @@
 //! Tests `lictor init`, which sets up an empty machine as a secure cluster, a hub, a site, or a client agent of a site.
 
+mod checks_everywhere;
 mod cluster;
 mod errors;
 mod federation;
@@ -26,8 +27,12 @@ const SET_TOKEN_ENV_COMMAND: &str = "export CONSUL_HTTP_TOKEN_FILE=/etc/lictor.d
 
 /// Returns the disk of a machine on which `install.sh` has run.
 fn disk_image_with_lictor() -> Image {
+    disk_image_with_plugins(&["webhook"])
+}
+
+fn disk_image_with_plugins(plugins: &[&str]) -> Image {
     let machine = Machine::boot("builder", None);
-    make_release(&machine.home().join("dist"), &["webhook"]);
+    make_release(&machine.home().join("dist"), plugins);
     machine.run_ok("sh dist/install.sh; rm -r dist");
     machine.into_image()
 }

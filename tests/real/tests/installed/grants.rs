@@ -242,7 +242,7 @@ fn render_into(host: &SystemdHost, directory: &str) {
     host.write("/etc/lictor.d/file.hcl", &template);
 }
 
-/// Version 0.10 exits with 127 for a command that it lacks.
+/// An older binary exits with 127 for a command that it lacks.
 fn assert_rollback_keeps_systemctl(host: &SystemdHost) {
     host.write("/usr/local/bin/lictor", "#!/bin/sh\necho Usage >&2; exit 127");
     host.run_ok("sudo chmod +x /usr/local/bin/lictor");

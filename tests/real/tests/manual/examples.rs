@@ -69,9 +69,10 @@ pages! {
 }
 
 /// The pages whose blocks that start with `# On MACHINE` run in the modules `init` and `installed`.
-const PAGES_WITH_MACHINES: [&str; 10] = [
+const PAGES_WITH_MACHINES: [&str; 11] = [
     "docs/cluster/federation.md",
     "docs/guide/change-fleet.md",
+    "docs/guide/checks-everywhere.md",
     "docs/guide/checks.md",
     "docs/guide/cluster.md",
     "docs/guide/federation.md",

@@ -13,10 +13,7 @@ running_agent() {
 }
 
 # The README's first command starts the binary under test, and the README must put that binary on the PATH itself.
-# Later commands get the real Cargo, which reuses the compiled dependencies of the bundled plugins.
 prebuilt_checkout() {
-  CARGO_BUILD_BUILD_DIR=$(realpath target/plugins)
-  export CARGO_BUILD_BUILD_DIR CARGO_NET_OFFLINE=true
   # shellcheck disable=SC2317,SC2329 # The README calls it.
   cargo() {
     [ "${*:1:5}" = 'run --profile trial -- agent' ]
@@ -34,7 +31,7 @@ bundled_plugins() {
     case "$1 $2" in
       # An agent runs in the background. It replaces that subshell, so that `kill` reaches it.
       'agent '*) exec lictor "$@" -hcl="plugin_dir = \"$plugin_directory\"" ;;
-      'plugin run' | 'fleet validate') command lictor "$1" "$2" -plugin-dir="$plugin_directory" "${@:3}" ;;
+      'plugin run' | 'fleet validate' | 'fleet apply') command lictor "$1" "$2" -plugin-dir="$plugin_directory" "${@:3}" ;;
       *) command lictor "$@" ;;
     esac
   }

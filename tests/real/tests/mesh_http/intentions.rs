@@ -12,8 +12,8 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::*;
 
-/// The port of an upstream whose proxy forwards plain TCP, like the proxy of version 0.6. The inbound proxy therefore
-/// receives the client's bytes unchanged.
+/// The port of an upstream whose proxy forwards plain TCP. The inbound proxy therefore receives the client's bytes
+/// unchanged.
 const TCP_UPSTREAM_PORT: u16 = 9192;
 
 fn start_mesh_with_tcp_upstream() -> (Mesh, Backend) {

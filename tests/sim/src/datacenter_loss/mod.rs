@@ -5,6 +5,7 @@
 mod checks;
 mod faults;
 mod plan;
+pub mod rollouts;
 pub mod scenarios;
 pub mod slow_wan;
 
@@ -60,6 +61,14 @@ fn simulate(seed: u64, plan: Plan, story: impl FnOnce(&mut World) -> Result<(), 
 /// # Errors
 /// The federation does not start.
 pub fn idle_traffic(servers: u8, time: Duration) -> Result<usize, String> {
+    idle_traffic_after(servers, time, |_| Ok(()))
+}
+
+fn idle_traffic_after(
+    servers: u8,
+    time: Duration,
+    prepare: impl FnOnce(&mut World) -> Result<(), String>,
+) -> Result<usize, String> {
     let plan = Plan {
         sizes: vec![3, servers],
         connectivity: Connectivity::NatFrom(1),
@@ -70,6 +79,7 @@ pub fn idle_traffic(servers: u8, time: Duration) -> Result<usize, String> {
     let bytes =
         |world: &World| world.servers(1).iter().map(|server| world.ground.net.uplink_bytes(server.ip())).sum::<usize>();
     world.set_up()?;
+    prepare(&mut world)?;
     world.run_for(Duration::from_secs(300))?;
     let before = bytes(&world);
     world.run_for(time).map(|()| bytes(&world) - before)

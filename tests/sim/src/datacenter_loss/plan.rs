@@ -26,7 +26,9 @@ impl HostId for Server {
     }
 
     fn ip(self) -> IpAddr {
-        IpAddr::from([10, self.datacenter + 1, 0, self.number + 1])
+        // The users' client is in 10.9.0.0/24.
+        let network = self.datacenter + if self.datacenter < 8 { 1 } else { 2 };
+        IpAddr::from([10, network, 0, self.number + 1])
     }
 }
 

@@ -1,12 +1,15 @@
 //! `rollout`: starts and controls the rollout of a fleet revision.
 
+mod convergence;
 mod display;
 mod undo;
 mod watch;
 
+use agent_api::revision::SelectableTargets;
 use agent_api::rollout::{DeliveryStatus, PolicyText, RevisionId, StartRollout};
 use agent_api::site::SiteDetails;
 use agent_compat::goflag::FlagSpec;
+use agent_core::labels::{Labels, NAME_LABEL, matches_selector};
 use agent_fleet_records::rollout::StageScope;
 use agent_fleet_rules::rollout::operations::RolloutError;
 use serde_json::json;
@@ -31,7 +34,8 @@ pub const STAGES: FlagSpec = FlagSpec::value(
 pub const STAGE_WAIT_FLAG: FlagSpec = FlagSpec::value(
     "wait",
     "duration",
-    "How long the sites of a stage must run the revision before the next stage starts. The default is 5m.",
+    "How long the sites of a stage must run the revision before the next stage starts. The default is 5m. \
+    Without -stages: how long the command waits for all sites and datacenters to run the revision and pass.",
 );
 
 /// The `-timeout` flag.
@@ -154,7 +158,7 @@ pub const COMMANDS: &[Command] = &[
 /// A flag is invalid, or a stage matches no site.
 pub fn rollout_request_from_flags(run: &Invocation) -> Result<StartRollout, Failure> {
     let text = |flag: &str| run.flags.last(flag).unwrap_or_default().to_owned();
-    let options = StartRollout {
+    let mut options = StartRollout {
         stages: run.flags.all("stages").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect(),
         wait: text("wait"),
         timeout: text("timeout"),
@@ -164,15 +168,26 @@ pub fn rollout_request_from_flags(run: &Invocation) -> Result<StartRollout, Fail
         ..StartRollout::default()
     };
     let invalid = |error: String| Failure::new(format!("Invalid rollout options: {error}"));
+    if convergence::wait_flag(run)?.is_some() {
+        options.wait.clear();
+    }
     for scope in PolicyText::from(&options).parse().map_err(invalid)?.0 {
         let StageScope::Labels(selector) = &scope else { continue };
         let label = |call: Call, (key, value)| call.with("label", format!("{key}={value}"));
         let call = selector.iter().fold(Call::get("/v1/sites").with("limit", "1"), label);
-        if request_json::<Vec<SiteDetails>>(run, "listing sites", call)?.is_empty() {
+        // A name can be that of a datacenter which only the new revision selects. The hub checks those.
+        let may_name_datacenter =
+            selector.keys().all(|key| key == NAME_LABEL) && has_matching_datacenter(run, selector);
+        if !may_name_datacenter && request_json::<Vec<SiteDetails>>(run, "listing sites", call)?.is_empty() {
             return Err(invalid(RolloutError::EmptyStage(scope).to_string()));
         }
     }
     Ok(options)
+}
+
+fn has_matching_datacenter(run: &Invocation, selector: &Labels) -> bool {
+    let targets = request_json::<SelectableTargets>(run, "listing datacenters", Call::get("/v1/fleet/targets"));
+    targets.is_ok_and(|targets| targets.datacenters.iter().any(|name| matches_selector(selector, name, &Labels::new())))
 }
 
 /// Fetches the stable revision and the latest rollout.
@@ -200,7 +215,16 @@ pub fn start(run: &mut Invocation, options: &StartRollout) -> Result<(), Failure
         ));
         return Ok(());
     }
-    watch::watch_until_end(run, status)
+    watch::watch_until_end(run, status)?;
+    if options.stages.is_empty() { convergence::show(run, options.revision) } else { Ok(()) }
+}
+
+/// With `-wait` and without stages, waits until all sites and datacenters run the stable `revision` and pass.
+///
+/// # Errors
+/// One of them does not.
+pub fn wait_if_requested(run: &mut Invocation, revision: RevisionId) -> Result<(), Failure> {
+    if convergence::wait_flag(run)?.is_some() { convergence::show(run, revision) } else { Ok(()) }
 }
 
 /// Warns that an emergency rollout also delivers earlier changes that are still waiting for a maintenance window. The

@@ -13,7 +13,7 @@ use crate::client::{Call, Client};
 use crate::command::{Failure, Invocation};
 
 /// The exit code of a rollout that halted or was undone.
-const EXIT_ROLLOUT_FAILED: u8 = 2;
+pub(super) const EXIT_ROLLOUT_FAILED: u8 = 2;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -27,13 +27,21 @@ const QUERY_WAIT: &str = "30s";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The progress display, which remembers the text that it last printed.
-struct ProgressDisplay {
+pub(super) struct ProgressDisplay {
     is_terminal: bool,
     shown: String,
 }
 
 impl ProgressDisplay {
-    fn show(&mut self, run: &mut Invocation, text: String) {
+    pub fn new() -> ProgressDisplay {
+        ProgressDisplay { is_terminal: io::stdout().is_terminal(), shown: String::new() }
+    }
+
+    pub fn is_terminal(&self) -> bool {
+        self.is_terminal
+    }
+
+    pub fn show(&mut self, run: &mut Invocation, text: String) {
         if text == self.shown {
             return;
         }
@@ -52,7 +60,7 @@ impl ProgressDisplay {
 pub(super) fn watch_until_end(run: &mut Invocation, mut status: DeliveryStatus) -> Result<(), Failure> {
     let client = run.client()?;
     let id = status.rollout.as_ref().map(|rollout| rollout.id);
-    let mut screen = ProgressDisplay { is_terminal: io::stdout().is_terminal(), shown: String::new() };
+    let mut screen = ProgressDisplay::new();
     let mut index = 0;
     loop {
         let Some(rollout) = status.rollout.as_ref().filter(|rollout| Some(rollout.id) == id) else {

@@ -9,11 +9,12 @@ use agent_api::definition::{Defaults, decode_checks, decode_services};
 use agent_core::acl::{Access, Resource};
 use agent_endpoints::fleet::restrictions::{self, DENIED_FUNCTIONS, is_allowed_template_file_name};
 use agent_fleet_records::applied::NamedDefinition;
-use agent_fleet_records::applied::limits::HubPermissions;
+use agent_fleet_records::applied::limits::{HubPermissions, RejectedDefinition};
 use agent_fleet_records::desired::ItemKind;
 use agent_local::plugin::settings::{PluginOrigin, PluginSettings, parse_plugin_settings as decode_plugin};
 use agent_node_rules::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_template::settings::{Exec, TemplateSettings, decode_agent_templates};
+use serde_json::Value;
 
 use crate::config::FleetLimits;
 
@@ -32,10 +33,12 @@ pub(super) fn decode(
     named: &NamedDefinition,
     limits: &FleetLimits,
     hub: &HubPermissions,
-) -> Result<DecodedDefinition, String> {
-    let body = Some(&named.definition.body).filter(|body| body.is_object()).ok_or("the definition is not a block")?;
+) -> Result<DecodedDefinition, RejectedDefinition> {
+    let body = Some(&named.definition.body)
+        .filter(|body| body.is_object())
+        .ok_or_else(|| "the definition is not a block".to_owned())?;
     match named.kind {
-        ItemKind::Plugin => restrict_plugin(decode_plugin(body).map_err(|error| error.to_string())?, limits)
+        ItemKind::Plugin => restrict_plugin(decode_plugin(body).map_err(|error| error.to_string())?, body, limits)
             .map(Box::new)
             .map(DecodedDefinition::Plugin),
         ItemKind::Service => {
@@ -77,11 +80,32 @@ pub(super) fn decode(
             }
             let decoded =
                 decode_agent_templates([("template".to_owned(), body)].into_iter().collect())?.templates.pop();
-            restrict_template(decoded.ok_or("the definition is empty")?, limits)
+            restrict_template(decoded.ok_or_else(|| "the definition is empty".to_owned())?, limits)
                 .map(Box::new)
                 .map(DecodedDefinition::Template)
         }
-        _ => Err("the item is not a definition".to_owned()),
+        _ => Err("the item is not a definition".to_owned().into()),
+    }
+}
+
+fn not_permitted(reason: String, missing_setting: String) -> RejectedDefinition {
+    RejectedDefinition { reason, missing_setting: Some(missing_setting) }
+}
+
+/// Formats a value of a configuration file as one line of HCL.
+fn to_hcl(value: &Value) -> String {
+    match value {
+        Value::Array(items) if items.len() == 1 && items[0].is_object() => to_hcl(&items[0]),
+        Value::Array(items) => format!("[{}]", items.iter().map(to_hcl).collect::<Vec<_>>().join(", ")),
+        Value::Object(fields) => {
+            let is_word = |key: &str| key.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'_');
+            let field = |(key, value): (&String, &Value)| match is_word(key) {
+                true => format!("{key} = {}", to_hcl(value)),
+                false => format!("{key:?} = {}", to_hcl(value)),
+            };
+            format!("{{ {} }}", fields.iter().map(field).collect::<Vec<_>>().join(", "))
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value.to_string(),
     }
 }
 
@@ -89,23 +113,37 @@ fn reject_field_if_set(is_set: bool, field: &str) -> Result<(), String> {
     if is_set { Err(format!("{field} is not allowed in a definition from the hub: remove it")) } else { Ok(()) }
 }
 
-fn restrict_plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<PluginSettings, String> {
+fn restrict_plugin(
+    settings: PluginSettings,
+    body: &Value,
+    limits: &FleetLimits,
+) -> Result<PluginSettings, RejectedDefinition> {
     // The hub may set any resource limits for the plugin (`PluginSettings::limits`), because the site's
     // `plugin_memory_max` bounds the memory of all plugins together.
     let PluginSettings { origin, grants, limits: _, trials: _, usable_by: _ } = &settings;
     reject_field_if_set(matches!(origin, PluginOrigin::File(_)), "path")?;
     match grants.first_setting_beyond_limit(&limits.plugin_allow) {
-        Some(key) => Err(format!("allow.{key} exceeds the site's fleet.plugin_allow")),
+        Some(key) => Err(not_permitted(
+            format!("allow.{key} exceeds the site's fleet.plugin_allow"),
+            format!("plugin_allow {}", to_hcl(&body["allow"])),
+        )),
         None => Ok(settings),
     }
 }
 
-fn restrict_service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermissions) -> Result<ServiceSpec, String> {
+fn restrict_service(
+    spec: ServiceSpec,
+    limits: &FleetLimits,
+    hub: &HubPermissions,
+) -> Result<ServiceSpec, RejectedDefinition> {
     let ServiceSpec { service, checks, token, origin } = spec;
     reject_field_if_set(!token.is_empty(), "token")?;
     restrictions::validate_service_id(&service.id)?;
     if !service.kind.is_empty() && !limits.allow_proxies {
-        return Err("a proxy or sidecar needs fleet.allow_proxies = true at the site".to_owned());
+        return Err(not_permitted(
+            "a proxy or sidecar needs fleet.allow_proxies = true at the site".to_owned(),
+            "allow_proxies = true".to_owned(),
+        ));
     }
     for name in [Some(service.name.clone()), service.proxy_destination()].into_iter().flatten() {
         hub.require(Access::Write, Resource::Service(&name), &format!("write on the service {name:?}"))
@@ -115,7 +153,7 @@ fn restrict_service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermission
     Ok(ServiceSpec { service, checks, token, origin })
 }
 
-fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String> {
+fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, RejectedDefinition> {
     let CheckSpec {
         id,
         kind,
@@ -146,7 +184,10 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
     match kind {
         CheckKind::Http { method, url: _, header: _, body: _, disable_redirects: _, tls: _ } => {
             if !["", "GET", "HEAD"].contains(&method.as_str()) && !limits.http_methods.contains(method) {
-                return Err(format!("the method {method:?} is not in the site's fleet.http_methods"));
+                return Err(not_permitted(
+                    format!("the method {method:?} is not in the site's fleet.http_methods"),
+                    format!("http_methods = [{method:?}]"),
+                ));
             }
         }
         CheckKind::Script { args } => {
@@ -172,14 +213,21 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
 
 /// Looks up a command in the site's `fleet.commands`. `words` must be only the command's name, so the hub cannot add
 /// arguments.
-fn look_up_allowed_command<'a>(words: &[String], limits: &'a FleetLimits) -> Result<&'a [String], String> {
+fn look_up_allowed_command<'a>(words: &[String], limits: &'a FleetLimits) -> Result<&'a [String], RejectedDefinition> {
     let command = if let [name] = words { limits.commands.get(name) } else { None };
-    command
-        .map(Vec::as_slice)
-        .ok_or_else(|| format!("the command {:?} is not in the site's fleet.commands", words.join(" ")))
+    command.map(Vec::as_slice).ok_or_else(|| {
+        let name = words.join(" ");
+        not_permitted(
+            format!("the command {name:?} is not in the site's fleet.commands"),
+            format!("commands = {{ {name:?} = \"COMMAND LINE\" }}"),
+        )
+    })
 }
 
-fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<TemplateSettings, String> {
+fn restrict_template(
+    mut settings: TemplateSettings,
+    limits: &FleetLimits,
+) -> Result<TemplateSettings, RejectedDefinition> {
     let TemplateSettings {
         renderer,
         for_each,
@@ -243,7 +291,7 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
 
 /// Returns the allowed directory that contains a template's destination. Symbolic links are checked when the file is
 /// written.
-fn allowed_directory_containing(destination: &str, directories: &[PathBuf]) -> Result<String, String> {
+fn allowed_directory_containing(destination: &str, directories: &[PathBuf]) -> Result<String, RejectedDefinition> {
     let mut below = directories.iter().filter_map(|directory| {
         let rest = destination.strip_prefix(directory.to_str()?.trim_end_matches('/'))?.strip_prefix('/')?;
         Some((Path::new(directory), rest))
@@ -254,7 +302,11 @@ fn allowed_directory_containing(destination: &str, directories: &[PathBuf]) -> R
         }
         Some(_) => Err("each name in the destination must consist of letters, digits and ._-+@, and must not start \
             with a dot"
-            .to_owned()),
-        None => Err("the destination is not in the site's fleet.template_directories".to_owned()),
+            .to_owned()
+            .into()),
+        None => Err(not_permitted(
+            "the destination is not in the site's fleet.template_directories".to_owned(),
+            format!("template_directories = [{:?}]", destination.rsplit_once('/').unwrap_or_default().0),
+        )),
     }
 }

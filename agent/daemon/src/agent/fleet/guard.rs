@@ -201,6 +201,7 @@ async fn test_leader_reachability(hub: &HubDefinitions) {
     let Some(unchanged) = guard.as_mut().filter(|guard| **guard == satisfied) else { return };
     if unchanged.record_success() || !is_on_trial {
         guard.take_if(|_| !is_on_trial);
+        hub.api.site_node.crashes.send_modify(|series| series.is_during_trial &= is_on_trial);
         save_safeguard_file(hub.data_dir.as_deref(), guard.as_ref()).await;
     }
 }

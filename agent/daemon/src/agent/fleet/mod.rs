@@ -94,6 +94,7 @@ impl StoredHubDefinitions {
         let mut plugin_loops = JoinSet::new();
         plugin_updates.iter().for_each(|deps| plugin_updates::spawn_update_loops(deps, &mut plugin_loops));
         set_site_limits(api, &config);
+        api.site_node.crashes.send_modify(|series| series.is_during_trial = guard.is_some());
         Arc::new(HubDefinitions {
             api: Arc::clone(api),
             data_dir,

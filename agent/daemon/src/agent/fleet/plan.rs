@@ -130,7 +130,7 @@ impl NodePlan {
         };
         // Pass the default `HubPermissions` instead of those from `wan.hub_policy`. Only the servers know that setting,
         // and the leader has already enforced it.
-        match decode(named, &config.limits, &HubPermissions::default())? {
+        match decode(named, &config.limits, &HubPermissions::default()).map_err(|error| error.reason)? {
             DecodedDefinition::Plugin(settings) => self.add_plugin(config, received, &named.name, *settings)?,
             DecodedDefinition::Services(mut services) => {
                 for check in services.iter_mut().flat_map(|spec| &mut spec.checks) {

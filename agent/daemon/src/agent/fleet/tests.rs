@@ -41,7 +41,26 @@ fn valid_definition_with_fields(kind: ItemKind, fields: Value) -> NamedDefinitio
 }
 
 fn rejection_message(definition: &NamedDefinition, limits: &FleetLimits) -> String {
-    decode(definition, limits, &HubPermissions::default()).err().unwrap_or_default()
+    decode(definition, limits, &HubPermissions::default()).err().map(|error| error.reason).unwrap_or_default()
+}
+
+#[test]
+fn a_definition_is_accepted_with_the_setting_that_its_rejection_names() {
+    let allow = json!([{"urls": ["http://a/v1"], "network": ["10.0.0.1:80"], "system": true}]);
+    for (kind, fields) in [
+        (ItemKind::Plugin, json!({"allow": allow})),
+        (Template, json!({})),
+        (Check, json!({"args": ["test-printer"]})),
+        (Check, json!({"http": "http://a", "method": "POST"})),
+        (Service, json!({"port": 80, "connect": {"sidecar_service": {}}})),
+    ] {
+        let definition = valid_definition_with_fields(kind, fields);
+        let rejection = decode(&definition, &FleetLimits::default(), &HubPermissions::default()).err().unwrap();
+        let words = ["-dev".to_owned(), format!("-hcl=fleet {{ {} }}", rejection.missing_setting.unwrap())];
+        let flags = agent_compat::goflag::parse(&crate::config::agent_flags(), &words).unwrap();
+        let limits = crate::config::load(&flags).unwrap().config.fleet;
+        assert_eq!(rejection_message(&definition, &limits), "");
+    }
 }
 
 #[test]

@@ -304,6 +304,7 @@ async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &st
         "Enroll" => {
             WanRequest::Enroll(Box::new(WanInvitation { id: 1, secret: [1; 16], authority: caller.authority.clone() }))
         }
+        "Fleet" => WanRequest::Fleet,
         "Pool" => WanRequest::Pool,
         "Http" => WanRequest::Http(sample_http_head()),
         "Dns" => WanRequest::Dns { head: sample_dns_head(), wan_addresses: false },

@@ -28,7 +28,7 @@ pub(crate) const HUB_CONTACT_PATH: &str = "/v1/internal/hub-contact/";
 pub(crate) const ROUTES: &[Route] = &[
     route!(PUT "/v1/fleet/release-file/" => upload::upload)
         .with_permission(Access::Write, Resource::Fleet)
-        .with_serving_location(ServingLocation::Ours),
+        .with_serving_location(ServingLocation::Hub),
     route!(GET "/v1/internal/release-file/" => serve::read_chunk)
         .of_kind(RouteKind::FileChunk)
         .with_serving_location(ServingLocation::Ours),

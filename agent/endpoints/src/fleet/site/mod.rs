@@ -39,11 +39,15 @@ const fn route_requiring_operator_write(route: Route) -> Route {
 }
 
 pub(crate) const ROUTES: &[Route] = &[
-    route_requiring_operator_read(route!(GET "/v1/sites" => query::list)),
-    route_requiring_operator_read(route!(GET "/v1/sites/summary" => query::show_fleet_summary)),
-    route_requiring_operator_read(route!(GET "/v1/sites/limits" => query::list_site_limits)),
-    route_requiring_operator_read(route!(GET "/v1/sites/values" => values::serve_prometheus_values)),
-    route_requiring_operator_read(route!(GET "/v1/sites/values/" => values::show_recent)),
+    route_requiring_operator_read(route!(GET "/v1/sites" => query::list)).with_serving_location(ServingLocation::Hub),
+    route_requiring_operator_read(route!(GET "/v1/sites/summary" => query::show_fleet_summary))
+        .with_serving_location(ServingLocation::Hub),
+    route_requiring_operator_read(route!(GET "/v1/sites/limits" => query::list_site_limits))
+        .with_serving_location(ServingLocation::Hub),
+    route_requiring_operator_read(route!(GET "/v1/sites/values" => values::serve_prometheus_values))
+        .with_serving_location(ServingLocation::Hub),
+    route_requiring_operator_read(route!(GET "/v1/sites/values/" => values::show_recent))
+        .with_serving_location(ServingLocation::Hub),
     route_requiring_operator_read(route!(GET "/v1/sites/rejected" => rejected::list)),
     route!(GET "/v1/site/" => show),
     route_requiring_operator_write(route!(GET "/v1/sites/repair/" => repair::show)),
@@ -81,7 +85,10 @@ fn require_acl_write(request: &Request) -> Result<(), ApiError> {
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     match request.path_after_route().split_once("/agent/") {
         Some((site, endpoint)) => pass_through::forward_to_site(api, request, site, endpoint).await,
-        None => query::show(api, request).await,
+        None => match Box::pin(super::forward_to_hub(api, request)).await {
+            Some(answered) => answered,
+            None => query::show(api, request).await,
+        },
     }
 }
 

@@ -100,7 +100,8 @@ fn shortage_problem(ResourceShortage { resource, detail }: ResourceShortage) -> 
 }
 
 fn crash_problem(count: u32) -> Problem {
-    let detail = format!("the agent has crashed or was killed {count} times in a row: see its log");
+    let when = if count == 1 { "while it ran a new revision".to_owned() } else { format!("{count} times in a row") };
+    let detail = format!("the agent has crashed or was killed {when}: see its log");
     new_problem(ProblemKind::Check, "lictor:crashes", detail)
 }
 

@@ -13,6 +13,7 @@ use agent_core::filter::{Filter, RecordKind};
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::registry::SiteChangeError;
 use agent_fleet_records::report::{ProblemCause, SiteQuery, SitesWithSameCause, SitesWithSameLimits, group_by_cause};
 use agent_fleet_rules::report::{SiteGroup, SiteIndex};
@@ -144,7 +145,8 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 pub(super) async fn show_fleet_summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let current = || summarize(&api.fleet.reports.site_index(), api.store.read(State::is_hub));
+    let is_hub = |state: &State| state.is_hub() || state.selected_datacenters_index() > 0;
+    let current = || summarize(&api.fleet.reports.site_index(), api.store.read(is_hub));
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
     Ok(found.json(api, request, &found.value))
 }

@@ -6,12 +6,12 @@
 
 use agent_cluster::acl::{is_delegated_token, is_site_request_token};
 use agent_core::state::{State, plugin};
-use agent_http::message::authorize::PERMISSION_DENIED_MESSAGE;
+use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, Resource, permission_denied_error};
 use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
 
 use crate::ServerApi;
-use crate::routes::{BodyLimit, Route, RoutePermission};
+use crate::routes::{BodyLimit, Route, RoutePermission, ServingLocation};
 
 const ROUTES_OPEN_TO_SITES: &[(&str, &str)] = &[
     ("GET", "/v1/catalog/connect/"),
@@ -53,6 +53,10 @@ pub(crate) fn require_route_open_to_site(api: &ServerApi, request: &Request, rou
                 api.identity.datacenter
             ),
         ));
+    }
+    let is_about_content = !route.is_read || matches!(route.right, RoutePermission::Fixed(_, Resource::Fleet));
+    if is_delegated_token(token) && route.reach == ServingLocation::Hub && is_about_content {
+        return Err(permission_denied_error("this route is not available to other datacenters"));
     }
     if !is_site_request_token(token) {
         match (route.method.as_str(), route.pattern) {

@@ -116,7 +116,11 @@ impl PlaceholderText {
             ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => {
                 definition::mark_placeholders_in_definition(kind, text, &mut placeholders)?
             }
-            ItemKind::Prefix | ItemKind::Policy | ItemKind::PluginFile | ItemKind::PluginSignature => {
+            ItemKind::Prefix
+            | ItemKind::Policy
+            | ItemKind::Query
+            | ItemKind::PluginFile
+            | ItemKind::PluginSignature => {
                 return Err(PlaceholderParseError::Misplaced { place: format!("a {}", kind.name()) });
             }
         };

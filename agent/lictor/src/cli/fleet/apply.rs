@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 
 use agent_api::hold::{ConfirmEffect, HeldSite};
-use agent_api::revision::RevisionRequest;
+use agent_api::revision::{RevisionRequest, SelectableTargets};
 use agent_api::rollout::{DeliveryStatus, StartRollout};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::fleet::{hold, rollout};
-use agent_core::labels::Labels;
+use agent_core::labels::{Labels, datacenter_labels};
 use agent_core::state::blob::BlobRef;
 use agent_core::state::bundle::RevisionId;
+use agent_fleet_records::desired::Assignment;
 use agent_fleet_records::desired::check::LabelsBySite;
 use agent_fleet_records::desired::placeholder::PlaceholderValues;
 use agent_fleet_records::desired::plan::Plan;
@@ -86,7 +87,10 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     // them after a restore.
     releases::upload_files(run, &hub, &directory)?;
     if !has_changes {
-        return if ends_hold { hold::end_delivery_hold(run, request.base) } else { Ok(()) };
+        if ends_hold {
+            hold::end_delivery_hold(run, request.base)?;
+        }
+        return rollout::wait_if_requested(run, request.base);
     }
     let content =
         |blob: &BlobRef| if *blob == request.manifest { Some(&manifest[..]) } else { directory.content(blob) };
@@ -161,11 +165,44 @@ fn active_rollout_message(status: &DeliveryStatus) -> Option<String> {
     ))
 }
 
-fn warn_if_blocks_match_no_site(run: &mut Invocation, directory: &Directory, sites: &LabelsBySite) {
-    if sites.is_empty() {
-        return warn(run, "this datacenter has no sites: check that the agent belongs to the hub");
+/// Warns about each block that selects nothing, and fails if that is true of all blocks.
+fn report_unmatched_blocks(
+    run: &mut Invocation,
+    directory: &Directory,
+    sites: &LabelsBySite,
+    selectable: &SelectableTargets,
+) -> Result<(), Failure> {
+    let assignments = &directory.revision.assignments;
+    if selectable.datacenters.is_empty() && directory.revision.datacenter_patterns().next().is_some() {
+        return Err(Failure::new(
+            "Only a primary datacenter can select datacenters. This agent and all servers need lictor 0.12.",
+        ));
     }
-    print_limited_warnings(run, &directory.unmatched_block_warnings(sites), "blocks in total match no site");
+    // This is no hub, which the upload's error explains.
+    if selectable.datacenters.is_empty() && !selectable.has_invited_sites && sites.is_empty() {
+        return Ok(());
+    }
+    // A new hub gets its directory first, so that its sites start with it.
+    if sites.is_empty() && selectable.has_invited_sites && assignments.iter().any(Assignment::can_select_sites) {
+        warn(run, "this hub has no sites yet");
+        return Ok(());
+    }
+    let unmatched = directory.unmatched_block_warnings(sites);
+    print_limited_warnings(run, &unmatched, "blocks in total match no site");
+    if assignments.is_empty() || unmatched.len() < assignments.len() || run.flags.bool("allow-empty") {
+        return Ok(());
+    }
+    let remedy = match selectable.datacenters.is_empty() {
+        true => "Check the selectors with `lictor site list`.".to_owned(),
+        false => format!(
+            "An assignment selects only sites, unless it has a line such as datacenters = {{ name = \"*\" }}. That \
+             can select {}.",
+            Vec::from_iter(selectable.datacenters.iter().map(String::as_str)).join(", ")
+        ),
+    };
+    Err(Failure::new(format!(
+        "The directory selects nothing. {remedy} To store it for later targets, pass -allow-empty."
+    )))
 }
 
 /// Prints at most `WARNINGS_MAX` warnings. If there are more, adds a line with their count, such as "12 blocks in total
@@ -185,12 +222,16 @@ fn validate_and_print_plan(
     stable: RevisionId,
 ) -> Result<bool, Failure> {
     let mut old = hub.revision(stable)?;
-    let sites = hub.sites()?;
+    let mut sites = hub.sites()?;
+    let selectable = hub.selectable_targets()?;
+    let labels = datacenter_labels();
+    let is_selected = |name: &&String| directory.revision.assignments.iter().any(|one| one.selects(name, &labels));
+    sites.extend(selectable.datacenters.iter().filter(is_selected).map(|name| (name.clone(), labels.clone())));
     let errors = directory.check(&sites);
     if !errors.is_empty() {
         return Err(invalid_directory_failure(&errors));
     }
-    warn_if_blocks_match_no_site(run, directory, &sites);
+    report_unmatched_blocks(run, directory, &sites, &selectable)?;
     releases::plugin_engine_warnings(directory, &sites).into_iter().for_each(|warning| warn(run, warning));
     let rejections = rejection_warnings(directory, &sites, &hub.site_limits()?);
     let warn_about_rejections =

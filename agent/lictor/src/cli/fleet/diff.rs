@@ -49,6 +49,11 @@ fn item_lines(kind: ItemKind, content: &[u8], shows_config: bool) -> Option<Vec<
     let mut lines = Vec::new();
     match kind {
         ItemKind::Key => lines.extend(text.split_terminator('\n').map(plain_line)),
+        ItemKind::Query => {
+            let fields: serde_json::Map<String, Value> = serde_json::from_str(text).ok()?;
+            fields.iter().for_each(|(name, value)| flatten(name, value, shows_config, &mut lines));
+            lines.retain(|line| !["\"\"", "null", "false", "0"].contains(&line.concealed.as_str()));
+        }
         ItemKind::Policy => {
             let PolicyItem { description, rules } = serde_json::from_str(text).ok()?;
             lines.extend(

@@ -7,7 +7,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_api::revision::{BLOBS_MISSING, MissingBlob, RevisionRequest, UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
+use agent_api::revision::{
+    BLOBS_MISSING, MissingBlob, RevisionRequest, SelectableTargets, UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX,
+};
 use agent_api::site::{SiteDetails, SiteStatus};
 use agent_api::{Error, RawResponse};
 use agent_cli::client::{Call, Client};
@@ -101,6 +103,19 @@ impl HubClient {
         let all: Vec<SiteDetails> = self.get("listing the sites", "/v1/sites")?;
         let admitted = all.into_iter().filter(|site| matches!(site.status, SiteStatus::Online | SiteStatus::Offline));
         Ok(admitted.map(|site| (site.name, site.labels)).collect())
+    }
+
+    /// Fetches what a directory can select besides sites.
+    pub fn selectable_targets(&self) -> Result<SelectableTargets, Failure> {
+        match self.send(&Call::get("/v1/fleet/targets")).and_then(|response| response.json()) {
+            // A hub of 0.11, which can select only sites.
+            Err(error) if error.status() == Some(404) => {
+                let mut targets = SelectableTargets::default();
+                targets.has_invited_sites = true;
+                Ok(targets)
+            }
+            result => result.map_err(|error| request_failure("listing the datacenters", &error)),
+        }
     }
 
     /// Uploads a chunk of a release file, and returns the offset at which the upload continues.

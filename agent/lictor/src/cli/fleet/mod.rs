@@ -29,7 +29,7 @@ const LISTED_NAMES_MAX: usize = 10;
 
 const ALLOW_EMPTY: FlagSpec = FlagSpec::bool(
     "allow-empty",
-    "Accept a directory that assigns nothing, or that removes every item from all sites.",
+    "Accept a directory that assigns or selects nothing, or that removes every item from all sites.",
 );
 
 const BASE_REVISION: FlagSpec =

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use agent_cli::command::{Failure, Invocation};
+use agent_core::labels::{NAME_LABEL, is_datacenter};
 use agent_core::state::bundle::RevisionId;
 use agent_fleet_records::desired::check::LabelsBySite;
 use agent_fleet_records::desired::placeholder::PlaceholderValues;
@@ -84,7 +85,7 @@ impl<'a> PlanPrinter<'a> {
         run.print_line(&format!(
             "\nPlan: {added} to add, {changed} to change, {removed} to remove, at {} of {}.",
             plan.sites,
-            format_count(self.sites.len(), "site")
+            format_count(self.sites.len(), if self.sites.values().any(is_datacenter) { "target" } else { "site" })
         ));
         Ok(())
     }
@@ -196,6 +197,11 @@ fn describe_assignment_change([old, new]: [Option<&Assignment>; 2]) -> Option<St
     let scope = |assignment: &Assignment| {
         let pairs: Vec<_> = assignment.sites.iter().map(|(key, pattern)| format!("{key}={pattern}")).collect();
         let sites = if pairs.is_empty() { "all sites".to_owned() } else { pairs.join(",") };
+        let sites = match assignment.datacenters.get(NAME_LABEL) {
+            Some(pattern) if assignment.can_select_sites() => format!("{sites} and datacenters {pattern}"),
+            Some(pattern) => format!("datacenters {pattern}"),
+            None => sites,
+        };
         let scope = match assignment.tier {
             AssignmentTier::Ordinary => sites,
             AssignmentTier::Override => format!("override for {sites}"),

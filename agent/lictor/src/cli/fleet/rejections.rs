@@ -4,18 +4,35 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use agent_core::labels::is_datacenter;
 use agent_core::state::blob::BlobRef;
 use agent_daemon::agent::limits_from_summary;
-use agent_fleet_records::applied::limits::SiteLimits;
+use agent_fleet_records::applied::limits::{RejectionCause, SiteLimits};
 use agent_fleet_records::desired::check::LabelsBySite;
 use agent_fleet_records::desired::placeholder::PlaceholderValues;
 use agent_fleet_records::desired::{Assignment, ItemKind, Items};
-use agent_fleet_records::report::SitesWithSameLimits;
+use agent_fleet_records::report::{ReportedLimits, SitesWithSameLimits};
 
 use super::directory::Directory;
-use super::format_site_list;
+use super::{format_name_list, format_site_list};
 
 type ItemName<'a> = (ItemKind, &'a str);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Reason {
+    text: String,
+    /// What the `fleet` block lacks.
+    missing_setting: Option<String>,
+}
+
+impl Reason {
+    fn of(cause: RejectionCause) -> Reason {
+        match cause {
+            RejectionCause::Definition(it) => Reason { text: it.reason, missing_setting: it.missing_setting },
+            other => Reason { text: other.to_string(), missing_setting: None },
+        }
+    }
+}
 
 /// The sites that would reject items for one reason.
 struct Rejection<'a> {
@@ -26,13 +43,51 @@ struct Rejection<'a> {
 
 /// Returns one warning for each reason why sites would reject the revision that the fleet directory defines.
 pub fn rejection_warnings(directory: &Directory, sites: &LabelsBySite, groups: &[SitesWithSameLimits]) -> Vec<String> {
-    let mut rejections = BTreeMap::new();
     let reported: BTreeSet<&String> = groups.iter().flat_map(|group| &group.sites).collect();
+    let unreported = || sites.iter().filter(|(name, _)| !reported.contains(name));
     // Also validate the sites that have reported no limits. Even without limits, a site's labels can make a definition
     // invalid.
-    let others = sites.keys().filter(|name| !reported.contains(name)).cloned().collect();
-    let others = SitesWithSameLimits { limits: Arc::default(), sites: others };
-    for group in groups.iter().chain([&others]) {
+    let others =
+        SitesWithSameLimits { limits: Arc::default(), sites: unreported().map(|(name, _)| name.clone()).collect() };
+    let mut warnings = Vec::new();
+    for (reason, Rejection { example: (kind, name), sites }) in
+        predict(directory, sites, groups.iter().chain([&others]))
+    {
+        let remedy = reason
+            .missing_setting
+            .map(|setting| format!(". The nodes lack: fleet {{ {setting} }}"))
+            .unwrap_or_default();
+        warnings.push(format!(
+            "{} would reject this revision: {} {name:?}: {}{remedy}",
+            format_site_list(&sites),
+            kind.name(),
+            reason.text
+        ));
+    }
+    // A datacenter reports its limits only once a revision has selected it.
+    let new_datacenters = SitesWithSameLimits {
+        limits: Arc::new(ReportedLimits::of_empty_fleet_block()),
+        sites: unreported().filter(|(_, labels)| is_datacenter(labels)).map(|(name, _)| name.clone()).collect(),
+    };
+    for (reason, Rejection { example: (kind, name), sites }) in predict(directory, sites, [&new_datacenters]) {
+        warnings.extend(reason.missing_setting.map(|setting| {
+            format!(
+                "the limits of {} are not known yet. For the {} {name:?}, the nodes need: fleet {{ {setting} }}",
+                format_name_list(&sites),
+                kind.name()
+            )
+        }));
+    }
+    warnings
+}
+
+fn predict<'a, 'g>(
+    directory: &'a Directory,
+    sites: &'a LabelsBySite,
+    groups: impl IntoIterator<Item = &'g SitesWithSameLimits>,
+) -> BTreeMap<Reason, Rejection<'a>> {
+    let mut rejections = BTreeMap::new();
+    for group in groups {
         let mut validator = SiteLimitsValidator {
             directory,
             limits: limits_from_summary(&group.limits),
@@ -44,10 +99,7 @@ pub fn rejection_warnings(directory: &Directory, sites: &LabelsBySite, groups: &
             }
         }
     }
-    let describe = |(reason, Rejection { example: (kind, name), sites }): (String, Rejection)| {
-        format!("{} would reject this revision: {} {name:?}: {reason}", format_site_list(&sites), kind.name())
-    };
-    rejections.into_iter().map(describe).collect()
+    rejections
 }
 
 /// Validates the fleet directory against one set of site limits. Sites with equal limits share a validator.
@@ -56,12 +108,12 @@ struct SiteLimitsValidator<'a> {
     limits: SiteLimits,
     /// A cache of validation results, keyed by the assignment's index in the revision. Each result maps a rejection
     /// reason to the rejected items. Items with placeholders are not cached.
-    rejection_cache: BTreeMap<usize, BTreeMap<String, Vec<ItemName<'a>>>>,
+    rejection_cache: BTreeMap<usize, BTreeMap<Reason, Vec<ItemName<'a>>>>,
 }
 
 impl<'a> SiteLimitsValidator<'a> {
     /// Returns the reasons why a site rejects items. Each reason comes with an example of a rejected item.
-    fn rejected_items(&mut self, site: PlaceholderValues<'_>) -> Vec<(String, ItemName<'a>)> {
+    fn rejected_items(&mut self, site: PlaceholderValues<'_>) -> Vec<(Reason, ItemName<'a>)> {
         let directory = self.directory;
         let mut rejected = Vec::new();
         let assignments = &directory.revision.assignments;
@@ -84,7 +136,7 @@ impl<'a> SiteLimitsValidator<'a> {
             let name = (item.kind, item.name.as_str());
             let read = |_: &BlobRef| Some(content.clone());
             let checked = self.limits.check_item(&read, &Items::new(), name, &BlobRef::of(&content));
-            rejected.extend(checked.err().map(|reason| (reason.to_string(), name)));
+            rejected.extend(checked.err().map(|reason| (Reason::of(reason), name)));
         }
         rejected
     }
@@ -94,7 +146,7 @@ fn validate_items_without_placeholders<'a>(
     directory: &Directory,
     limits: &SiteLimits,
     assignment: &'a Assignment,
-) -> BTreeMap<String, Vec<ItemName<'a>>> {
+) -> BTreeMap<Reason, Vec<ItemName<'a>>> {
     let signatures = assignment.items.iter().filter(|item| item.kind == ItemKind::PluginSignature);
     let signatures: Items = signatures.map(|item| ((item.kind, item.name.clone()), item.content)).collect();
     let read = |blob: &BlobRef| directory.content(blob).map(<[u8]>::to_vec);
@@ -102,7 +154,7 @@ fn validate_items_without_placeholders<'a>(
     for item in assignment.items.iter().filter(|item| !assignment.has_placeholders_in(item)) {
         let name = (item.kind, item.name.as_str());
         if let Err(reason) = limits.check_item(&read, &signatures, name, &item.content) {
-            rejected.entry(reason.to_string()).or_default().push(name);
+            rejected.entry(Reason::of(reason)).or_default().push(name);
         }
     }
     rejected

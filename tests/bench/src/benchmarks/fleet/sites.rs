@@ -29,7 +29,7 @@ const LOOPBACK_ADDRESS_COUNT: usize = 250;
 
 /// The delay between starting one site and the next. It is divided by the number of hub servers.
 ///
-/// A server of version 0.7 handles only 200 handshakes per second, and postpones the rest. Without this delay, a
+/// A server handles a limited number of handshakes per second, and postpones the rest. Without this delay, a
 /// postponed site might fall back to TCP.
 const SITE_START_INTERVAL: Duration = Duration::from_millis(6);
 

@@ -123,6 +123,7 @@ impl<'a> AssignmentDraft<'a> {
         match name {
             "keys" => self.read_labeled_blocks(node, "keys", AssignmentDraft::read_keys_block),
             "policy" => self.read_labeled_blocks(node, "policy", AssignmentDraft::read_policy_block),
+            "query" => self.read_labeled_blocks(node, "query", AssignmentDraft::read_query_block),
             "values" => self.read_labeled_blocks(node, "values", AssignmentDraft::read_values_block),
             "release" => {
                 let result = self.read_release_field(node);
@@ -133,7 +134,8 @@ impl<'a> AssignmentDraft<'a> {
             "check" | "checks" => self.read_definitions(node, ItemKind::Check),
             "template" | "templates" => self.read_definitions(node, ItemKind::Template),
             _ => {
-                let known = "keys, plugin, policy, service, check, template, values, release or expand, or in an assignment sites or override";
+                let known = "keys, plugin, policy, query, service, check, template, values, release or expand, or in an \
+                    assignment sites, datacenters or override";
                 self.errors.push(unknown_field_error(name, &node, known));
             }
         }
@@ -314,6 +316,13 @@ impl<'a> AssignmentDraft<'a> {
             return Err(error(rules_line, format!("{origin}: ACL rules cannot contain a placeholder")));
         }
         self.insert_content(ItemKind::Policy, name, ItemContent { bytes: to_json(&policy), pattern: None }, line)
+    }
+
+    fn read_query_block(&mut self, name: &str, block: Block) -> Result<(), LineError> {
+        block.reject_repeated_attributes()?;
+        let query = content::decode_query_block(name, &block.remaining_fields_as_value());
+        let bytes = to_json(&query.map_err(|reason| block.to_line_error(&reason))?);
+        self.insert_content(ItemKind::Query, name, ItemContent { bytes, pattern: None }, block.line)
     }
 
     fn read_definition_block(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use agent_compat::hcl::outline::{self, Node};
 use agent_compat::hcl::{ParseError, SIZE_BYTES_MAX};
 use agent_core::state::blob::BlobRef;
-use agent_fleet_records::desired::check::{LabelsBySite, Violation, check, check_name_and_selector};
+use agent_fleet_records::desired::check::{AssignmentError, LabelsBySite, Violation, check, check_name_and_selector};
 use agent_fleet_records::desired::placeholder::PlaceholderValues;
 use agent_fleet_records::desired::{Assignment, AssignmentTier, Definition, ExpandedItem, Item, ItemKind, Revision};
 
@@ -174,13 +174,18 @@ impl Directory {
     /// Returns a warning for each `assignment` or `site` block that selects none of `sites`.
     pub(crate) fn unmatched_block_warnings(&self, sites: &LabelsBySite) -> Vec<Diagnostic> {
         let is_matched = |assignment: &Assignment| match assignment.tier {
-            AssignmentTier::Site => sites.contains_key(&assignment.name),
+            AssignmentTier::Site => {
+                sites.get(&assignment.name).is_some_and(|labels| assignment.selects(&assignment.name, labels))
+            }
             AssignmentTier::Ordinary | AssignmentTier::Override => {
                 sites.iter().any(|(name, labels)| assignment.selects(name, labels))
             }
         };
         let unmatched = self.revision.assignments.iter().zip(&self.origins).filter(|(one, _)| !is_matched(one));
-        unmatched.map(|(one, origin)| origin.location.diagnostic(format!("{} matches no site", one.title()))).collect()
+        let describe = |one: &Assignment| {
+            format!("{} matches no {}", one.title(), if one.can_select_sites() { "site" } else { "datacenter" })
+        };
+        unmatched.map(|(one, origin)| origin.location.diagnostic(describe(one))).collect()
     }
 }
 
@@ -292,8 +297,15 @@ fn parse_assignment_header(is_site: bool, name: String, block: &mut Block) -> Re
     if !is_site {
         let is_override = block.take_bool("override");
         let sites = block.take_label_selector("sites");
+        let has_datacenters = block.fields.iter().any(|(name, _)| name == "datacenters");
+        let datacenters = block.take_label_selector("datacenters");
         assignment.tier = if is_override? { AssignmentTier::Override } else { AssignmentTier::Ordinary };
         assignment.sites = sites?;
+        assignment.datacenters = datacenters?;
+        // Without this error, the assignment would select all sites.
+        if has_datacenters && assignment.datacenters.is_empty() {
+            return Err(error(block.line, format!("{}: {}", assignment.title(), AssignmentError::Datacenters)));
+        }
     }
     check_name_and_selector(&assignment)
         .map_err(|reason| error(block.line, format!("{}: {reason}", assignment.title())))?;
