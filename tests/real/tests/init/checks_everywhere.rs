@@ -34,7 +34,7 @@ fn one_host_ships_two_checks_to_every_node_and_a_broken_version_stops_at_the_fir
     std::fs::write(north.home().join("door.wasm"), guest_component("trivial")).unwrap();
     let wait_for_output = |text: &str| {
         let checks = r#"for dc in north south west; do
-            curl -s "localhost:8500/v1/health/checks/freezer?dc=$dc" -H "X-Consul-Token: $(cat $CONSUL_HTTP_TOKEN_FILE)"
+            curl -s "localhost:8500/v1/health/checks/freezer?dc=$dc" -H "X-Consul-Token: $(cat /etc/lictor.d/management.token)"
         done"#;
         retry_script_until_success(&north, &format!("test $({checks} | grep -o '{text}' | wc -l) = 4"));
     };
