@@ -42,8 +42,8 @@ fn the_table_of_definition_origins_lists_every_config_block() {
     // Enumerate `ItemKind` by decoding variant indexes until one fails, so that the loop also covers a newly added
     // kind.
     for kind in (0..).map_while(|index: u8| postcard::from_bytes::<ItemKind>(&[index]).ok()) {
-        use ItemKind::{Key, PluginFile, PluginSignature, Policy, Prefix};
-        let is_data = [Prefix, Key, Policy, PluginFile, PluginSignature].contains(&kind);
+        use ItemKind::{Key, PluginFile, PluginSignature, Policy, Prefix, Query};
+        let is_data = [Prefix, Key, Policy, Query, PluginFile, PluginSignature].contains(&kind);
         assert!(is_data != assigned.contains(&kind), "{kind:?}");
     }
 

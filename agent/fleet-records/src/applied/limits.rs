@@ -123,7 +123,7 @@ pub enum RejectionCause {
     QueryNameTaken,
     /// A prepared query is invalid.
     #[error(transparent)]
-    Query(#[from] InvalidQuery),
+    Query(Box<InvalidQuery>),
     /// The rules of an ACL policy are invalid.
     #[error(transparent)]
     Rules(#[from] RulesError),
@@ -245,7 +245,8 @@ impl SiteLimits {
             ItemKind::Policy => {
                 Ok(validate(&decode_item_content::<PolicyItem>(source, content)?.rules, RuleSyntax::Current)?)
             }
-            ItemKind::Query => Ok(check_query(name, &decode_item_content(source, content)?)?),
+            ItemKind::Query => check_query(name, &decode_item_content(source, content)?)
+                .map_err(|error| RejectionCause::Query(Box::new(error))),
             ItemKind::PluginFile => {
                 let signature = plugin_signature(source, items, name)?;
                 signature::check_file_signature(&content.digest, signature.as_ref(), &self.plugin_trust)

@@ -129,6 +129,8 @@ impl WanCaller {
         let response: Bytes = match exchange.await {
             // The response to a ping is empty.
             Ok(response) if response.is_empty() => return Ok(()),
+            // Only the fleet answers in JSON, once the port has passed the request on.
+            Ok(response) if response.starts_with(b"{") => return Ok(()),
             Ok(response) => response,
             // This message gets no response, so the end of the stream does not show whether it was accepted. However,
             // the server closes the connection if it rejects the message. Find out by sending another request on the

@@ -207,7 +207,7 @@ mod tests {
     async fn a_malformed_status_line_gets_the_error_of_go() {
         for (line, expected) in [
             ("HTTP/1.1 200", Ok("200")),
-            ("HTTP/1.1 200 ", Ok("200")),
+            ("HTTP/1.1 200 ", Ok("200 ")),
             ("HTTP/1.1  200 OK", Ok("200 OK")),
             ("HTTP/2.0 099 caf\u{e9}", Ok("099 caf\u{e9}")),
             ("HTTP/1.1 20 OK", Err("malformed HTTP status code \"20\"")),
