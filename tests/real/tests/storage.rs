@@ -178,7 +178,7 @@ fn the_verify_command_checks_every_stored_file() {
 
     let (code, report) = verify(&data, &[]);
     assert_eq!(code, Some(0), "{report}");
-    let without_own_data = [".copy", ".copy2", ".tmp", "/raft.redb"];
+    let without_own_data = [".copy", ".copy2", ".tmp", "/raft.redb", "/crash-guard"];
     for file in files_under(&data).iter().filter(|file| !without_own_data.iter().any(|end| file.ends_with(end))) {
         assert!(report.contains(file), "{file} is not verified:\n{report}");
     }

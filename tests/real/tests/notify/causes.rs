@@ -111,7 +111,8 @@ fn an_offline_site_is_listed_as_behind_after_a_relevant_label_change() {
     let address = unique_address();
     let shop = hub.start_site_server(address);
     hub.apply_fleet_config(
-        r#"assignment "large" { sites = { size = "large" } keys "config/" { values = { tills = "9" } } }"#,
+        r#"assignment "all" {}
+        assignment "large" { sites = { size = "large" } keys "config/" { values = { tills = "9" } } }"#,
     );
     hub.wait_for_site("revision 1", |site| site["Report"]["AppliedRevision"] == 1);
     hub.stop_site_server(shop);
