@@ -297,8 +297,10 @@ def lost_agent_is_said_and_found_again(site, browser):
     browser.sees("The agent is unreachable")
     browser.sees("The current status is unknown", "h1")
     browser.sees("web", ".rows")  # what was known stays
+    browser.element("return document.querySelector('.lost button')")
     site.start()
-    browser.click(".lost button")
+    # The page may have reconnected by itself, which removes the button.
+    browser.js("document.querySelector('.lost button')?.click()")
     until(lambda: "is unreachable" not in browser.text())
 
 
