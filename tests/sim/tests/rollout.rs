@@ -44,6 +44,6 @@ fn a_trial_ends_as_soon_as_its_rollout_is_complete() {
 }
 
 #[test]
-fn slow_crashes_fail_a_rollout() {
-    Seeds { ci: 1, all: 20 }.assert_all_pass(revert::run_slow_crashes);
+fn one_crash_fails_a_rollout() {
+    Seeds { ci: 1, all: 20 }.assert_all_pass(revert::run_single_crash);
 }

@@ -101,11 +101,11 @@ pub fn run_cold_boot_after_completion(seed: u64) -> Report {
     })
 }
 
-/// Checks that a rollout fails if the server crashes at long intervals.
-pub fn run_slow_crashes(seed: u64) -> Report {
+/// Checks that a rollout survives a power cut of the server, and fails at its first crash.
+pub fn run_single_crash(seed: u64) -> Report {
     simulate_trial(seed, |fleet| {
-        for expected in ["running", "halted"] {
-            fleet.restart_updated_site(true);
+        for (is_crash, expected) in [(false, "running"), (true, "halted")] {
+            fleet.restart_updated_site(is_crash);
             fleet.run_for(Duration::from_secs(900))?;
             let rollout = fleet.send_management_request("GET fleet/rollout", "")?.json();
             if rollout["Rollout"]["Phase"] != expected {
