@@ -1,11 +1,15 @@
 //! Recorded HTTP test cases. Each case, called a story, is a sequence of requests with their expected responses.
 
+#![expect(clippy::disallowed_types, reason = "processes run in real time")]
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::time::Instant;
 
 use serde_json::Value;
 
+use crate::agent::AGENT_TIMEOUT;
 use crate::http::Response;
 
 /// One request in a recorded sequence of HTTP requests.
@@ -29,8 +33,16 @@ pub async fn replay(file: &Path, mut send: impl AsyncFnMut(Request) -> Response)
     let mut kept = BTreeMap::new();
     let mut differences = Vec::new();
     for (number, step) in story["steps"].as_array().expect("a story has steps").iter().enumerate() {
-        let response = send(build_step_request(step, &kept)).await;
-        if let Err(difference) = compare(step, &response, &mut kept) {
+        // A step with `eventually` reads something that the agent updates in the background.
+        let deadline = step.get("eventually").map(|_| Instant::now() + AGENT_TIMEOUT);
+        let compared = loop {
+            let response = send(build_step_request(step, &kept)).await;
+            let compared = compare(step, &response, &mut kept);
+            if compared.is_ok() || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
+                break compared;
+            }
+        };
+        if let Err(difference) = compared {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
             differences.push(format!("{name}: step {number}: {step}\n  but {difference}"));
         }
