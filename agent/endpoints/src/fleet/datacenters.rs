@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use agent_api::revision::SelectableTargets;
 use agent_cluster::acl::is_delegated_token;
 use agent_core::state::State;
-use agent_fleet_records::applied::AppliedRecords;
 use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
@@ -43,19 +42,6 @@ pub(crate) async fn forward_to_hub(api: &ServerApi, request: &Request) -> Option
 pub(super) fn selectable_datacenters(api: &ServerApi, state: &State) -> BTreeSet<String> {
     let is_primary = api.access.settings.primary.is_empty() && !state.has_hub();
     if is_primary { state.selectable_datacenters(&api.identity.datacenter) } else { BTreeSet::new() }
-}
-
-/// A new primary lacks the revision that the datacenters run, so a failed gate would undo to an empty one.
-pub(super) fn reject_first_stages_of_new_primary(api: &ServerApi) -> Result<(), ApiError> {
-    let applied = api.store.read(|state| state.datacenter_hub().and(state.applied_bundle_record()));
-    match applied.filter(|applied| applied.revision > 0 && applied.hub != api.identity.datacenter) {
-        Some(applied) => Err(ApiError::bad_request(format!(
-            "the datacenters run a revision of their former primary {}, to which a failed stage could not return: first \
-             apply the directory of that revision without -stages",
-            applied.hub
-        ))),
-        None => Ok(()),
-    }
 }
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {

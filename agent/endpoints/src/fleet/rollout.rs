@@ -20,7 +20,6 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
 use super::access::{UnprivilegedCaller, authorize_in_other_datacenters, policies_differ};
-use super::datacenters::reject_first_stages_of_new_primary;
 use crate::ServerApi;
 use crate::fleet::history::update_documents_and_record_history;
 use crate::read::{ReadOptions, read};
@@ -96,9 +95,6 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         caller.authorize_revision_change(api, start.base, start.revision).await?;
     }
     authorize_in_other_datacenters(api, request, ResourceKind::Fleet, [start.base, start.revision]).await?;
-    if start.base == 0 && !start.stages.is_empty() {
-        reject_first_stages_of_new_primary(api)?;
-    }
     let sites = api.fleet.sites_for_rollout();
     let now_ms = api.env.clock.wall_ms();
     update_documents_and_record_history(api, request, |state| match state.delivery_hold() {

@@ -177,6 +177,9 @@ pub struct Rollout {
     /// the backup's stable revision. It is not necessarily the revision that the sites were running.
     #[serde(skip_serializing_if = "agent_core::trailer::is_default")]
     pub follows_restore: bool,
+    /// Whether the datacenters ran a revision of a former primary before, which this hub does not have.
+    #[serde(skip_serializing_if = "agent_core::trailer::is_default")]
+    pub follows_former_primary: bool,
     /// Which updates may ignore maintenance windows. An emergency rollout is one example.
     pub exemptions: WindowExemptions,
     /// The sites of a running rollout that wait for their maintenance windows. Only for display.

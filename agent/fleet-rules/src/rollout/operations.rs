@@ -8,6 +8,8 @@ use agent_core::state::State;
 use agent_core::state::bundle::RevisionId;
 use agent_core::state::restore::issued_ids::next_rollout_id;
 use agent_core::state::tables::{Collection, DocumentOp, UnixMs};
+use agent_fleet_records::applied::AppliedRecords;
+use agent_fleet_records::datacenters::DatacenterTargets;
 use agent_fleet_records::desired::{Revision, RevisionRecords};
 use agent_fleet_records::rollout::{
     CountOrPercent, Counts, HoldRecord, Phase, Policy, Rollout, RolloutHead, RolloutRecords, Stage, StageScope,
@@ -82,6 +84,18 @@ pub enum RolloutError {
         -revision={0} SITE` and run `lictor rollout start {0}`"
     )]
     UndoAfterRestore(RevisionId),
+    /// A new primary lacks the revision that the datacenters run, so a failed stage could not return to it.
+    #[error(
+        "the datacenters run a revision of their former primary, to which a failed stage could not return: first apply \
+        the directory of that revision without -stages"
+    )]
+    StagesAfterFormerPrimary,
+    /// The first rollout of a new primary cannot be undone.
+    #[error(
+        "cannot undo the first rollout of a new primary, because the datacenters would lose all of their definitions: \
+        apply a corrected directory"
+    )]
+    UndoAfterFormerPrimary,
     /// An operator tried to end the delivery hold, but delivery is not on hold.
     #[error("delivery is not on hold, so there is nothing to confirm")]
     NotOnHold,
@@ -166,6 +180,10 @@ pub fn start(
     let to = revision(request.revision)?;
     let candidates = CandidateSites::new(&from, &to, sites);
     let is_staged = !request.stages.is_empty();
+    let follows_former_primary = replaces_revision_of_former_primary(state, &from, &to);
+    if is_staged && follows_former_primary {
+        return Err(RolloutError::StagesAfterFormerPrimary);
+    }
     let rollout = Rollout {
         id: next_rollout_id(state),
         from: stable,
@@ -177,6 +195,7 @@ pub fn start(
         started_ms: wall_ms,
         changed_ms: wall_ms,
         follows_restore: hold.is_some(),
+        follows_former_primary,
         exemptions: latest.exemptions_for_next_rollout(request.revision, request.is_emergency),
         ..Rollout::default()
     };
@@ -204,6 +223,15 @@ pub fn confirm_restored_revision(state: &State, revision: RevisionId) -> Result<
     // over and must not override the windows.
     head.rollout.exemptions = WindowExemptions::default();
     Ok(head.to_ops_signaling_new_targets().into_iter().chain([end_hold_op()]).collect())
+}
+
+/// Whether `to` selects datacenters, and this one runs items that the stable revision, `from`, cannot have given it.
+fn replaces_revision_of_former_primary(state: &State, from: &Revision, to: &Revision) -> bool {
+    let selects_datacenters = |revision: &Revision| revision.datacenter_patterns().next().is_some();
+    selects_datacenters(to)
+        && !selects_datacenters(from)
+        && state.datacenter_hub().is_some()
+        && !state.applied_bundle().items.is_empty()
 }
 
 fn saturating_site_count(sites: usize) -> u32 {
@@ -262,6 +290,7 @@ pub fn change_latest_rollout(
         (Action::Pause, Phase::Running) => Phase::Paused,
         (Action::Resume, Phase::Paused | Phase::Halted) => Phase::Running,
         (Action::Undo, _) if rollout.follows_restore => return Err(RolloutError::UndoAfterRestore(rollout.from)),
+        (Action::Undo, _) if rollout.follows_former_primary => return Err(RolloutError::UndoAfterFormerPrimary),
         (Action::Undo, _) => Phase::Undone,
         (Action::Expedite, phase) if phase != Phase::Undone => {
             rollout.exemptions.is_emergency = true;

@@ -249,7 +249,13 @@ fn a_datacenter_that_has_left_keeps_its_definitions_until_it_applies_its_own_dir
     wait_for_json(&south, "/v1/agent/services", |services| services["freezer"].is_object());
     let nothing = format!(r#"assignment "none" {{ {EVERY_DATACENTER} }}"#);
     let (code, output) = south.apply_fleet(lab.0.path(), &directory(EVERY_DATACENTER, "new"), &["-stages=100%"]);
-    assert!(code == Some(1) && output.contains("former primary north"), "{output}");
+    assert!(code == Some(1) && output.contains("former primary"), "{output}");
+    south.apply_fleet_ok(lab.0.path(), &directory(EVERY_DATACENTER, "new"), &["-wait=2m"]);
+    let (is_undone, output) = south.run_cli(&["rollout", "undo"]);
+    assert!(!is_undone && output.contains("first rollout of a new primary"), "{output}");
+    south.apply_fleet_ok(lab.0.path(), &directory(EVERY_DATACENTER, "newer"), &["-wait=2m"]);
+    south.run_cli_ok(&["rollout", "undo"]);
+    wait_for_key_value(&south, "plant/motto", "", "new");
     south.apply_fleet_ok(lab.0.path(), &nothing, &["-allow-empty", "-wait=2m"]);
     wait_for_json(&south, "/v1/agent/services", |services| *services == json!({}));
 }
