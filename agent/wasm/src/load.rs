@@ -16,6 +16,7 @@ use agent_core::digest::Digest;
 use std::sync::Arc;
 use std::time::Duration;
 use wasmtime::Engine;
+use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Component, InstancePre, Linker};
 use wasmtime_wasi::p2::bindings::CommandIndices;
 
@@ -75,7 +76,8 @@ pub(crate) fn link_component(
 ) -> Result<LinkedCode, LoadError> {
     let ty = component.component_type();
     let exports: Vec<String> = ty.exports(engine).map(|(name, _)| name.to_owned()).collect();
-    let imports: Vec<String> = ty.imports(engine).map(|(name, _)| name.to_owned()).collect();
+    let imports = ty.imports(engine).filter(|(_, import)| !has_only_types(engine, &import.ty));
+    let imports: Vec<String> = imports.map(|(name, _)| name.to_owned()).collect();
     for name in exports.iter().chain(&imports) {
         check_wasi_version(name.as_bytes())?;
         check_interface_version(name)?;
@@ -151,6 +153,17 @@ fn check_interface_version(name: &str) -> Result<(), LoadError> {
     }
 }
 
+/// Whether an import needs nothing from the host. Toolchains add such imports for the types that an interface uses.
+fn has_only_types(engine: &Engine, import: &ComponentItem) -> bool {
+    match import {
+        ComponentItem::Type(_) => true,
+        ComponentItem::ComponentInstance(instance) => {
+            instance.exports(engine).all(|(_, export)| has_only_types(engine, &export.ty))
+        }
+        _ => false,
+    }
+}
+
 fn is_import_provided(name: &str, renders: bool) -> bool {
     match name.strip_prefix(PLUGIN_PACKAGE_PREFIX).map(|rest| rest.split('@').next().unwrap_or(rest)) {
         Some("logging") => true,
@@ -158,9 +171,6 @@ fn is_import_provided(name: &str, renders: bool) -> bool {
         Some("delivery" | "http") => !renders,
         Some("device" | "icmp" | "serial" | "unix" | "tls" | "udp" | "state" | "system") => !renders,
         Some("gateway" | "key-derivation" | "machine" | "bound-icmp" | "progress" | "lasting-state") => !renders,
-        // These interfaces appear as imports only because another interface `use`s their types. Types need no host
-        // support.
-        Some("about" | "check" | "renderer" | "notifier" | "discoverer") => true,
         Some(_) => false,
         None => LINKED_WASI_PACKAGES.iter().any(|package| name.starts_with(package)) && name.contains("@0.2."),
     }

@@ -91,6 +91,28 @@ async fn a_plugin_that_imports_the_extensions_of_0_10_loads() {
 }
 
 #[tokio::test]
+async fn an_unknown_import_is_accepted_only_if_it_has_nothing_but_types() {
+    // Each declares the type 0 in an instance, and exports it as `kind`: as a type, or as a function of that type.
+    let with_type = b"\x01\x6d\x01\x01a\x04\x00\x04kind\x03\x00\x00";
+    let with_function = b"\x01\x40\x00\x01\x00\x04\x00\x04kind\x01\x00";
+    let component = |declarations: &[u8]| {
+        let mut component = guest_component("trivial");
+        let index = wasmparser::Validator::new().validate_all(&component).unwrap().as_ref().component_type_count();
+        let instance_type = [b"\x01\x42\x02", declarations].concat();
+        let import = [&b"\x01\x00\x0ftool:init/types\x05"[..], &[0x80 | index as u8, (index >> 7) as u8]].concat();
+        for (section, content) in [(7, instance_type), (10, import)] {
+            component.extend([section, content.len() as u8]);
+            component.extend(content);
+        }
+        component
+    };
+
+    Fixture::new().host.load(component(with_type)).await.unwrap();
+    let refusal = load_error_message(component(with_function)).await;
+    assert!(refusal.contains("the plugin imports tool:init/types"), "{refusal}");
+}
+
+#[tokio::test]
 async fn a_plugin_can_want_files_serial_ports_and_pings() {
     let wants = Fixture::new().load("extended").await.description().wants.clone();
     assert_eq!([wants.files, wants.serial, wants.icmp], [["/run/alarm"], ["/dev/ttyUSB0"], ["the router"]]);
