@@ -118,6 +118,19 @@ impl Write for EntryWriter {
     }
 }
 
+/// The right to compile one entry.
+pub(crate) struct EntryLock {
+    path: PathBuf,
+    _file: File,
+}
+
+impl Drop for EntryLock {
+    fn drop(&mut self) {
+        // An earlier holder may have removed the file already.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
 /// A directory of compiled code for one engine version and configuration.
 pub(crate) struct CodeCache {
     folder: PathBuf,
@@ -145,6 +158,15 @@ impl CodeCache {
                 None
             }
         }
+    }
+
+    /// Waits until no other process compiles this component into the directory. Returns `None` if the directory cannot
+    /// have a lock, which costs only a second compilation.
+    pub(crate) fn lock_entry(&self, digest: Digest) -> Option<EntryLock> {
+        create_private_directory(&self.folder).ok()?;
+        let path = self.folder.join(self.entry_file_name(digest)).with_added_extension("lock");
+        let file = create_private_file(&path).ok()?;
+        file.lock().ok().map(|()| EntryLock { path, _file: file })
     }
 
     /// Writes newly compiled code to the cache, and loads the component by memory-mapping that file. On failure, logs a

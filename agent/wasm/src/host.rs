@@ -308,9 +308,14 @@ impl HostState {
 
     fn load_from_cache_or_compile(&self, digest: Digest, component: &[u8]) -> Result<Code, LoadError> {
         let log = |level, message: &str| self.log(level, message);
-        if let Some(cache) = &self.cache
-            && let Some(code) = cache.load(digest, &self.native.engine, &log)
-        {
+        let load = || self.cache.as_ref()?.load(digest, &self.native.engine, &log);
+        if let Some(code) = load() {
+            return Ok(code);
+        }
+        let _lock =
+            self.cache.as_ref().filter(|_| cfg!(feature = "compiler")).and_then(|cache| cache.lock_entry(digest));
+        // Another process may have compiled it meanwhile.
+        if let Some(code) = load() {
             return Ok(code);
         }
         compile(&self.native.engine, &gzip::decompress(component)?, |code| match &self.cache {

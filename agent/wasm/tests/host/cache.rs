@@ -32,6 +32,19 @@ async fn compiled_code_is_reused_from_the_cache() {
 }
 
 #[tokio::test]
+async fn simultaneous_loads_share_one_compilation() {
+    let folder = tempfile::tempdir().unwrap();
+    let hosts = [(); 3].map(|()| fixture_with_cache(folder.path()));
+    let _plugins = tokio::join!(hosts[0].load("trivial"), hosts[1].load("trivial"), hosts[2].load("trivial"));
+
+    // A second compilation would have replaced the file that an earlier host has mapped.
+    let maps = fs::read_to_string("/proc/self/maps").unwrap();
+    let mapped = Vec::from_iter(maps.lines().filter(|line| line.contains(folder.path().to_str().unwrap())));
+    assert!(mapped.len() >= 3 && mapped.iter().all(|line| line.ends_with(".cwasm")), "{mapped:#?}");
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "only the entry and the key remain");
+}
+
+#[tokio::test]
 async fn a_plugin_is_recompiled_if_its_cache_entry_is_damaged() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();

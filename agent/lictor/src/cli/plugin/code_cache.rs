@@ -1,4 +1,4 @@
-//! Selects the directory in which `plugin run` keeps compiled code between runs.
+//! Selects the directory in which the commands keep compiled code between runs.
 //!
 //! Cached code is native code, so no other user may be able to write the directory or to replace it. Without such a
 //! directory, the command compiles the plugin in every run. The plugin host verifies each file in the directory.

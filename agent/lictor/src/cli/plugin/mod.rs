@@ -139,12 +139,7 @@ const MEMORY_BYTES_MAX: u64 = 2 << 30;
 /// A precompiled plugin is native code, which the sandbox cannot confine. It must not be able to pass as an ordinary
 /// `.wasm` file, so the caller must first reject a precompiled file that lacks the `.cwasm` extension.
 async fn load_trusted_plugin(component: Vec<u8>) -> Result<Plugin, String> {
-    load_trusted_plugin_with_cache(component, None).await
-}
-
-/// Like [`load_trusted_plugin`], but keeps the compiled code in the directory `cache`.
-async fn load_trusted_plugin_with_cache(component: Vec<u8>, cache: Option<PathBuf>) -> Result<Plugin, String> {
-    load_trusted_plugin_into(&start_host(Arc::new(SystemResolver), cache).await?, component).await
+    load_trusted_plugin_into(&start_host(Arc::new(SystemResolver), &component).await?, component).await
 }
 
 async fn load_trusted_plugin_into(host: &Host, component: Vec<u8>) -> Result<Plugin, String> {
@@ -155,7 +150,10 @@ async fn load_trusted_plugin_into(host: &Host, component: Vec<u8>) -> Result<Plu
     Ok(plugin)
 }
 
-async fn start_host(lookup: Arc<dyn NameResolver>, cache: Option<PathBuf>) -> Result<Host, String> {
+/// Starts the host for one plugin file. All commands of a user share the compiled code.
+async fn start_host(lookup: Arc<dyn NameResolver>, file: &[u8]) -> Result<Host, String> {
+    let is_compiled_here = PLATFORM.compiles && !Host::is_compiled(file);
+    let cache = if is_compiled_here { code_cache::prepare_directory(&|name| std::env::var(name).ok()) } else { None };
     let settings = HostSettings {
         cache,
         memory_bytes_max: MEMORY_BYTES_MAX,

@@ -19,12 +19,12 @@ use agent_local::plugin::settings::{self, PluginSettings};
 use agent_node_rules::plugin::discovery::DiscoveredService;
 use agent_node_rules::plugin::notification::Notification;
 use agent_node_rules::plugin::tls::PluginTls;
-use agent_wasm::{Host, Limits, MetricKind, Plugin, RenderRequest, ResourceUsage, RunReport, WitWorld};
+use agent_wasm::{Limits, MetricKind, Plugin, RenderRequest, ResourceUsage, RunReport, WitWorld};
 use serde_json::{Map, Value, json};
 
 use super::run_secrets::{self, hide};
 use super::watch::{self, WatchedInputs};
-use super::{code_cache, run_state, script_file};
+use super::{run_state, script_file};
 
 pub(super) const MEMORY_FLAG: FlagSpec = FlagSpec::value(
     "memory",
@@ -154,10 +154,7 @@ fn prepare(call: &mut Invocation, inputs: &mut WatchedInputs, may_be_check: &mut
     inputs.watch_script(&serde_json::from_str(&config).unwrap_or_default(), &settings.grants.directories);
     let component = super::read_file_or_bundled_plugin(call, &path)?;
     let client = call.client()?;
-    let plugin = inputs.load_plugin(component, |component| {
-        let cache = if Host::is_compiled(&component) { None } else { code_cache::prepare_directory(call.variable) };
-        client.block_on(super::load_trusted_plugin_with_cache(component, cache))
-    });
+    let plugin = inputs.load_plugin(component, |component| client.block_on(super::load_trusted_plugin(component)));
     let plugin = plugin.map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
     let world = match call.flags.last("kind") {
         None if has_renderer_flag && plugin.is_command() => WitWorld::TemplateRenderer,

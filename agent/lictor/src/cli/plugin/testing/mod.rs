@@ -104,7 +104,7 @@ impl Runner {
 
     fn load(&self, component: Vec<u8>) -> Result<Plugin, String> {
         super::block_on(async {
-            let host = super::start_host(Arc::new(EmptyResolver), None).await?;
+            let host = super::start_host(Arc::new(EmptyResolver), &component).await?;
             host.set_http_responder(self.http.clone());
             super::load_trusted_plugin_into(&host, component).await
         })
