@@ -13,7 +13,7 @@ use wasmtime::Engine;
 
 use crate::bindings::exports::lictor::plugin::validator::Problem;
 use crate::bindings::exports::lictor::plugin::{check, renderer};
-use crate::capability::lasting_state::CheckState;
+use crate::capability::lasting_state::{CheckState, LastingStates};
 use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
 use crate::command::{Invocation, queries};
@@ -62,6 +62,8 @@ impl WitWorld {
 #[derive(Clone)]
 pub struct Plugin {
     inner: Arc<Inner>,
+    states: Arc<SavedStates>,
+    lasting_states: Arc<LastingStates>,
 }
 
 struct Inner {
@@ -74,7 +76,6 @@ struct Inner {
     initial_bytes: u64,
     loaded_in: Duration,
     is_outdated: bool,
-    states: SavedStates,
 }
 
 impl Drop for Inner {
@@ -95,8 +96,9 @@ impl Plugin {
     ) -> Plugin {
         shared.set_cache_entry_in_use(digest, true);
         let name = description.name.as_str().into();
-        let states = SavedStates::default();
         Plugin {
+            states: Arc::default(),
+            lasting_states: Arc::clone(&shared.settings.lasting_states),
             inner: Arc::new(Inner {
                 shared,
                 engine,
@@ -107,8 +109,18 @@ impl Plugin {
                 initial_bytes,
                 loaded_in,
                 is_outdated,
-                states,
             }),
+        }
+    }
+
+    /// Returns the same code with the state that a new version starts with: nothing saved, and a copy of the lasting
+    /// state. Its runs leave the state of `self` as it is.
+    #[must_use]
+    pub fn with_separate_state(&self) -> Plugin {
+        Plugin {
+            inner: Arc::clone(&self.inner),
+            states: Arc::default(),
+            lasting_states: Arc::new(self.lasting_states.copy()),
         }
     }
 
@@ -178,17 +190,17 @@ impl Plugin {
     /// Returns what the runs of a check have saved.
     pub fn check_state(&self, subject: &str, config: &str) -> CheckState {
         let key = StateKey::new(WitWorld::HealthCheck, subject, config);
-        let lasting = self.inner.shared.settings.lasting_states.get(&self.inner.name, &key).0;
-        CheckState { version: self.inner.digest.hex(), saved: self.inner.states.get(&key), lasting }
+        let lasting = self.lasting_states.get(&self.inner.name, &key).0;
+        CheckState { version: self.inner.digest.hex(), saved: self.states.get(&key), lasting }
     }
 
     /// Continues from the result of [`Plugin::check_state`] in another process.
     pub fn restore_check_state(&self, subject: &str, config: &str, state: CheckState) {
         let key = StateKey::new(WitWorld::HealthCheck, subject, config);
         if state.version == self.inner.digest.hex() {
-            self.inner.states.set(key, state.saved);
+            self.states.set(key, state.saved);
         }
-        self.inner.shared.settings.lasting_states.restore_entry(&self.inner.name, &key, state.lasting);
+        self.lasting_states.restore_entry(&self.inner.name, &key, state.lasting);
     }
 
     /// Delivers one notification. `subject` names the `notify` block in log lines.
@@ -452,8 +464,8 @@ impl Plugin {
         let key = grants.state.then(|| StateKey::new(world, subject, config));
         if let Some(key) = &key {
             let capabilities = &mut run.store.data_mut().capabilities;
-            capabilities.state = self.inner.states.get(key);
-            capabilities.lasting_state = self.inner.shared.settings.lasting_states.get(&self.inner.name, key);
+            capabilities.state = self.states.get(key);
+            capabilities.lasting_state = self.lasting_states.get(&self.inner.name, key);
         }
         (run, key)
     }
@@ -472,10 +484,10 @@ impl Plugin {
         };
         if let (Some(key), false) = (key, run.is_starved_of_memory()) {
             if let Some(state) = state {
-                self.inner.states.set(key, state);
+                self.states.set(key, state);
             }
             if let Some(state) = lasting_state {
-                self.inner.shared.settings.lasting_states.set(&self.inner.name, &key, &state);
+                self.lasting_states.set(&self.inner.name, &key, &state);
             }
         }
         run.finish(ended)

@@ -47,21 +47,25 @@ impl VersionTrial {
         VersionTrial { plugins: Arc::clone(plugins), checks, discoverers, notifiers, sample }
     }
 
-    /// Runs each check, discoverer and notifier with the active version and then with the candidate. Returns the reason
-    /// to reject the candidate, if any.
+    /// Runs each check, discoverer and notifier with the active version and then with the candidate. Fails with the
+    /// reason to reject the candidate, and otherwise may return a warning about it.
     pub(super) async fn run(
         self,
         slot: &PluginSlot,
         serving: &LoadedPluginVersion,
         candidate: &LoadedPluginVersion,
-    ) -> Option<String> {
+    ) -> Result<Option<String>, String> {
+        let mut warning = None;
         for spec in &self.checks {
             let Some(run) = CheckRunParameters::from_spec(spec) else { continue };
             let Some(slot) = &self.plugins.slot(run.plugin) else { continue };
             let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);
             let after = candidate.run(slot, &run).await.0.map(|outcome| outcome.status);
+            if let (Ok(before), Ok(after)) = (&before, &after) {
+                warning = warning.or(rollout::warning_about_ended_alarm(run.check, *before, *after));
+            }
             if let Some(fault) = rollout::reason_to_reject_check_plugin(run.check, before, after) {
-                return Some(fault);
+                return Err(fault);
             }
         }
         for discoverer in &self.discoverers {
@@ -69,17 +73,17 @@ impl VersionTrial {
             let before = serving.discover(slot, block).await.map(|services| services.len());
             let after = candidate.discover(slot, block).await.map(|services| services.len());
             if let Some(fault) = rollout::reason_to_reject_discoverer(&block.policy.name, before, after) {
-                return Some(fault);
+                return Err(fault);
             }
         }
         for (name, settings) in &self.notifiers {
             let before = serving.notify_dry_run(slot, name, settings, &self.sample).await;
             let after = candidate.notify_dry_run(slot, name, settings, &self.sample).await;
             if let Some(fault) = rollout::reason_to_reject_notifier(name, before, after) {
-                return Some(fault);
+                return Err(fault);
             }
         }
-        None
+        Ok(warning)
     }
 }
 

@@ -8,7 +8,7 @@ mod start;
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_local::plugin::{LoadFailure, PluginSlot};
+use agent_local::plugin::{LoadFailure, LoadedPluginVersion, PluginSlot};
 use agent_node_rules::local;
 use agent_node_rules::plugin::release::OUTDATED_CODE;
 use agent_node_rules::plugin::rollout::{Rollout, RolloutAction, RolloutEvent};
@@ -24,7 +24,15 @@ use super::{Deps, trial};
 /// The result of a background task.
 enum BackgroundTaskResult {
     Loaded(Digest, Result<RunnableVersion, LoadFailure>),
-    Tried(Digest, Option<String>),
+    /// The reason to reject the version, or else an optional warning about it.
+    Tried(Digest, Result<Option<String>, String>),
+}
+
+/// What lasts from one trial run of a candidate to the next.
+struct TrialInProgress {
+    active: Arc<LoadedPluginVersion>,
+    candidate: Arc<LoadedPluginVersion>,
+    warning: Option<String>,
 }
 
 struct UpdateLoop {
@@ -42,6 +50,7 @@ struct UpdateLoop {
     offered: Option<OfferedVersion>,
     /// The new version that may replace the active one. Set once that version is loaded.
     candidate: Option<RunnableVersion>,
+    trial: Option<TrialInProgress>,
     work: JoinSet<BackgroundTaskResult>,
     /// When to restart the loop. Set after a version fails to load for a temporary reason.
     retry_at: Option<Instant>,
@@ -102,7 +111,7 @@ impl UpdateLoop {
         }
         if self.rollout.candidate().is_none() {
             self.work.abort_all();
-            (self.offered, self.candidate) = (None, None);
+            (self.offered, self.candidate, self.trial) = (None, None, None);
         }
         self.publish_status();
     }
@@ -176,8 +185,10 @@ impl UpdateLoop {
             Ok(BackgroundTaskResult::Loaded(version, Err(failure))) => {
                 Some(RolloutEvent::LoadFailed { version, reason: self.record_load_failure(failure) })
             }
-            Ok(BackgroundTaskResult::Tried(version, fault)) => {
-                self.candidate.is_some().then_some(RolloutEvent::Tried { version, fault })
+            Ok(BackgroundTaskResult::Tried(version, result)) => {
+                let trial = self.trial.as_mut()?;
+                trial.warning = result.clone().ok().flatten();
+                Some(RolloutEvent::Tried { version, fault: result.err() })
             }
             Err(error) if error.is_cancelled() => None,
             Err(_) => {
@@ -195,7 +206,7 @@ impl UpdateLoop {
     }
 
     fn load(&mut self, version: Digest) {
-        (self.work, self.candidate) = (JoinSet::new(), None);
+        (self.work, self.candidate, self.trial) = (JoinSet::new(), None, None);
         let offer = self.offered.clone().expect("a plugin version is loaded only after its source offered it");
         let deps = self.deps.clone();
         let slot = Arc::clone(&self.slot);
@@ -207,8 +218,14 @@ impl UpdateLoop {
     fn start_trial(&mut self, version: Digest) {
         let active = self.slot.active_version().expect("a trial runs only while another plugin version is active");
         let candidate = self.candidate.as_ref().expect("a plugin version is loaded before its trial");
+        let versions = self.trial.get_or_insert_with(|| TrialInProgress {
+            active: active.with_separate_state(),
+            candidate: candidate.version.with_separate_state(),
+            warning: None,
+        });
+        let active = Arc::clone(&versions.active);
+        let candidate = Arc::clone(&versions.candidate);
         let slot = Arc::clone(&self.slot);
-        let candidate = Arc::clone(&candidate.version);
         let trial = trial::VersionTrial::new(&self.deps, &slot.name);
         self.work.spawn_boxed(async move {
             BackgroundTaskResult::Tried(version, trial.run(&slot, &active, &candidate).await)
@@ -218,8 +235,14 @@ impl UpdateLoop {
     async fn activate_candidate(&mut self) {
         let loaded = self.candidate.take().expect("a plugin version is loaded before its activation");
         let offer = self.offered.take().expect("the files of a candidate are held until its activation");
-        self.saved.previous = self.saved.active.replace(offer.version.clone()).map(|version| version.digest);
+        self.saved.activate(offer.version.clone());
+        self.rollout.set_earlier_versions(self.saved.earlier.clone());
         self.save_state(Some(&offer)).await;
+        let warning = self.trial.take().and_then(|trial| trial.warning);
+        if let Some(warning) = &warning {
+            tracing::warn!(plugin = %self.slot.name, warning, "a new version of a plugin ends an alarm");
+        }
+        self.slot.update_state(|state| state.warning = warning.unwrap_or_default());
         self.publish_status();
         self.activate(loaded).await;
     }

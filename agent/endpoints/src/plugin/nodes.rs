@@ -63,10 +63,11 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     Ok(Response::json(request, api.limits.pretty, &PluginStatusByNode { nodes, counts }))
 }
 
-/// Hides the `reason` and `error` fields of a status, because they may name checks and files. `/v1/agent/plugins`
+/// Hides the explanations in a status, because they may name checks and files. `/v1/agent/plugins`
 /// likewise shows these fields only to a token with `agent:read`.
 fn redact_status(mut status: PluginStatus) -> PluginStatus {
-    for text in [&mut status.reason, &mut status.error].into_iter().filter(|text| !text.is_empty()) {
+    for text in [&mut status.reason, &mut status.error, &mut status.warning].into_iter().filter(|text| !text.is_empty())
+    {
         "the reason is hidden because the token lacks agent:read on this node".clone_into(text);
     }
     status

@@ -63,9 +63,6 @@ pub enum PluginOrigin {
     Hub {
         /// The digest of the version to run.
         digest: Digest,
-        /// Whether the hub has undone a rollout, and so returned to an earlier revision. An undo that returns the
-        /// plugin to its previous version activates that version without trial runs.
-        is_undo: bool,
     },
 }
 

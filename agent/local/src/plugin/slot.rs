@@ -46,6 +46,8 @@ pub struct PluginRolloutState {
     pub candidate: Option<(String, u32)>,
     /// The most recently rejected version, and the reason.
     pub refused: Option<(String, String)>,
+    /// What changed for a check when the active version took over, if it may have hidden an alarm.
+    pub warning: String,
     /// The latest version that was found at the plugin's source, such as its file or the cluster's plugin store.
     pub offered: Option<Digest>,
     /// The current error from reading the plugin's source, such as its file or the cluster's plugin store.
@@ -232,6 +234,8 @@ impl PluginSlot {
             rejected,
             reason,
             error: state.source_error.unwrap_or_default(),
+            warning: state.warning,
+            is_pinned: self.settings.origin != PluginOrigin::Published,
             ..PluginStatus::default()
         };
         if let Some(active) = self.active_version() {
@@ -272,6 +276,11 @@ impl LoadedPluginVersion {
     pub fn new(plugin: Plugin, digest: Digest) -> Arc<LoadedPluginVersion> {
         let schema = Arc::new(plugin.description().schema.clone());
         Arc::new(LoadedPluginVersion { plugin, digest, schema, verdicts: Mutex::default() })
+    }
+
+    /// Returns this version for trial runs, which must not use up what a live check has yet to report.
+    pub fn with_separate_state(&self) -> Arc<LoadedPluginVersion> {
+        LoadedPluginVersion::new(self.plugin.with_separate_state(), self.digest)
     }
 
     /// The SHA-256 of the version's file.

@@ -38,14 +38,21 @@ pub struct PluginStatus {
     pub reason: String,
     /// Why the agent cannot get the selected version.
     pub error: String,
+    /// Names a check that failed with the previous version, and passes with the active one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub warning: String,
+    /// Whether the `plugin` block selects the version, so that a push does not change it.
+    #[serde(rename = "Pinned", skip_serializing_if = "agent_core::trailer::is_default")]
+    pub is_pinned: bool,
 }
 
 impl PluginStatus {
     /// Shortens each string field and replaces its control characters, so that the field prints as one line.
     #[must_use]
     pub fn sanitized(mut self) -> PluginStatus {
-        let PluginStatus { digest, version, source, code, candidate, rejected, reason, error } = &mut self;
-        for text in [digest, version, source, code, candidate, rejected, reason, error] {
+        let PluginStatus { digest, version, source, code, candidate, rejected, reason, error, warning, is_pinned: _ } =
+            &mut self;
+        for text in [digest, version, source, code, candidate, rejected, reason, error, warning] {
             *text = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, " ");
         }
         self

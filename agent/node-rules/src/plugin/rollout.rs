@@ -1,8 +1,9 @@
 //! The state machine for plugin upgrades: load the candidate, run it in a trial, then activate it.
 //!
 //! A candidate is rejected if it fails to load, fails in the trial, or reports a worse check status than the active
-//! version in the same trial. After a rejection, the active version keeps running. Versions are opaque values that are
-//! compared only for equality.
+//! version in the same trial. After a rejection, the active version keeps running. A version that has been active before
+//! needs no trial, because its worse status may be the truth. Versions are opaque values that are compared only for
+//! equality.
 
 use std::fmt::Display;
 
@@ -71,13 +72,15 @@ pub struct Rollout<V> {
     refused: Option<(V, String)>,
     /// The version, if any, that is activated without trial runs.
     forced: Option<V>,
+    /// The versions that have been active before.
+    earlier: Vec<V>,
 }
 
 impl<V: Clone + PartialEq> Rollout<V> {
     /// Creates a rollout in which `serving` is the active version, if any. A new version must pass `trials` trial runs
     /// before it replaces an active version.
     pub fn new(serving: Option<V>, trials: u32) -> Self {
-        Rollout { trials, serving, candidate: None, refused: None, forced: None }
+        Rollout { trials, serving, candidate: None, refused: None, forced: None, earlier: Vec::new() }
     }
 
     /// Restores the rejected version and the reason for its rejection, as saved before a restart.
@@ -86,15 +89,14 @@ impl<V: Clone + PartialEq> Rollout<V> {
         Rollout { refused, ..self }
     }
 
-    /// Sets the version, if any, that is activated without trial runs.
-    #[must_use]
-    pub fn with_forced_version(self, forced: Option<V>) -> Self {
-        Rollout { forced, ..self }
+    /// Sets the versions that have been active before.
+    pub fn set_earlier_versions(&mut self, earlier: Vec<V>) {
+        self.earlier = earlier;
     }
 
     /// Whether `version` needs trial runs before it is activated. Trial runs compare it with the active version.
     pub fn needs_trial_runs(&self, version: &V) -> bool {
-        self.serving.is_some() && self.forced.as_ref() != Some(version)
+        self.serving.is_some() && self.forced.as_ref() != Some(version) && !self.earlier.contains(version)
     }
 
     /// The active version.
@@ -196,6 +198,14 @@ pub fn reason_to_reject_check_plugin<E: Display>(
     }
 }
 
+/// Returns a warning if a check that fails with the active version passes with the candidate. The candidate may have
+/// repaired a false alarm, or may be blind to a true one.
+pub fn warning_about_ended_alarm(check: &str, serving: Status, candidate: Status) -> Option<String> {
+    (serving != Status::Passing && candidate == Status::Passing).then(|| {
+        format!("check {check:?} passes with this version, but was {} with the previous one", serving.as_str())
+    })
+}
+
 /// Returns the reason to reject a new version of a discoverer, if any. `serving` and `candidate` are the numbers of
 /// services that the active and the new version found.
 ///
@@ -289,6 +299,16 @@ mod tests {
         let mut rollout = rollout_with_active_version(1, 0);
         rollout.step(RolloutEvent::Wanted(2));
         assert_eq!(rollout.step(RolloutEvent::Loaded(2)), Some(RolloutAction::Serve(2)));
+    }
+
+    #[test]
+    fn a_version_that_has_been_active_needs_no_trial_runs() {
+        for (version, expected) in [(1, RolloutAction::Serve(1)), (2, RolloutAction::Try(2))] {
+            let mut rollout = rollout_with_active_version(3, 2);
+            rollout.set_earlier_versions(vec![1]);
+            rollout.step(RolloutEvent::Wanted(version));
+            assert_eq!(rollout.step(RolloutEvent::Loaded(version)), Some(expected));
+        }
     }
 
     #[test]

@@ -12,6 +12,9 @@ use super::release::{EngineVersion, Platform, Variant};
 /// The format version of [`SavedPluginState`].
 const FORMAT_VERSION: u32 = 1;
 
+/// How many earlier versions an agent remembers.
+const EARLIER_VERSIONS_MAX: usize = 8;
+
 /// Where a plugin file came from. Includes any signature that is needed to authorize loading the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileProvenance {
@@ -154,9 +157,12 @@ pub struct SavedPluginState {
     pub rejection: Option<VersionRejection>,
     /// Whether the plugin was removed from the servers. The active version then runs only until the agent restarts.
     pub is_removed: bool,
-    /// The version that was active before [`SavedPluginState::active`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub previous: Option<Digest>,
+    /// The versions that were active before [`SavedPluginState::active`], newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<Digest>,
+    /// Version 0.11 has stored only one of them.
+    #[serde(default, skip_serializing)]
+    previous: Option<Digest>,
 }
 
 /// Why a state file cannot be decoded.
@@ -179,6 +185,7 @@ impl SavedPluginState {
             active: None,
             rejection: None,
             is_removed: false,
+            earlier: Vec::new(),
             previous: None,
         }
     }
@@ -189,10 +196,22 @@ impl SavedPluginState {
     /// The file is damaged, or has a newer format.
     pub fn decode(bytes: &[u8]) -> Result<SavedPluginState, SavedStateError> {
         match serde_json::from_slice::<SavedPluginState>(bytes) {
-            Ok(state) if state.format == FORMAT_VERSION => Ok(state),
+            Ok(mut state) if state.format == FORMAT_VERSION => {
+                state.earlier.extend(state.previous.take());
+                Ok(state)
+            }
             Ok(state) => Err(SavedStateError::UnknownFormat(state.format)),
             Err(error) => Err(SavedStateError::Damaged(error)),
         }
+    }
+
+    /// Makes `version` the last good version, and remembers the one that it replaces.
+    pub fn activate(&mut self, version: SavedVersion) {
+        self.earlier.retain(|earlier| *earlier != version.digest);
+        if let Some(replaced) = self.active.replace(version) {
+            self.earlier.insert(0, replaced.digest);
+        }
+        self.earlier.truncate(EARLIER_VERSIONS_MAX);
     }
 
     /// The content of the state file.
@@ -232,6 +251,18 @@ mod tests {
 
     use super::*;
     use crate::plugin::release::EngineVersion;
+
+    #[test]
+    fn the_previous_version_in_a_file_of_0_11_stays_among_the_earlier_versions() {
+        let [one, two, three] = [b"1", b"2", b"3"].map(|bytes| Digest::of(bytes));
+        let stored = serde_json::json!({
+            "format": 1, "origin": "published", "active": { "digest": two, "artifacts": [] }, "is_removed": false,
+            "previous": one,
+        });
+        let mut state = SavedPluginState::decode(stored.to_string().as_bytes()).unwrap();
+        state.activate(SavedVersion { digest: three, artifacts: Vec::new() });
+        assert_eq!(SavedPluginState::decode(&state.encode()).unwrap().earlier, [two, one]);
+    }
 
     #[test]
     fn precompiled_code_needs_a_trusted_signature_or_a_configured_path() {

@@ -67,6 +67,13 @@ impl LastingStates {
         self.owners_outdated.notified().await;
     }
 
+    /// Returns a copy that nobody saves.
+    pub(crate) fn copy(&self) -> LastingStates {
+        let copy = LastingStates::default();
+        self.states.entries().into_iter().for_each(|(owner, state)| copy.states.set(owner, state));
+        copy
+    }
+
     pub(crate) fn get(&self, plugin: &str, key: &StateKey) -> LastingState {
         LastingState(self.states.get(&owner(plugin, key)))
     }

@@ -1,7 +1,7 @@
 //! The state that plugins save between runs. It is kept only in memory, because a disk write after every run would wear
 //! out flash storage.
 //!
-//! Each loaded plugin version has its own states, so the trial runs of a new version cannot disturb the active version.
+//! Each loaded plugin version has its own states.
 
 use std::collections::BTreeMap;
 

@@ -12,6 +12,7 @@ mod faults;
 mod fleet;
 mod nodes;
 mod restarts;
+mod updates;
 pub mod variants;
 
 use std::net::Ipv4Addr;

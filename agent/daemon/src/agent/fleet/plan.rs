@@ -168,7 +168,7 @@ impl NodePlan {
     ) -> Result<(), String> {
         let name = declared_plugin(item);
         if let Some(file) = received.plugin_files.get(name) {
-            settings.origin = PluginOrigin::Hub { digest: file.digest, is_undo: received.is_undo };
+            settings.origin = PluginOrigin::Hub { digest: file.digest };
         }
         if let Some(own) = config.plugins.get(name) {
             if !config.limits.replaceable_plugins.contains(name) {

@@ -26,9 +26,20 @@ impl UpdateLoop {
         let saved = deps.store.load_plugin_state(&slot.name, &origin_text(&settings.origin), &conditions).await;
         let rollout = Rollout::new(None, settings.trials);
         let work = JoinSet::new();
-        let (is_restored, offered, candidate, retry_at) = Default::default();
-        let mut this =
-            UpdateLoop { deps, slot, rollout, saved, conditions, is_restored, offered, candidate, work, retry_at };
+        let (is_restored, offered, candidate, trial, retry_at) = Default::default();
+        let mut this = UpdateLoop {
+            deps,
+            slot,
+            rollout,
+            saved,
+            conditions,
+            is_restored,
+            offered,
+            candidate,
+            trial,
+            work,
+            retry_at,
+        };
         if let (None, Some(version)) = (this.slot.active_version(), this.saved.active.clone()) {
             this.is_restored = this.restore_last_good_version(&version).await;
         }
@@ -37,15 +48,8 @@ impl UpdateLoop {
         // no saved version on disk.
         let active = this.slot.active_version().filter(|_| this.saved.active.is_some()).map(|active| active.digest());
         let rejection = this.saved.rejection.clone().map(|rejection| (rejection.version, rejection.reason));
-        // The hub may be rolling this plugin back to its previous version. Activate that version without test runs.
-        // Otherwise the rollback would be rejected if the old version's check results were worse than the current
-        // version's.
-        let is_undo_to =
-            |digest: &Digest| this.slot.settings.origin == PluginOrigin::Hub { digest: *digest, is_undo: true };
-        let forced = this.saved.previous.filter(is_undo_to);
-        this.rollout = Rollout::new(active, this.slot.settings.trials)
-            .with_rejected_version(rejection)
-            .with_forced_version(forced);
+        this.rollout = Rollout::new(active, this.slot.settings.trials).with_rejected_version(rejection);
+        this.rollout.set_earlier_versions(this.saved.earlier.clone());
         this.step(None).await;
         this
     }

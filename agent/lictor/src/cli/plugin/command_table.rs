@@ -4,11 +4,11 @@ use agent_cli::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORM
 use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 
-use super::{compile, new, oci, package, push, retry, run, show, sign, testing};
+use super::{compile, new, oci, package, push, retry, rollback, run, show, sign, testing};
 
 /// The command table rows.
 pub const COMMANDS: &[Command] =
-    &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUBLISH, PULL, PUSH, REMOVE, RETRY, RUN, SHOW, SIGN, TEST, VERIFY];
+    &[PLUGIN, COMPILE, KEYGEN, LIST, NEW, PUBLISH, PULL, PUSH, REMOVE, RETRY, ROLLBACK, RUN, SHOW, SIGN, TEST, VERIFY];
 
 /// `plugin`, the parent command.
 const PLUGIN: Command = Command {
@@ -17,8 +17,8 @@ const PLUGIN: Command = Command {
     about: "Plugins are WebAssembly (WASI) components that run checks, render templates, send alerts or\n\
         discover services. The servers store plugin files by SHA-256 digest, and agents fetch them\n\
         from there. The KV key lictor/plugins/<name> holds the digest of the version that agents\n\
-        run. `plugin push` sets this key. To roll back, set it to an earlier version's digest.",
-    examples: &["plugin push redis.wasm", "plugin list", "kv put lictor/plugins/redis sha256:..."],
+        run. `plugin push` and `plugin rollback` set this key.",
+    examples: &["plugin push redis.wasm", "plugin list", "plugin rollback redis"],
     ..COMMAND_GROUP_DEFAULTS
 };
 
@@ -150,6 +150,20 @@ const RETRY: Command = Command {
     examples: &["plugin retry redis", "plugin retry redis -force -http-addr=10.0.0.7:8500"],
     flags: retry::FLAGS,
     run: Some(retry::retry),
+    ..COMMAND_DEFAULTS
+};
+
+/// `plugin rollback`.
+const ROLLBACK: Command = Command {
+    name: "plugin rollback",
+    synopsis: "Select an earlier version of a plugin",
+    arguments: "[options] NAME",
+    about: "Selects the stored version before the selected one. An agent that has run that version\n\
+        activates it without trial runs.",
+    examples: &["plugin rollback redis -wait", "plugin rollback redis -to=5a1c0f"],
+    http: RequestScope::Servers,
+    flags: rollback::FLAGS,
+    run: Some(rollback::rollback),
     ..COMMAND_DEFAULTS
 };
 

@@ -3,6 +3,7 @@
 //! This module has the shared helpers. [`push`] uploads, [`sign`] handles keys and signatures, [`show`] lists, and
 //! `oci` talks to registries.
 
+mod activation;
 mod code_cache;
 mod command_table;
 pub mod compile;
@@ -13,6 +14,7 @@ mod oci;
 mod package;
 pub mod push;
 mod retry;
+mod rollback;
 pub mod run;
 mod run_secrets;
 mod run_state;

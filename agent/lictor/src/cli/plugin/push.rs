@@ -14,6 +14,7 @@ use agent_endpoints::plugin::fetch::{self, PublishedPlugin};
 use agent_node_rules::plugin::release::{Release, storage_name_for_releases};
 use agent_wasm::Host;
 
+use super::activation::{self, TIMEOUT_FLAG, WAIT_FLAG};
 use super::package::{self, KEY_FLAG, Package, SIG_FLAG, SignedFile, TARGET_FLAG};
 use super::upload::{Uploader, build_publish_call};
 use super::{read_plugin, single_argument};
@@ -25,6 +26,7 @@ pub const FLAGS: &[FlagSpec] = &[
     SIG_FLAG,
     FlagSpec::value("summary", "string", "Description of the plugin. By default, it is read from the plugin file."),
     TARGET_FLAG,
+    TIMEOUT_FLAG,
     FlagSpec::bool(
         "variants-only",
         "Add precompiled variants to a version that was pushed earlier, without changing which version agents run.",
@@ -34,11 +36,16 @@ pub const FLAGS: &[FlagSpec] = &[
         "string",
         "Version of the plugin, for display. By default, it is read from the plugin file.",
     ),
+    WAIT_FLAG,
 ];
 
 /// `plugin push`.
 pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     let path = single_argument(run, "FILE")?;
+    let wait = activation::requested_wait(run)?;
+    if wait.is_some() && run.flags.bool("variants-only") {
+        return Err(Failure::new("-variants-only selects no version to wait for: remove -wait"));
+    }
     let bytes = read_plugin(&path)?;
     run.flags.last("name").map(check_name).transpose().map_err(Failure::new)?;
     let (package, key) = Package::read_or_build(run, &path, bytes)?;
@@ -72,7 +79,7 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     if lacks_variants {
         run.eprint_line("No precompiled variants were pushed. If the cluster has edge agents, push again with -key.");
     }
-    Ok(())
+    wait.map_or(Ok(()), |limit| activation::wait(run, &client, &name, &digest.to_string(), limit))
 }
 
 /// Returns the name, version and summary to publish. Each comes from its flag if that flag is set, and otherwise from

@@ -64,7 +64,7 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     let is_json = run.wants_json()?;
     match &plugin {
         _ if is_json => run.print_json(&json!({"Plugin": plugin, "Status": nodes.as_ref().ok()}))?,
-        Some(plugin) => show_versions(run, &client, plugin),
+        Some(plugin) => show_versions(run, &client, plugin, nodes.as_ref().ok()),
         None => run.print_line(&format!("Plugin {name} is not published.")),
     }
     match nodes {
@@ -75,7 +75,7 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
+fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView, nodes: Option<&PluginStatusByNode>) {
     let name = &plugin.name;
     let pairs = [
         ("Name", plugin.name.clone()),
@@ -96,7 +96,11 @@ fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
             .as_ref()
             .ok()
             .and_then(|releases| describe_precompiled_variants(client, releases.as_ref(), version));
-        rows.push(version_row(version, &plugin.digest, variants.unwrap_or_else(|| "unknown".to_owned())));
+        rows.push(version_row(
+            version,
+            describe_use(&version.digest, &plugin.digest, nodes),
+            variants.unwrap_or_else(|| "unknown".to_owned()),
+        ));
     }
     run.print_line(&table::format_columns(&rows));
     if plugin.versions.iter().all(|version| version.digest != plugin.digest) {
@@ -123,7 +127,7 @@ fn describe_precompiled_variants(
     Some(manifest.variants.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
 }
 
-fn show_nodes(run: &mut Invocation, view: &PluginStatusByNode) {
+pub(super) fn show_nodes(run: &mut Invocation, view: &PluginStatusByNode) {
     if !view.nodes.is_empty() {
         let header = ["Node", "State", "Version", "Digest", "Source", "Code", "Detail"].map(str::to_owned).to_vec();
         let rows: Vec<_> = std::iter::once(header).chain(view.nodes.iter().map(node_row)).collect();
@@ -150,6 +154,7 @@ fn node_row(NodeView { node, state, status }: &NodeView) -> Vec<String> {
         (!status.rejected.is_empty())
             .then(|| format!("rejected {}: {}", short_digest(&status.rejected), status.reason)),
         (!status.error.is_empty()).then(|| status.error.clone()),
+        (!status.warning.is_empty()).then(|| status.warning.clone()),
     ];
     let detail = details.into_iter().flatten().collect::<Vec<_>>().join("; ");
     let cells =
@@ -179,8 +184,21 @@ pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn version_row(version: &VersionView, wanted: &str, variants: String) -> Vec<String> {
-    let runs = if version.digest == wanted { "yes" } else { "no" };
+/// Says whether any node runs a version. `selected` is the version that the nodes should run.
+fn describe_use(digest: &str, selected: &str, nodes: Option<&PluginStatusByNode>) -> &'static str {
+    let statuses = || nodes.into_iter().flat_map(|view| &view.nodes).map(|node| &node.status);
+    if statuses().any(|status| status.digest == digest) {
+        "yes"
+    } else if statuses().any(|status| status.rejected == digest) {
+        "rejected"
+    } else if digest == selected {
+        "selected"
+    } else {
+        "no"
+    }
+}
+
+fn version_row(version: &VersionView, runs: &str, variants: String) -> Vec<String> {
     vec![
         dash_if_empty(&version.version),
         version.size.to_string(),
@@ -197,15 +215,15 @@ pub(super) fn plugin_name_argument(run: &Invocation) -> Result<String, Failure> 
     Ok(name)
 }
 
-fn get_json<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
+pub(super) fn get_json<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
     Ok(client.send(Call::get(path))?.json()?)
 }
 
-fn get_json_if_exists<T: DeserializeOwned>(client: &Client, path: &str) -> Result<Option<T>, String> {
+pub(super) fn get_json_if_exists<T: DeserializeOwned>(client: &Client, path: &str) -> Result<Option<T>, String> {
     Ok(client.send(Call::get(path))?.optional()?)
 }
 
-fn plugin_read_error(name: &str, error: String) -> Failure {
+pub(super) fn plugin_read_error(name: &str, error: String) -> Failure {
     Failure::new(format!("Error reading plugin {name}: {error}"))
 }
 
