@@ -4,12 +4,14 @@ use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
 
-use lictor_plugin::{Error, Outcome, Problem, Result, Status, anyhow, ensure};
+use lictor_plugin::{Error, Outcome, Problem, Result, Status, anyhow, bail, ensure};
 use rquickjs::promise::PromiseState;
 use rquickjs::{Coerced, Context, Ctx, Module, Persistent, Runtime, Value};
+use serde_json::Map;
 
+use crate::call::define_function;
 use crate::report::SharedReport;
-use crate::{files, host, http, legibility, locale, report, sockets, system, timers, web};
+use crate::{files, host, http, legibility, locale, report, settings, sockets, system, timers, web};
 
 /// The name of the script in stack traces.
 const MODULE_NAME: &str = "check.js";
@@ -29,6 +31,26 @@ pub fn check_syntax(source: &str) -> Result<(), Problem> {
     start_interpreter()?.with(|js| compile(&js, source).map(drop).map_err(|error| describe_error(&js, source, error)))
 }
 
+/// Checks `config` against the script's call of `settings`. The script runs up to that call, without any other function
+/// of this plugin, so a script that uses one earlier is not checked.
+pub fn check_settings(source: &str, config: Map<String, serde_json::Value>) -> Result<(), Problem> {
+    if !source.contains("settings") {
+        return Ok(());
+    }
+    let result = Rc::new(RefCell::new(None));
+    let recorded = Rc::clone(&result);
+    start_interpreter()?.with(|js| {
+        define_function(&js.globals(), "settings", move |call| -> Result<()> {
+            recorded.borrow_mut().get_or_insert(settings::complete_config(call, &config));
+            bail!("the rest of the script does not run")
+        })?;
+        // The script always ends with an error.
+        drop(compile(&js, source)?.eval());
+        js.catch();
+        Ok(result.take().transpose().map(drop)?)
+    })
+}
+
 /// Formats a problem, for example as `line 3: TypeError: not a function`.
 pub fn format_problem(Problem { message, line }: Problem) -> String {
     match line {
@@ -39,13 +61,13 @@ pub fn format_problem(Problem { message, line }: Problem) -> String {
 
 /// Runs a script. If the script fails, the check becomes critical, but keeps the lines and metrics that the script
 /// reported before the error.
-pub fn run(source: &str, settings: &serde_json::Value) -> Result<Outcome> {
-    legibility::start(&format!("{source}{settings}"))?;
+pub fn run(source: &str, config: &Map<String, serde_json::Value>) -> Result<Outcome> {
+    legibility::start(&format!("{source}{}", serde_json::to_string(config)?))?;
     let context = start_interpreter()?;
     let report = SharedReport::default();
     let rejections = track_rejections(context.runtime());
     context.with(|js| {
-        if let Err(error) = define_globals(&js, settings, &report).and_then(|()| evaluate(&js, source, &rejections)) {
+        if let Err(error) = define_globals(&js, config, &report).and_then(|()| evaluate(&js, source, &rejections)) {
             let message = format_problem(describe_error(&js, source, error));
             report.borrow_mut().add_line(Status::Critical, message);
         }
@@ -60,9 +82,9 @@ fn start_interpreter() -> Result<ManuallyDrop<Context>> {
     Ok(ManuallyDrop::new(Context::full(&runtime)?))
 }
 
-fn define_globals(js: &Ctx<'_>, settings: &serde_json::Value, report: &SharedReport) -> Result<()> {
+fn define_globals(js: &Ctx<'_>, config: &Map<String, serde_json::Value>, report: &SharedReport) -> Result<()> {
     let globals = js.globals();
-    globals.set("config", js.json_parse(settings.to_string())?)?;
+    settings::define_globals(&globals, config)?;
     report::define_functions(&globals, report)?;
     http::define_functions(&globals)?;
     sockets::define_functions(&globals)?;
@@ -144,7 +166,25 @@ fn describe_error(js: &Ctx<'_>, source: &str, error: Error) -> Problem {
     let stack = thrown.as_exception().and_then(|exception| exception.stack());
     // An unclosed bracket is found only in the line that `compile` appends.
     let last_line = source.split('\n').count() as u32;
-    Problem { message, line: stack.as_deref().and_then(innermost_line).map(|line| line.min(last_line)) }
+    let line = stack.as_deref().and_then(innermost_line).map(|line| line.min(last_line));
+    let code = line.and_then(|line| source.split('\n').nth(line.checked_sub(1)? as usize));
+    match code.filter(|_| message == "TypeError: not a function").and_then(|code| find_missing_method(js, code)) {
+        Some(method) => Problem { message: format!("TypeError: {method} is not a function"), line },
+        None => Problem { message, line },
+    }
+}
+
+/// Finds a call such as `http.gett()` in a line, where the global object has no such function.
+fn find_missing_method<'a>(js: &Ctx<'_>, code: &'a str) -> Option<&'a str> {
+    let is_in_name = |character: char| character.is_alphanumeric() || "_$.".contains(character);
+    let mut callees = code.match_indices('(').filter_map(|(end, _)| code[..end].rsplit(|it| !is_in_name(it)).next());
+    callees.find(|callee| {
+        let Some((object, method)) = callee.split_once('.').filter(|(_, method)| !method.contains('.')) else {
+            return false;
+        };
+        let object = js.globals().get::<_, Value<'_>>(object).ok().and_then(Value::into_object);
+        object.is_some_and(|object| object.get::<_, Value<'_>>(method).is_ok_and(|value| !value.is_function()))
+    })
 }
 
 /// Returns the first script line number in a stack trace, such as 3 for `at read (check.js:3:14)`.

@@ -17,6 +17,7 @@ mod redact;
 mod report;
 mod response;
 mod saved_state;
+mod settings;
 mod sockets;
 mod system;
 #[cfg(test)]
@@ -54,7 +55,10 @@ lictor_plugin::validator! { validate: validate }
 
 fn validate(config: Config, _template: &str) -> Result<(), Problem> {
     match (config.source, config.file) {
-        (Some(source), None) => engine::check_syntax(&source),
+        (Some(source), None) => {
+            engine::check_syntax(&source)?;
+            engine::check_settings(&source, config.settings)
+        }
         // The file exists only on the node that runs the check.
         (None, Some(_)) => Ok(()),
         _ => Err(anyhow!(SOURCE_OR_FILE).into()),
@@ -68,7 +72,7 @@ fn run(config: Config) -> Result<Outcome> {
         _ => bail!(SOURCE_OR_FILE),
     };
     if !config.syntax_only {
-        return engine::run(&source, &Value::Object(config.settings));
+        return engine::run(&source, &config.settings);
     }
     engine::check_syntax(&source).map_err(|problem| anyhow!(engine::format_problem(problem)))?;
     Ok(Outcome::passing("the syntax is valid"))

@@ -43,6 +43,37 @@ fn a_script_reads_its_own_settings_from_config() {
 }
 
 #[test]
+fn declared_settings_get_their_defaults_and_mistakes_are_found_by_validation_and_by_a_run() {
+    let source =
+        "// A freezer\nconst { limit } = settings({ url: null, limit: -18 })\nreturn passing(limit, config.limit)";
+    for (mut config, expected) in [
+        (json!({"url": "a"}), Ok("-18 -18")),
+        (json!({"url": 1, "limit": 0}), Ok("0 0")),
+        (json!({"url": "a", "limt": -17}), Err("config.limt is not a setting of the script")),
+        (json!({"limit": -17}), Err("config.url is required")),
+        (json!({"url": "a", "limit": "secret"}), Err("config.limit must be a number, but is a string")),
+    ] {
+        config["source"] = source.into();
+        let problem = super::validate(serde_json::from_value(config.clone()).unwrap(), "").err();
+        let (status, output) = run_with_config(config);
+        match expected {
+            Ok(text) => assert!(problem.is_none() && status == Status::Passing && output == text, "{output}"),
+            Err(text) => {
+                assert!(problem.unwrap().message.starts_with(text), "{text}");
+                assert!(status == Status::Critical && output.starts_with(&format!("line 2: {text}")), "{output}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_script_can_use_the_name_settings_for_itself() {
+    let config = json!({"source": "const settings = config; passing(settings.a)", "a": 1});
+    assert!(super::validate(serde_json::from_value(config.clone()).unwrap(), "").is_ok());
+    assert_eq!(run_with_config(config), (Status::Passing, "1".to_owned()));
+}
+
+#[test]
 fn the_measure_function_compares_a_numeric_string_with_the_thresholds() {
     let source = "measure('volts', ' 198.5 ', {warning_below: '207', critical_below: 180}, {phase: 1})";
     assert_eq!(run(source), (Status::Warning, "volts phase=1 is 198.5, below 207".to_owned()));
@@ -57,6 +88,7 @@ fn an_error_includes_its_line_number() {
         ("function f() {\n  throw new Error('no')\n}\nf()", "line 2: no"),
         ("\r\n\r\nJSON.parse('<html>')", "line 3: SyntaxError"),
         ("\nfunction f() { f() }\nf()", "line 2: RangeError"),
+        ("\npassing(JSON.parse(http.gett('a')))", "line 2: TypeError: http.gett is not a function"),
         ("await 1\nnull.a", "line 2: TypeError"),
     ]);
 }
