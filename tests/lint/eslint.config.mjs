@@ -2,4 +2,9 @@
 import js from '@eslint/js';
 import globals from 'globals';
 
-export default [js.configs.recommended, { languageOptions: { globals: { ...globals.browser, ...globals.node } } }];
+export default [
+  js.configs.recommended,
+  { languageOptions: { globals: { ...globals.browser, ...globals.node } } },
+  // TypeScript checks these names against lictor.d.ts.
+  { files: ['sdk/templates/script/*.js'], rules: { 'no-undef': 'off' } },
+];

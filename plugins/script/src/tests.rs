@@ -1,5 +1,7 @@
 //! Tests scripts that need no agent. The tests check each script's result, or the message and line number of its error.
 
+use std::collections::BTreeSet;
+
 use lictor_plugin::Status;
 use serde_json::json;
 
@@ -275,4 +277,29 @@ fn an_error_does_not_quote_a_misplaced_password() {
         let (_, output) = run(&format!("http.get('http://a/', {options})"));
         assert!(output.contains("must be") && !output.contains("hunter2"), "{output}");
     }
+}
+
+#[test]
+fn the_types_for_editors_declare_exactly_the_functions_that_a_script_has() {
+    let mut declared = BTreeSet::new();
+    let mut object = None;
+    for line in include_str!("../../../sdk/templates/script/lictor.d.ts").lines() {
+        let name = |text: &'static str| text.trim_start().split(['(', '<', ':']).next().unwrap();
+        if let Some(rest) = line.strip_prefix("declare function ").or(line.strip_prefix("declare const ")) {
+            declared.insert(name(rest).to_owned());
+            object = line.ends_with('{').then(|| name(rest));
+        } else if line == "};" {
+            object = None;
+        } else if let Some(object) = object.filter(|_| !line.contains("/**")) {
+            declared.insert(format!("{object}.{}", name(line)));
+        }
+    }
+
+    // Unlike the interpreter's own names and the classes of browsers, those of the plugin are enumerable.
+    let (_, output) = run(
+        "const inBrowsers = ['console', 'fetch', 'performance', 'setTimeout', 'clearTimeout'];
+         const names = Object.keys(globalThis).filter(name => !inBrowsers.includes(name));
+         passing(names.flatMap(name => [name, ...Object.keys(globalThis[name]).map(key => `${name}.${key}`)]).join(' '))",
+    );
+    assert_eq!(declared, output.split(' ').map(str::to_owned).collect());
 }

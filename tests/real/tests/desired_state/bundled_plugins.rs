@@ -194,3 +194,20 @@ fn a_map_reaches_the_renderer_in_its_written_order_and_an_error_names_its_line()
     let (passed, output) = run_in_fleet(&lab, &plugins, &["plugin", "test", "minijinja", "-cpu=5s"]);
     assert!(passed, "{output}");
 }
+
+#[test]
+fn a_new_check_passes_its_tests_and_a_misspelled_setting_fails_its_validation() {
+    let lab = Lab::new();
+    let plugins = plugin_directory(&["script"]);
+    let created = lictor_command(&["plugin", "new", "fleet"]).current_dir(lab.0.path()).output().unwrap();
+    assert!(created.status.success(), "{created:?}");
+    let (succeeded, output) = run_in_fleet(&lab, &plugins, &["plugin", "test", "-cpu=5s", "check.js"]);
+    assert!(succeeded && output.contains("2 passed, 0 failed"), "{output}");
+    let (succeeded, output) = run_in_fleet(&lab, &plugins, &["fleet", "validate", "."]);
+    assert!(succeeded && !output.contains("Warning"), "{output}");
+
+    let assignment = std::fs::read_to_string(lab.path("fleet/fleet.hcl")).unwrap();
+    lab.write("fleet/fleet.hcl", &assignment.replace("{ url =", "{ warning_abve = -17, url ="));
+    let (succeeded, output) = run_in_fleet(&lab, &plugins, &["fleet", "validate", "."]);
+    assert!(!succeeded && output.contains("config.warning_abve is not a setting of the script"), "{output}");
+}

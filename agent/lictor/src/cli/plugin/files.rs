@@ -75,6 +75,15 @@ pub const EXAMPLE_FILES: &[TemplateFile] = &[
     ("check.go", "sdk/templates/go/check.go"),
 ];
 
+/// All files of a check for the bundled `script` plugin.
+pub const SCRIPT_FILES: &[TemplateFile] = &[
+    ("README.md", "sdk/templates/script/README.md"),
+    ("check.js", "sdk/templates/script/check.js"),
+    ("fleet.hcl", "sdk/templates/script/fleet.hcl"),
+    ("lictor.d.ts", "sdk/templates/script/lictor.d.ts"),
+    ("tests.hcl", "sdk/templates/script/tests.hcl"),
+];
+
 /// The files of every Python project.
 pub const PYTHON_FILES: &[TemplateFile] =
     &[("README.md", "sdk/templates/python/README.md"), ("requirements.txt", "sdk/templates/python/requirements.txt")];
@@ -129,7 +138,8 @@ pub const WIT_FILES: &[TemplateFile] = &[
 ];
 
 /// All file lists.
-pub const ALL_FILE_LISTS: [&[TemplateFile]; 10] = [
+pub const ALL_FILE_LISTS: [&[TemplateFile]; 11] = [
+    SCRIPT_FILES,
     RUST_FILES,
     RUST_SDK_FILES,
     EXAMPLE_FILES,

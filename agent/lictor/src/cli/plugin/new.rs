@@ -15,7 +15,7 @@ use flate2::read::DeflateDecoder;
 
 use super::files::{
     ALL_FILE_LISTS, C_FILES, COMPONENTIZE_FILES, EXAMPLE_FILES, GO_FILES, JS_FILES, PYTHON_FILES, RUST_FILES,
-    RUST_SDK_FILES, TEST_FILES, TemplateFile, WIT_FILES,
+    RUST_SDK_FILES, SCRIPT_FILES, TEST_FILES, TemplateFile, WIT_FILES,
 };
 use super::single_argument;
 
@@ -25,8 +25,9 @@ pub const FLAGS: &[FlagSpec] = &[
     FlagSpec::value(
         "lang",
         "language",
-        "Language of the project: rust, c, go, python or js. Renderers and notifiers require rust, and \
-         discoverers rust, python or js. (default \"rust\")",
+        "Language of the project: script (JavaScript without a build), rust, c, go, python or js. Renderers and \
+         notifiers require rust, and discoverers rust, python or js. The default is script for a check, and otherwise \
+         rust.",
     ),
 ];
 
@@ -75,15 +76,20 @@ const TEMPLATE_ARCHIVE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin
 pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
     let name = single_argument(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
-    let language = run.flags.last("lang").unwrap_or("rust");
     let kind = run.flags.last("kind").unwrap_or("check");
+    let language = run.flags.last("lang").unwrap_or(if kind == "check" { "script" } else { "rust" });
     let (sdk, parts): (&str, &[&[TemplateFile]]) = match language {
+        "script" => ("", &[SCRIPT_FILES]),
         "rust" => ("lictor-plugin", &[RUST_FILES, RUST_SDK_FILES]),
         "c" => ("", &[C_FILES, COMPONENTIZE_FILES]),
         "go" => ("", &[GO_FILES, COMPONENTIZE_FILES]),
         "python" => ("", &[PYTHON_FILES]),
         "js" => ("", &[JS_FILES]),
-        other => return Err(Failure::new(format!("-lang {other:?} is not supported: use rust, c, go, python or js"))),
+        other => {
+            return Err(Failure::new(format!(
+                "-lang {other:?} is not supported: use script, rust, c, go, python or js"
+            )));
+        }
     };
     let (kind, example) = resolve_plugin_kind(language, kind)?;
     let placeholders = [
@@ -105,7 +111,7 @@ pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
     let texts: Vec<(&TemplateFile, &str)> = ALL_FILE_LISTS.iter().copied().flatten().zip(texts.split('\0')).collect();
     // `create_dir` fails if the directory exists, so no existing work is overwritten.
     fs::create_dir(folder).map_err(|error| failed(folder, error))?;
-    let wit = WIT_FILES.iter().map(|file| (folder.join(sdk).join(file.0), file));
+    let wit = WIT_FILES.iter().filter(|_| language != "script").map(|file| (folder.join(sdk).join(file.0), file));
     let files = parts.iter().copied().flatten().chain(example).map(|file| (folder.join(file.0), file));
     for (path, file) in files.chain(wit) {
         let (_, text) =
@@ -114,7 +120,7 @@ pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
         let parent = path.parent().unwrap_or(folder);
         fs::create_dir_all(parent).and_then(|()| fs::write(&path, text)).map_err(|error| failed(&path, error))?;
     }
-    run.print_line(&format!("Created a {} plugin in {name}/. See {name}/README.md for how to build it.", kind.name));
+    run.print_line(&format!("Created a {} plugin in {name}/. See {name}/README.md for how to try it.", kind.name));
     Ok(())
 }
 
@@ -125,6 +131,9 @@ fn resolve_plugin_kind(
 ) -> Result<(&'static PluginKind, Vec<&'static TemplateFile>), Failure> {
     let unknown = || format!("-kind {kind:?} is not supported: use check, renderer, notifier or discoverer");
     let kind = KINDS.iter().find(|known| known.name == kind).ok_or_else(|| Failure::new(unknown()))?;
+    if (language, kind.name) == ("script", "check") {
+        return Ok((kind, Vec::new()));
+    }
     let prefix = format!("sdk/templates/{language}/{}.", kind.name);
     let mut files: Vec<_> = EXAMPLE_FILES.iter().filter(|(_, source)| source.starts_with(&prefix)).collect();
     if files.is_empty() {
@@ -147,7 +156,8 @@ mod tests {
     #[test]
     fn every_sdk_file_is_embedded() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let templates = ["rust", "c", "go", "python", "js", "shared"].map(|name| format!("sdk/templates/{name}"));
+        let templates =
+            ["script", "rust", "c", "go", "python", "js", "shared"].map(|name| format!("sdk/templates/{name}"));
         for folder in templates.iter().map(String::as_str).chain(["sdk/rust/src", "sdk/rust/src/http"]) {
             let there = fs::read_dir(root.join(folder)).unwrap();
             let mut there: BTreeSet<String> =
