@@ -130,6 +130,7 @@ notices:
 # Run the slow checks that CI omits: edge lints, all real tests on the static binary, all seeds, disk faults, fuzzing.
 [group("release")]
 release-check: _lint-edge plugins real-static sim-all disk-faults fuzz
+    cargo nextest run --workspace --ignore-default-filter --run-ignored all -E 'package(agent-*) and test(/::variations::/)'
     tests/run
 
 # Run the tests of real processes against the static binary, whose C library differs. LICTOR=path skips its build.

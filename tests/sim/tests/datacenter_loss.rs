@@ -74,8 +74,17 @@ fn a_datacenter_behind_nat_reconnects_soon_after_a_short_or_long_outage() {
 }
 
 #[test]
-fn rollouts_reach_30_datacenters_and_their_sites_through_lost_leaders_a_partition_and_a_new_primary() {
-    Seeds { ci: 1, all: 10 }.assert_all_pass(|seed| sim::datacenter_loss::rollouts::run(seed, 30));
+fn rollouts_reach_datacenters_and_sites_through_lost_leaders_a_partition_and_a_new_primary() {
+    Seeds { ci: 1, all: 20 }.assert_all_pass(|seed| sim::datacenter_loss::rollouts::run(seed, 5));
+}
+
+mod variations {
+    use super::*;
+
+    #[test]
+    fn rollouts_reach_30_datacenters_through_the_same_faults() {
+        Seeds { ci: 1, all: 10 }.assert_all_pass(|seed| sim::datacenter_loss::rollouts::run(seed, 30));
+    }
 }
 
 #[test]

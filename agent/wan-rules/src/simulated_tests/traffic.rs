@@ -123,20 +123,24 @@ fn assert_costs(public: usize, limits: [(usize, u64); 3]) {
 
 #[test]
 #[ignore = "needs an optimized build"]
-fn traffic_follows_the_change_in_a_mesh() {
-    assert_costs(DATACENTERS, [(3_400, 430), (190, 230), (190, 230)]);
-}
-
-#[test]
-#[ignore = "needs an optimized build"]
 fn traffic_follows_the_change_in_a_star() {
     assert_costs(1, [(600, 70), (20, 20), (30, 20)]);
 }
 
-#[test]
-#[ignore = "needs an optimized build"]
-fn traffic_follows_the_change_if_half_of_the_datacenters_are_behind_nat() {
-    assert_costs(DATACENTERS / 2, [(3_400, 430), (190, 230), (190, 230)]);
+mod variations {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs an optimized build"]
+    fn traffic_follows_the_change_in_a_mesh() {
+        assert_costs(DATACENTERS, [(3_400, 430), (190, 230), (190, 230)]);
+    }
+
+    #[test]
+    #[ignore = "needs an optimized build"]
+    fn traffic_follows_the_change_if_half_of_the_datacenters_are_behind_nat() {
+        assert_costs(DATACENTERS / 2, [(3_400, 430), (190, 230), (190, 230)]);
+    }
 }
 
 #[test]
