@@ -199,6 +199,7 @@ fn a_map_reaches_the_renderer_in_its_written_order_and_an_error_names_its_line()
 fn a_new_check_passes_its_tests_and_a_misspelled_setting_fails_its_validation() {
     let lab = Lab::new();
     let plugins = plugin_directory(&["script"]);
+    std::fs::remove_dir_all(lab.path("fleet")).unwrap();
     let created = lictor_command(&["plugin", "new", "fleet"]).current_dir(lab.0.path()).output().unwrap();
     assert!(created.status.success(), "{created:?}");
     let (succeeded, output) = run_in_fleet(&lab, &plugins, &["plugin", "test", "-cpu=5s", "check.js"]);
