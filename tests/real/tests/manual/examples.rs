@@ -7,6 +7,7 @@ use std::process::Command;
 use std::{env, fs};
 
 use real::agent::Binary;
+use real::plugins::precompiled_component_path;
 use real::readme::{blocks, contains_lines};
 use real::tools::target_dir;
 
@@ -118,6 +119,9 @@ fn extract_examples(page: &str) -> Vec<Example> {
 }
 
 fn check_page_examples(page: &str, fixture: &str) {
+    if fixture.contains("prebuilt_checkout") {
+        precompiled_component_path("script");
+    }
     let examples = extract_examples(page);
     let steps: Vec<_> = examples.iter().map(|example| format!("echo '{SEPARATOR}'\n{}", example.commands)).collect();
     let output = run(&format!("{FIXTURES}\n{fixture}\n{}", steps.concat()));
@@ -134,7 +138,9 @@ fn run(script: &str) -> String {
     let binaries = directory.path().join("target/trial");
     fs::create_dir_all(&binaries).expect("the directory is writable");
     symlink(Binary::Lictor.path(), binaries.join("lictor")).expect("a link");
-    symlink(target_dir().join("plugins"), directory.path().join("target/plugins")).expect("a link");
+    for name in ["plugins", "precompiled"] {
+        symlink(target_dir().join(name), directory.path().join("target").join(name)).expect("a link");
+    }
     let done = Command::new("unshare")
         .args([
             "--net",

@@ -14,6 +14,8 @@ running_agent() {
 
 # The README's first command starts the binary under test, and the README must put that binary on the PATH itself.
 prebuilt_checkout() {
+  # On a busy machine, compiling the `script` plugin takes longer than the README waits.
+  plugin_directory=$PWD/target/precompiled
   # shellcheck disable=SC2317,SC2329 # The README calls it.
   cargo() {
     [ "${*:1:5}" = 'run --profile trial -- agent' ]
